@@ -463,13 +463,16 @@ class Runtime:
             await self._check_monitor(container)
 
     async def _check_monitor(self, container: _Container) -> None:
-        """Kill a container whose monitor was killed: nobody would learn how its command ends."""
+        """Kill a container whose monitor has ended before its command: nobody would learn how that ends."""
         path, identity = container.path, container.current.spec.id
-        expected = any((path / name).exists() for name in ("exit", "failure.json", "dead"))
-        if not expected and not oci.ConmonProcess(path, identity).running():
+        if (path / "failure.json").exists() or oci.ConmonProcess(path, identity).running():
+            return
+        self._refresh(container)
+        if not container.current.state.over:
             with suppress(HostError, DeadlineError):
                 await self._oci.delete(identity)
-            replace_file(path / "dead", "")
+            with suppress(FileNotFoundError):  # it was removed meanwhile
+                replace_file(path / "dead", "")
 
     # -- watching ----------------------------------------------------------------------------
 
@@ -517,6 +520,9 @@ class Runtime:
         spec = container.current.spec
         if container.watcher is not None and container.watcher is not asyncio.current_task():
             container.watcher.cancel()
+        if container.current.state is State.CREATED:  # somebody may be waiting for its end
+            container.current = replace(container.current, state=State.DEAD, exit_code=KILLED)
+            container.started.set()
         await self._delete(container)
         if self._containers.pop(spec.id, None) is not None:
             log.info("container.removed", container=spec.id, name=spec.name)
@@ -537,7 +543,7 @@ def read_state(current: Container, path: Path, *, monitored: bool) -> Container:
             message=str(failure),
             finished_at=started,
         )
-    if (path / "exit").exists() and not monitored:
+    if started is not None and (path / "exit").exists() and not monitored:
         code = int((path / "exit").read_text(encoding="ascii") or 0)
         return replace(
             now,
@@ -548,7 +554,7 @@ def read_state(current: Container, path: Path, *, monitored: bool) -> Container:
             message="out of memory" if (path / "oom").exists() else "",
         )
     if (path / "dead").exists():
-        message = "the container's monitor was killed"
+        message = "the container's monitor was killed" if started else "killed before its start"
         finished = _modified(path / "dead")
         return replace(
             now, state=State.DEAD, pid=0, exit_code=KILLED, finished_at=finished, message=message

@@ -693,3 +693,23 @@ async def test_a_container_that_the_runtime_cannot_start_has_ended(
         await runtime.start(spec.id)
     assert runtime.get(spec.id).state is State.EXITED
     assert await runtime.wait(spec.id) == 126
+
+
+@pytest.mark.parametrize("command", ["true", "nosuchcommand"])
+async def test_removal_before_the_start_ends_the_wait(
+    runtime: Runtime, make_spec: MakeSpec, command: str
+) -> None:
+    spec = make_spec(command)
+    await runtime.create(spec)
+    code, _ = await asyncio.gather(runtime.wait(spec.id), runtime.remove(spec.id))
+    assert code == 137
+
+
+async def test_a_container_that_is_killed_before_its_start_is_dead(
+    runtime: Runtime, make_spec: MakeSpec, tmp_path: Path
+) -> None:
+    spec = make_spec("true")
+    await runtime.create(spec)
+    os.kill(int((tmp_path / "containers" / spec.id / "pid").read_text()), signal.SIGKILL)
+    assert await runtime.wait(spec.id) == 137
+    assert runtime.get(spec.id).state is State.DEAD
