@@ -8,6 +8,7 @@ import json
 import os
 import secrets
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -73,7 +74,7 @@ class Containers:
     async def start(self, reference: str) -> list[Attachment]:
         """Attach a created container to its networks in order, then start its command.
 
-        If anything fails, the container is detached again and can be started later.
+        If anything fails, the container is detached again. It can be started later, unless it has ``auto_remove``.
         """
         workload = self._runtime.get(reference)
         spec = workload.spec
@@ -90,6 +91,9 @@ class Containers:
         except BaseException:
             if attached:
                 await asyncio.shield(self._undo(attached))
+            with suppress(NotFoundError):
+                if spec.auto_remove and self._runtime.get(spec.id).state is State.CREATED:
+                    await asyncio.shield(self._runtime.remove(spec.id))
             raise
         return self.endpoints(spec.id)
 

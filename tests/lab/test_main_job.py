@@ -113,8 +113,9 @@ def test_closed_network_refuses_a_standalone_container(cluster: Cluster) -> None
     """Without --attachable a container is refused with the reason, and nothing of it stays."""
     cluster.swarm("m1", "network", "create", "closed-d")
     for host in ("m1", "w1"):
-        error = cluster.refused(host, "run", "--network", "closed-d", "--", "true", status=125)
-        assert "attach" in error
+        run = ("run", "--rm", "--name", "refused-d", "--network", "closed-d", "--", "true")
+        assert "attach" in cluster.refused(host, *run, status=125)
+        assert "refused-d" not in cluster.swarm(host, "ps", "-a")
     cluster.remove_network("closed-d")
 
 
