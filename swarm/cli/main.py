@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 
 from swarm.cli.api import Api
 from swarm.cli.output import print_error
@@ -11,8 +12,13 @@ from swarm.cli.views import VIEWS, VIEWS_OF
 from swarm.errors import SwarmError
 
 
-def main(arguments: list[str] | None = None) -> None:
-    sys.exit(invoke(sys.argv[1:] if arguments is None else arguments))
+def main() -> None:
+    status = invoke(sys.argv[1:])
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with suppress(OSError):
+            stream.flush()
+    # A normal exit can hang: it stops gRPC's threads, and then runs finalizers that need their locks.
+    os._exit(status)
 
 
 def invoke(arguments: list[str]) -> int:

@@ -171,3 +171,23 @@ def test_commands_for_the_cluster_start_without_large_libraries(module: str) -> 
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
     assert not HEAVY & set(loaded.stdout.split())
+
+
+def test_a_command_ends_although_a_thread_of_grpc_has_a_lock(no_daemon: str) -> None:
+    """Python stops threads wherever they are when it exits, and the finalizer of a stream needs their lock."""
+    program = """
+import threading, grpc
+from swarm.cli.main import main
+
+channel = grpc.insecure_channel("unix:/nowhere")
+stream = channel.unary_stream("/a/b")(b"")
+stream.exception()
+thread = threading.Thread(target=stream._state.condition.acquire)
+thread.start()
+thread.join()
+main()
+"""
+    command = [sys.executable, "-c", program, "--host", no_daemon, "exec", "c", "true"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=20)
+    assert done.returncode == 125
+    assert "cannot connect to the Swarm daemon" in done.stderr
