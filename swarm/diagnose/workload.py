@@ -177,26 +177,24 @@ def _find_endpoints(nodes: Nodes, name: str) -> dict[str, EndpointFacts]:
 
 
 def _remove(client: Client, name: str) -> None:
-    """Remove service and network, whichever exist."""
+    """Remove service and network, whichever exist, and wait until the containers have ended."""
     services = [each for each in client.services() if each.spec.annotations.name == name]
     for service in services:
         with contextlib.suppress(NotFoundError):
             client.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=service.id))
+    for network in client.networks():
+        if network.spec.annotations.name == name:
+            with contextlib.suppress(NotFoundError):
+                client.control.RemoveNetwork(
+                    control_pb2.RemoveNetworkRequest(network_id=network.id)
+                )
     deadline = time.monotonic() + REMOVE_TIMEOUT
-    networks = [each.id for each in client.networks() if each.spec.annotations.name == name]
-    while networks:
-        try:
-            client.control.RemoveNetwork(control_pb2.RemoveNetworkRequest(network_id=networks[0]))
-        except NotFoundError:
-            pass
-        except SwarmError as error:  # its containers are still ending
-            if time.monotonic() > deadline:
-                raise DeadlineError(
-                    f"network {name} is still in use; remove it later with 'swarm network rm {name}'"
-                ) from error
-            time.sleep(POLL)
-            continue
-        networks.pop(0)
+    while services and client.tasks(service_ids=[each.id for each in services]):
+        if time.monotonic() > deadline:
+            raise DeadlineError(
+                f"some containers of {name} have not ended; 'swarm node ls' shows whether a node is down"
+            )
+        time.sleep(POLL)
 
 
 @contextlib.contextmanager

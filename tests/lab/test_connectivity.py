@@ -11,6 +11,8 @@ import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
 
+from swarm.lab.processes import wait_until
+
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
@@ -25,7 +27,18 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
     assert "connectivity" not in cluster.swarm("m1", "service", "ls")
     assert "connectivity" not in cluster.swarm("m1", "network", "ls")
     for host in cluster.lab.state.hosts:
-        assert "connectivity" not in cluster.swarm(host, "ps", "-a")
+        assert "connectivity" not in cluster.swarm(host, "ps")
+    # Nodes delete an ended container when they hear that its task is gone.
+    wait_until(
+        lambda: (
+            not any(
+                "connectivity" in cluster.swarm(host, "ps", "-a")
+                for host in cluster.lab.state.hosts
+            )
+        ),
+        seconds=20,
+        what="ended containers remain",
+    )
 
 
 def test_all_pairs(eight: Cluster) -> None:
