@@ -29,9 +29,9 @@ JUNK_BYTES = 100_000  # the kernel limits the length of an argument
 
 
 @pytest.fixture
-def etcd() -> Iterator[Etcd]:
-    """Three members, of which a test may lose some."""
-    with running_etcd(3, "--quota-backend-bytes", str(QUOTA)) as running:
+def etcd(request: pytest.FixtureRequest) -> Iterator[Etcd]:
+    """Three members, of which a test may lose some. A parameter gives them options."""
+    with running_etcd(3, *getattr(request, "param", ())) as running:
         yield running
 
 
@@ -130,6 +130,7 @@ async def test_compaction_while_a_manager_is_behind(group: Group) -> None:
     await until(lambda: again.machine.applied == first.machine.applied)
 
 
+@pytest.mark.parametrize("etcd", [("--quota-backend-bytes", str(QUOTA))], indirect=True)
 async def test_a_full_etcd_refuses_changes_and_says_why(group: Group) -> None:
     """Reads and the leader stay, and writes work again once the administrator has made room."""
     first = await group.start(1)
