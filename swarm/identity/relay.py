@@ -134,6 +134,8 @@ class RelayConnection(asyncio.Protocol):
             self.on_closed()
         if self._other is not None:
             self._other.close()
+        # Without these cycles, the memory is freed at once.
+        self._other = self.on_data = self.on_closed = None
 
     def _set_transport(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's does not inherit from it

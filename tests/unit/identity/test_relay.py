@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import random
 import socket
 import ssl
+import weakref
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -271,3 +273,18 @@ async def test_failed_handshakes(cluster: Cluster) -> None:
         server.connection_lost(error)
         with pytest.raises(ConnectionError):
             await server.handshake(1)
+
+
+async def test_closed_connections_are_freed_at_once(pairs: Pairs) -> None:
+    """The garbage collector may not look at an old connection for days, and each has the buffers of TLS."""
+    one, other = await pairs.connections()
+    one.on_data = one.on_closed = one.abort
+    references = weakref.ref(one), weakref.ref(other)
+    gc.disable()
+    try:
+        pairs.left.close()
+        await relay(one, other)
+        del one, other
+        await until(lambda: not any(each() for each in references))
+    finally:
+        gc.enable()
