@@ -185,9 +185,7 @@ def removed_addresses(view: View, now: int) -> tuple[str, ...]:
         for entry in view.clusters.only().blacklisted_certificates.values()
         if entry.address and (entry.removed_at or 0) > since
     }
-    if found:
-        found.difference_update(node.status.addr for node in view.nodes.all())
-    return tuple(sorted(found))
+    return tuple(sorted(each for each in found if not view.nodes.has_address(each)))
 
 
 def expiry_of(chain_pem: bytes) -> int:

@@ -167,7 +167,12 @@ class NodeTable(Table[Node]):
         """Return the nodes that have a load balancer address on a network."""
         return self._select(("network", network_id))
 
+    def has_address(self, address: str) -> bool:
+        """Return whether a node's last session came from this address."""
+        return ("address", address) in self._index
+
     def _keys(self, item: Node) -> Iterator[IndexKey]:
+        yield "address", item.status.addr
         for attachment in item.attachments:
             yield "network", attachment.network.id
 
