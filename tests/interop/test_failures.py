@@ -64,7 +64,7 @@ def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) ->
     wait_until(
         lambda: bool(_address(mixed, "d1", "phoenix", network)),
         seconds=20,
-        what=lambda: mixed["d1"].docker("ps", "-a"),
+        what=lambda: mixed["d1"].docker("ps", "-a") + mixed["d1"].log.read_text()[-8000:],
     )
     for host, container in (("w1", "watch"), ("d2", "other")):
         mixed.eventually_pings(host, container, "phoenix")
