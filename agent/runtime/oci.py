@@ -108,7 +108,7 @@ class OciRuntime:
         """Return the command line that runs a further process in a container."""
         with tempfile.NamedTemporaryFile("w", dir=bundle, prefix="exec-", delete=False) as file:
             json.dump(process, file)
-        script = 'exec 3< "$1"; rm "$1"; exec crun "$2" exec --process /dev/fd/3 "$3"'
+        script = 'exec 3< "$1"; rm "$1"; exec crun "$2" exec --process /proc/self/fd/3 "$3"'
         return ["sh", "-c", script, "sh", file.name, f"--root={self.root}", identity]
 
     async def _run(self, *words: str) -> None:
