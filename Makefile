@@ -61,7 +61,7 @@ test: $(STAMP)
 	@bash deploy/packages.sh engine test
 	$(BIN)/pytest -m "not long" --numprocesses 4 --dist loadgroup --no-loadscope-reorder $(ARGS)
 
-# Most of these tests wait for daemons. The emulated machine runs beside them, with a low priority.
+# Most of these tests wait for daemons. The emulated machine runs beside them.
 test-all: $(STAMP)
 	@bash deploy/packages.sh engine compose podman package test browser monitoring kernel
 	@echo "==> this takes about 40 minutes on two cores"

@@ -234,4 +234,5 @@ def wait_until(
         if time.monotonic() > deadline:
             message = what if isinstance(what, str) else what()
             raise DeadlineError(f"{message} (waited {timeout:g} s)")
-        time.sleep(pause)
+        # On a slow machine, frequent checks would delay what they wait for.
+        time.sleep(max(pause, (TIMEOUT_FACTOR - 1) / 10))

@@ -26,6 +26,14 @@ PREPARE_SECONDS = 300
 MEMORY = 2048
 """MiB."""
 
+KERNEL_OPTIONS = (
+    *("console=ttyS0", "loglevel=5", "panic=-1", "mitigations=off", "init_on_alloc=0"),
+    # Otherwise the kernel takes an emulator on a busy host for broken hardware.
+    *("no_timer_check", "tsc=reliable"),
+    # The emulator translates a program again whenever it is loaded at another address.
+    "norandmaps",
+)
+
 BOOT_MODULES = (
     "virtio_ring",
     "virtio",
@@ -167,15 +175,14 @@ def run(
     (share / "run.sh").write_text(text, encoding="utf-8")
     console = share / "console"
     arguments = [
-        *("nice", "-n", "10", "qemu-system-x86_64", "-nodefaults", "-no-reboot"),
+        *("qemu-system-x86_64", "-nodefaults", "-no-reboot"),
         *("-display", "none", "-monitor", "none"),
         # Not KVM: where tests run, its device is often there and does not work.
-        *("-accel", "tcg,thread=multi", "-cpu", "max"),
+        *("-accel", "tcg,thread=multi", "-cpu", "Nehalem"),
         *("-smp", str(min(2, os.cpu_count() or 1)), "-m", str(MEMORY)),
         *("-serial", f"file:{console}", "-initrd", str(share / "initramfs")),
         *("-kernel", str(next((cache / "root/boot").glob("vmlinuz-*")))),
-        # The kernel's test of its timer takes an emulator on a busy host for broken hardware.
-        *("-append", "console=ttyS0 loglevel=5 panic=-1 mitigations=off no_timer_check"),
+        *("-append", " ".join(KERNEL_OPTIONS)),
         *("-fsdev", "local,id=root,path=/,security_model=none,multidevs=remap,readonly=on"),
         *("-device", "virtio-9p-pci,fsdev=root,mount_tag=root"),
         *("-fsdev", f"local,id=out,path={share},security_model=none"),
@@ -183,7 +190,11 @@ def run(
     ]
     start = time.monotonic()
     with subprocess.Popen(
-        arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        arguments,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        start_new_session=True,  # Linux shares the CPU between sessions, and each lab daemon has one
     ) as process:
         ended = threading.Event()
         follower = threading.Thread(target=_follow, args=(share / "output", ended, say or _mute))

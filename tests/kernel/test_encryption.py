@@ -10,6 +10,7 @@ from support import wire
 
 from agent.dataplane import IpsecKey, WantedState
 from agent.dataplane.ipsec_keys import spi
+from agent.dataplane.names import TUNNEL_TABLE
 from swarm.diagnose.facts import EndpointFacts
 from swarm.diagnose.names import Located
 from swarm.diagnose.path import Path, judge_path
@@ -364,6 +365,7 @@ def test_a_network_changes_between_plain_and_encrypted(world: Any, network: Any)
         assert (kinds[f"vxlan {SECRET}"] > 0) is not encrypted
         for node in nodes:
             left = node.sh("ip xfrm state; ip xfrm policy; nft list tables")
+            left = left.replace(f"table inet {TUNNEL_TABLE}\n", "")  # every node has this one
             assert bool(left) is encrypted, left
             assert node.plane("check").drift == 0
     site.one.plane("destroy")

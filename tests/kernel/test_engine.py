@@ -11,6 +11,7 @@ import json
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,9 +20,10 @@ from support.cluster import Cluster
 from support.mixed import engine_lab, engines_in
 from support.services import Service, make, process, scheduler
 
+from agent.dataplane.path_probe import PROBE_VNI
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
-from swarm.errors import SwarmError
+from swarm.errors import NotFoundError, SwarmError
 from swarm.lab import processes
 from swarm.lab.capture import Capture
 from swarm.lab.cluster import Lab
@@ -126,6 +128,7 @@ def lab() -> Iterator[Lab]:
     """An empty lab that waits long, in a machine with control groups."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(processes, "TIMEOUT_FACTOR", PATIENCE)
+        patch.setattr("swarm.client.CALL_TIMEOUT", CALL_SECONDS)
         patch.setenv("SWARM_LAB_TIMEOUT_FACTOR", str(PATIENCE))
         if not (CGROUPS / "cgroup.controllers").exists():
             subprocess.run(["mount", "-t", "cgroup2", "cgroup2", str(CGROUPS)], check=True)
@@ -153,7 +156,9 @@ def ours(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sides]:
     show("m1 answers")
     address = lab.state.require("m1").address
     listen = f"{address}:2377"
-    request = local_pb2.InitRequest(listen_addr=listen, advertise_addr=address)
+    request = local_pb2.InitRequest(
+        listen_addr=listen, advertise_addr=address, dispatcher_heartbeat_ns=int(5e9 * PATIENCE)
+    )
 
     def initialized() -> bool:
         try:
@@ -232,7 +237,7 @@ def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
         assert big.returncode == 0, big.stdout
     show(f"{name}: {capture.counts}")
     assert capture.counts.esp > 8
-    assert not capture.counts.vxlan
+    assert set(capture.counts.vxlan) <= {PROBE_VNI}, "only path probes are not encrypted"
     assert not capture.counts.fragments
     assert len(capture.counts.spis) == 2, "one association each way"
 
@@ -263,7 +268,7 @@ def test_encrypted_with_an_engine_in_our_cluster(ours: Sides) -> None:
                 what=lambda: f"still under {capture.counts.spis}",
             )
             show(f"{keys} keys used: {len(capture.counts.spis)} associations")
-    assert not capture.counts.vxlan
+    assert set(capture.counts.vxlan) <= {PROBE_VNI}, "only path probes are not encrypted"
 
 
 def test_virtual_addresses_and_published_ports_on_an_engine(ours: Sides) -> None:
@@ -321,10 +326,21 @@ def theirs(ours: Sides) -> Sides:
     """The other way round: d1 makes a swarm of its own, and our host joins it as a worker."""
     boss, lab = ours.engines["d1"], ours.lab
     boss.docker("swarm", "leave", timeout=CALL_SECONDS)
-    boss.docker("swarm", "init", "--advertise-addr", boss.address, timeout=CALL_SECONDS)
+    boss.docker(
+        "swarm",
+        "init",
+        "--advertise-addr",
+        boss.address,
+        f"--dispatcher-heartbeat={5 * PATIENCE:g}s",
+        timeout=CALL_SECONDS,
+    )
     token = boss.docker("swarm", "join-token", "-q", "worker").strip()
     address = lab.state.require("m1").address
     with lab.client("m1") as client:
+        with suppress(NotFoundError):  # an earlier test has used the name
+            client.local.RemoveContainer(
+                local_pb2.RemoveContainerRequest(container="we", force=True)
+            )
         client.local.Leave(local_pb2.LeaveRequest(force=True), timeout=CALL_SECONDS)
         show("left")
         client.local.Join(
