@@ -17,6 +17,7 @@ from typing import NoReturn
 import structlog
 import uvloop
 
+from manager.process.garbage import collect_garbage
 from manager.process.manager import Manager
 from manager.process.moving import LogMovedError
 from manager.raft import RaftLockedError
@@ -76,11 +77,14 @@ async def _run(
 
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop)
+    collecting = asyncio.create_task(collect_garbage(manager.store))
     try:
         await task
     except asyncio.CancelledError:
         if not stopping:
             raise
+    finally:
+        collecting.cancel()
 
 
 def _start_again(unlock_key: bytes | None) -> NoReturn:

@@ -1,0 +1,44 @@
+"""Keeps the pauses of Python's garbage collector short, because Raft sends no heartbeats during them.
+
+The sessions of 5000 nodes are a million objects, and searching them all for cycles takes almost as long as an election
+timeout. It is also futile: sessions and stored objects have no cycles. So young objects are searched often, and old ones
+only when the process has grown more than its nodes explain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+from typing import Final
+
+from manager.store import Store
+
+YOUNG_SECONDS: Final = 0.25
+"""How often young objects are searched. Python itself would wait for their number to grow, so it misses those that
+replace others."""
+
+BLOCKS_PER_NODE: Final = 1000
+"""More memory blocks than a node and its session need."""
+
+YOUNG_ROUNDS: Final = 240
+"""Searches of young objects after which the size of the process is checked."""
+
+
+async def collect_garbage(store: Store) -> None:
+    """Run the garbage collector of this process, instead of Python, until cancelled."""
+    gc.disable()
+    needed = sys.getallocatedblocks()
+    while True:
+        for _ in range(YOUNG_ROUNDS):
+            await asyncio.sleep(YOUNG_SECONDS)
+            gc.collect(generation=1)
+        needed = collect_if_grown(needed, len(store.view.nodes))
+
+
+def collect_if_grown(needed: int, nodes: int) -> int:
+    """Search all objects if there are far more memory blocks than ``needed``; return how many are needed now."""
+    if sys.getallocatedblocks() <= 2 * needed + nodes * BLOCKS_PER_NODE:
+        return needed
+    gc.collect()
+    return sys.getallocatedblocks()
