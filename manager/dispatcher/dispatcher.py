@@ -410,8 +410,13 @@ class Dispatcher:
             found = await changes.next()
             if found is None:
                 await self._read_all()
+            nodes = 0
             for change in found or ():
                 self._handle(change)
+                nodes += isinstance(change.item, Node)
+                if nodes == WOKEN_AT_ONCE:  # a network that grows changes all its nodes
+                    nodes = 0
+                    await asyncio.sleep(0)
 
     async def _wake_all(self) -> None:
         """Wake all sessions after a change that concerns them."""

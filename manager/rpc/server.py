@@ -195,6 +195,8 @@ class RpcServer:
             raise error
         if isinstance(error, SwarmError) and not isinstance(error, InvariantError):
             log.debug("rpc.failed", rpc=method.full_name, code=error.status, detail=str(error))
+            if method.server_streaming:  # thousands of streams end with a leader's term
+                await self.turns.next()
             metadata = [(FROM_MANAGER_KEY, str(isinstance(error, LEADER_CHANGED)).lower())]
             if isinstance(error, BusyError):
                 metadata.append((RETRY_AFTER_KEY, f"{error.retry_after:.1f}"))
