@@ -29,7 +29,7 @@ import uvloop
 
 from bench.allocations import _network, _request, _service
 from bench.group import Group, Managed, managers
-from bench.simulated_nodes import Fleet
+from bench.simulated_nodes import Fleet, SimulatedNode
 from bench.table import Row, progress, render
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.api.overswarm.v1 import scheduler_pb2_grpc
@@ -127,6 +127,7 @@ class _Step:
                 f"{TASKS} tasks, until the last node has its own", await self._deploy(leader), "s"
             )
         )
+        rows += await self._remove_node(leader)
         rows += await self._restart(leader)
         return rows
 
@@ -170,6 +171,22 @@ class _Step:
             await asyncio.sleep(0.01)  # it takes tenths of a second
         return time.monotonic() - began
 
+    async def _remove_node(self, leader: Managed) -> list[Row]:
+        """Remove a node, so that all others get new network keys several times."""
+        progress(f"{self.number} nodes: one is removed")
+        removed, known = SimulatedNode(self.fleet), self.fleet.nodes[0].keys
+        await removed.join()
+        self.fleet.failures.clear()
+        began, before = time.monotonic(), _usage(leader)
+        await leader.control.RemoveNode(control_pb2.RemoveNodeRequest(node_id=removed.id))
+        if await self.fleet.wait(lambda node: known.isdisjoint(node.keys), RETURN_SECONDS):
+            raise RuntimeError("not all nodes have received new keys")
+        return [
+            self._row("node removed, until all keys are new", time.monotonic() - began, "s"),
+            self._row("  CPU time of that", _usage(leader).manager - before.manager, "s"),
+            self._row("  failed attempts", sum(self.fleet.failures.values()), ""),
+        ]
+
     async def _restart(self, leader: Managed) -> list[Row]:
         """Kill the leader and start it again."""
         progress(f"{self.number} nodes: restart of the leader")
@@ -178,7 +195,9 @@ class _Step:
             began = time.monotonic()
             await leader.end(kill=True)
             await leader.start()
-            started, before = time.monotonic(), _usage(leader)
+            started, starting = time.monotonic(), _usage(leader)
+            leader = await self.group.leader()
+            before = _usage(leader)
             await self._all_ready()
             returned, after = time.monotonic(), _usage(leader)
         events = [event for each in self.group.managers for event in _log(each)]
@@ -189,7 +208,7 @@ class _Step:
         busy = max((event["busy"] for event in late), default=0)
         return [
             self._row("leader killed, until it serves", started - began, "s"),
-            self._row("  CPU time of that", before.manager, "s"),
+            self._row("  CPU time of that", starting.manager, "s"),
             self._row("  until all nodes have a session", returned - began, "s"),
             *self._cpu_rows("  CPU time per session", before, after, self.number, "ms", 1000),
             self._row("  failed attempts", sum(self.fleet.failures.values()), ""),

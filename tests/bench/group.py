@@ -22,6 +22,7 @@ from swarm.api.docker.swarmkit import (
     ca_pb2_grpc,
     control_pb2,
     control_pb2_grpc,
+    types_pb2,
 )
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import ROOT_NAME, Credentials
@@ -135,7 +136,9 @@ class Group:
 
     async def leader(self) -> Managed:
         """Return the manager that leads."""
-        answer = await self.running[0].control.ListNodes(control_pb2.ListNodesRequest(), timeout=20)
+        request = control_pb2.ListNodesRequest()
+        request.filters.roles.append(types_pb2.NODE_ROLE_MANAGER)
+        answer = await self.running[0].control.ListNodes(request, timeout=20)
         addr = next(n.manager_status.addr for n in answer.nodes if n.manager_status.leader)
         return next(each for each in self.managers if each.address == addr)
 

@@ -169,6 +169,7 @@ class SimulatedNode:
         self.opened = asyncio.Event()
         """Set while it has a session."""
         self.tasks = 0
+        self.keys: set[bytes] = set()
         self.sessions = 0
         """How often it has opened one."""
 
@@ -246,7 +247,9 @@ class SimulatedNode:
         description = types_pb2.NodeDescription(hostname=self.id, engine=engine)
 
         def on_session(data: bytes) -> None:
-            self._session_id = dispatcher_pb2.SessionMessage.FromString(data).session_id
+            message = dispatcher_pb2.SessionMessage.FromString(data)
+            self._session_id = message.session_id
+            self.keys = {each.key for each in message.network_bootstrap_keys}
             opened.set()
 
         async with self._fleet.connecting, asyncio.timeout(SESSION_SECONDS):
