@@ -14,9 +14,11 @@ import socket
 import statistics
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from netns.dataplane.conftest import Child
@@ -29,36 +31,32 @@ from swarm.lab.engine import IMAGE, DockerEngine, missing_programs
 
 TURNS = 30
 ENGINE_TURNS = 10
-RATES = 3
+RATES = 10
 TCP = "TCP between two containers on two hosts"
 ENGINE = "dockerd 20.10, same machine"
 FIRST = "attach call to the first answer across hosts"
+OURS = "Overswarm"
+
+Times = dict[str, list[float]]
+Stream = Callable[[], float]
+"""Sends one TCP stream, and returns its Gbit/s."""
 
 
 def run() -> Sequence[Row]:
-    """Measure ours, then theirs where there is one."""
+    """Measure ours, then theirs where there is one, and then the traffic of all in turns."""
     lab = Lab(f"bsys{os.getpid() % 10_000_000}")
-    with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
-        try:
-            lab.up()
-            ours = _ours(lab)
-            theirs = _theirs(lab, Path(folder)) if not missing_programs() else {}
-        finally:
-            lab.down()
+    with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder, ExitStack() as stack:
+        stack.callback(lab.down)
+        lab.up()
+        streams = {traffic.BRIDGED: _by_hand(lab, stack)}
+        ours, streams[OURS] = stack.enter_context(_ours(lab))
+        theirs: Times = {}
+        if not missing_programs():
+            theirs, streams[ENGINE] = stack.enter_context(_theirs(lab, Path(folder)))
+        speeds = _speeds(streams)
     goals = {"attach": "<= 20 ms", FIRST: "<= 60 ms", "detach": "<= 10 ms"}
-    rates = ours.pop(TCP), theirs.pop(TCP, [])
-    speed = Row(
-        what=TCP,
-        value=statistics.median(rates[0]),
-        best=max(rates[0]),
-        worst=min(rates[0]),
-        count=len(rates[0]),
-        unit="Gbit/s",
-        floor=statistics.median(rates[1]) if rates[1] else None,
-        floor_name=ENGINE if rates[1] else "",
-    )
     return [
-        speed,
+        *speeds,
         *(
             Row(
                 what=what,
@@ -76,15 +74,43 @@ def run() -> Sequence[Row]:
     ]
 
 
-def _ours(lab: Lab) -> dict[str, list[float]]:
+def _speeds(streams: dict[str, Stream]) -> list[Row]:
+    rounds = [{name: stream() for name, stream in streams.items()} for _ in range(RATES)]
+    ours = [each[OURS] for each in rounds]
+    return [
+        Row(
+            what=TCP,
+            value=statistics.median(ours),
+            best=max(ours),
+            worst=min(ours),
+            count=RATES,
+            unit="Gbit/s",
+            floor=statistics.median(each[name] for each in rounds),
+            floor_name=name,
+        )
+        for name in streams
+        if name != OURS
+    ]
+
+
+def _by_hand(lab: Lab, stack: ExitStack) -> Stream:
+    """Connect two further hosts of the lab with a bridge, VXLAN and veth."""
+    hosts = [
+        SimpleNamespace(vtep=lab.add_bare(name).address, sh=partial(lab.run, name, "sh", "-c"))
+        for name in ("h1", "h2")
+    ]
+    return partial(traffic.tcp, *traffic.bridged(hosts, lambda: stack.enter_context(_container())))
+
+
+@contextmanager
+def _ours(lab: Lab) -> Iterator[tuple[Times, Stream]]:
     lab.run("m1", "swarm", "network", "create", "--attachable", "net1")
-    found: dict[str, list[float]] = {"attach": [], FIRST: [], "detach": []}
+    found: Times = {"attach": [], FIRST: [], "detach": []}
     with _container() as far, lab.client("w1") as near, lab.client("w2") as other:
         address = _attach(other, far).addresses[0].split("/")[0]
         with _container() as keeper:
             _attach(near, keeper)  # as with the engines: the network is there already
             _ping(keeper, address)
-            found[TCP] = [traffic.tcp(keeper, far, address) for _ in range(RATES)]
             for _ in range(TURNS):
                 with _container() as container:
                     began = time.perf_counter()
@@ -97,8 +123,8 @@ def _ours(lab: Lab) -> dict[str, list[float]]:
                         local_pb2.DetachNamespaceRequest(endpoint=endpoint.endpoint_id), timeout=30
                     )
                     found["detach"].append(time.perf_counter() - began)
-    progress(f"ours: {_shown(found)}")
-    return found
+            progress(f"ours: {_shown(found)}")
+            yield found, partial(traffic.tcp, keeper, far, address)
 
 
 @contextmanager
@@ -123,7 +149,8 @@ def _ping(container: Child, address: str) -> None:
         raise RuntimeError(f"{address} never answers")
 
 
-def _theirs(lab: Lab, folder: Path) -> dict[str, list[float]]:
+@contextmanager
+def _theirs(lab: Lab, folder: Path) -> Iterator[tuple[Times, Stream]]:
     """The same with two engines; a container that runs is connected to the network."""
     engines = [DockerEngine(lab, lab.add_bare(name).name, folder / name) for name in ("d1", "d2")]
     one, two = engines
@@ -150,21 +177,21 @@ def _theirs(lab: Lab, folder: Path) -> dict[str, list[float]]:
         one.docker("run", "-d", "--name", "keeper", "--network", "net1", IMAGE, "sleep", "600")
         one.docker("run", "-d", "--name", "near", "--network", "none", IMAGE, "sleep", "600")
         one.docker("network", "disconnect", "none", "near")
-        return _engine_turns(one, two, address)
+        yield _engine_turns(one, address), partial(_engine_stream, one, two, address)
     finally:
         for engine in engines:
             engine.destroy()
 
 
-def _engine_turns(
-    engine: DockerEngine, other: DockerEngine, address: str
-) -> dict[str, list[float]]:
-    found: dict[str, list[float]] = {"attach": [], FIRST: [], "detach": [], TCP: []}
-    for _ in range(RATES):
-        other.run_in("far", "iperf3", "-s", "-1", "-D", "-B", address)
-        words = ("iperf3", "-J", "-c", address, "-t", str(traffic.SECONDS), "-O", "0.3")
-        result = json.loads(engine.run_in("keeper", *words).stdout)
-        found[TCP].append(result["end"]["sum_received"]["bits_per_second"] / 1e9)
+def _engine_stream(engine: DockerEngine, other: DockerEngine, address: str) -> float:
+    other.run_in("far", "iperf3", "-s", "-1", "-D", "-B", address)
+    words = ("iperf3", "-J", "-c", address, "-t", str(traffic.SECONDS), "-O", "0.3")
+    result = json.loads(engine.run_in("keeper", *words).stdout)
+    return float(result["end"]["sum_received"]["bits_per_second"] / 1e9)
+
+
+def _engine_turns(engine: DockerEngine, address: str) -> Times:
+    found: Times = {"attach": [], FIRST: [], "detach": []}
     for _ in range(ENGINE_TURNS):
         began, wall = time.perf_counter(), time.time()
         _post(engine, "/networks/net1/connect", {"Container": "near"})
@@ -180,7 +207,7 @@ def _engine_turns(
     return found
 
 
-def _shown(found: dict[str, list[float]]) -> dict[str, float]:
+def _shown(found: Times) -> dict[str, float]:
     return {key: round(statistics.median(values), 4) for key, values in found.items()}
 
 

@@ -34,7 +34,11 @@ def run() -> Sequence[Row]:
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
         world = World(Path(folder))
         try:
-            ours, bare, usual = overlay(world), by_hand(world), bridged(world)
+            ours, bare, usual = (
+                overlay(world),
+                by_hand(world),
+                bridged(world.nodes[-2:], world.container),
+            )
             rows = [
                 *compare("", ours, bare, "a VXLAN made by hand"),
                 *compare("beside what engines make: ", ours, usual, BRIDGED),
@@ -95,11 +99,11 @@ def by_hand(world: World, mtu: int = 1450) -> tuple[Any, Any, str]:
     return (*containers, "10.99.0.2")
 
 
-def bridged(world: World) -> tuple[Any, Any, str]:
+def bridged(nodes: Sequence[Any], new_namespace: Callable[[], Any]) -> tuple[Any, Any, str]:
     """Return two namespaces joined as engines do it: a veth each, a bridge, a VXLAN device on it."""
-    nodes, containers = world.nodes[-2:], (world.container(), world.container())
+    containers = new_namespace(), new_namespace()
     for i, container in enumerate(containers):
-        here, there, bridge = nodes[i], nodes[1 - i], world.container()
+        here, there, bridge = nodes[i], nodes[1 - i], new_namespace()
         here.sh(
             f"ip link add vxc type vxlan id 98 dstport {PORT + 1} local {here.vtep} proxy; "
             f"ip link set vxc mtu 1450 netns {bridge.process.pid}"
