@@ -1,7 +1,7 @@
 """Fuzz a target: ``python -m fuzz MODULE.TARGET SECONDS`` in the directory ``tests``.
 
-This needs atheris, which ``pip install atheris`` installs. Inputs that reach new code are kept in
-``/tmp/overswarm-fuzz``. An input that crashes the target is written to the current directory: move it to
+This needs atheris, which ``pip install atheris`` installs. :mod:`fuzz.corpus` keeps the inputs that reach new code.
+An input that crashes the target is written to the current directory: move it to
 ``fuzz/findings/MODULE.TARGET``, and fix the parser.
 """
 
@@ -15,7 +15,8 @@ from typing import Final
 
 import structlog
 
-CORPUS: Final = Path("/tmp/overswarm-fuzz")
+from fuzz import corpus
+
 MAX_BYTES: Final = 4096
 GENERATED: Final = [f"swarm.api.{each}" for each in ("docker", "networkdb", "overswarm")]
 """Has nothing to find, and takes minutes to instrument."""
@@ -30,13 +31,10 @@ def main() -> None:
     with atheris.instrument_imports(include=["agent", "manager", "swarm"], exclude=GENERATED):
         targets = importlib.import_module(f"fuzz.{module}")
     run = getattr(targets, target)
-    corpus = CORPUS / name
-    corpus.mkdir(parents=True, exist_ok=True)
-    for number, data in enumerate(getattr(targets, "EXAMPLES", {}).get(target, ())):
-        (corpus / f"example{number}").write_bytes(data)
+    inputs = corpus.unpack(name, getattr(targets, "EXAMPLES", {}).get(target, []))
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     findings = Path(__file__).parent / "findings" / name
-    directories = [str(each) for each in (corpus, findings) if each.is_dir()]
+    directories = [str(each) for each in (inputs, findings) if each.is_dir()]
     # Long inputs from the start: many messages need them.
     limits = [f"-max_total_time={seconds}", f"-max_len={MAX_BYTES}", "-len_control=0"]
     atheris.Setup([sys.argv[0], *limits, *directories], run)

@@ -9,15 +9,16 @@ from pathlib import Path
 
 import fuzz
 import pytest
-from fuzz import docker_api, host, manager, node, rpc
+from fuzz import corpus, docker_api, host, manager, node, rpc
 
 FINDINGS = Path(fuzz.__file__).with_name("findings")
 
 
 MODULES = (docker_api, host, manager, node, rpc)
+TARGETS = [each for module in MODULES for each in module.TARGETS]
 
 
-@pytest.mark.parametrize("target", [each for module in MODULES for each in module.TARGETS])
+@pytest.mark.parametrize("target", TARGETS)
 def test_bad_input_is_refused(target: Callable[[bytes], None]) -> None:
     rng = random.Random(5)
     module = importlib.import_module(target.__module__)
@@ -32,3 +33,12 @@ def test_bad_input_is_refused(target: Callable[[bytes], None]) -> None:
             target(bytes(damaged))
     for size in range(0, 200, 3):
         target(rng.randbytes(size))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("target", TARGETS)
+def test_the_corpus_crashes_nothing(target: Callable[[bytes], None]) -> None:
+    inputs = corpus.load(f"{target.__module__.rpartition('.')[2]}.{target.__name__}")
+    assert inputs
+    for data in inputs:
+        target(data)
