@@ -37,8 +37,12 @@ NEW_OPTIONS = ("--api-addr",)
 def last_release(tmp_path: Path) -> Path:
     """The source of the last release, with its generated code."""
     archive = subprocess.run(
-        ["git", "archive", LAST_RELEASE], cwd=PROJECT, capture_output=True, check=True
+        ["git", "archive", LAST_RELEASE], cwd=PROJECT, capture_output=True, check=False
     )
+    if archive.returncode:
+        pytest.skip(
+            f"needs commit {LAST_RELEASE}, which this checkout lacks: clone the whole history"
+        )
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     subprocess.run([sys.executable, "deploy/build_stubs.py"], cwd=tmp_path, check=True)
     return tmp_path
