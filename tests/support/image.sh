@@ -37,7 +37,7 @@ start_engine() { # COMMAND...: dockerd, or what starts it
 }
 
 say "building the image"
-start_engine dockerd --bridge none --iptables=false
+start_engine dockerd --bridge none --iptables=false --ip-forward=false
 docker import /tmp/base.tar base >/dev/null
 rm /tmp/base.tar
 arguments="--quiet --network host --build-arg BASE=base --secret id=ca.crt,src=/etc/ssl/certs/ca-certificates.crt"
