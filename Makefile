@@ -63,7 +63,7 @@ test: $(STAMP)
 
 # Most of these tests wait for daemons. The emulated machine runs beside them.
 test-all: $(STAMP)
-	@bash deploy/packages.sh engine compose podman package test browser monitoring kernel
+	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring kernel
 	@echo "==> this takes about 40 minutes on two cores"
 	$(BIN)/pytest -m long --numprocesses 3 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
 

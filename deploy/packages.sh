@@ -5,6 +5,7 @@
 #   engine  a stock Docker engine, for the demo and the tests (no engine is started)
 #   compose Docker Compose, for its test
 #   podman  Podman and containerd, for their tests
+#   firewalld  what firewalld needs, for its test (firewalld itself is not installed)
 #   package what is needed to build the Debian package
 #   test    tools that the tests call
 #   bench   tools that the benchmarks compare against
@@ -53,6 +54,10 @@ for group in "$@"; do
       # crun refuses some hosts.
       need runc program runc
       need busybox-static static_busybox
+      ;;
+    firewalld)
+      need dbus-daemon program dbus-daemon
+      for module in dbus gi nftables firewall; do need "python3-$module" /usr/bin/python3 -c "import $module"; done
       ;;
     package)
       need python3-venv /usr/bin/python3 -c 'import venv, ensurepip'

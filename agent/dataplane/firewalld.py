@@ -1,6 +1,7 @@
 """Our interfaces in firewalld, which rejects forwarded packets of interfaces that it does not trust.
 
-They are in its zone "trusted" until firewalld is restarted; the next check adds them again.
+They are in its zone "trusted" until firewalld is reloaded. :mod:`agent.dataplane.monitor` notices that, and they are
+added again.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from swarm.linux.nftables import Nftables, NftablesError
 INTERFACES: Final = (f"{OUTBOUND_PREFIX}+", MESH_DEVICE)
 """As firewalld writes them: a plus sign stands for any end."""
 
-_CHAIN: Final = "inet firewalld filter_FORWARD_ZONES"
+ZONES_CHAIN: Final = "filter_FORWARD_ZONES"
 _TIMEOUT: Final = 20.0
 
 
@@ -55,7 +56,7 @@ def change(item: TrustedInterface, *, put: bool) -> None:
 def _zones(nft: Nftables) -> dict[str, str] | None:
     """Return the chain of each interface's zone; None without firewalld."""
     try:
-        listing = nft.query(f"list chain {_CHAIN}")
+        listing = nft.query(f"list chain inet firewalld {ZONES_CHAIN}")
     except NftablesError:
         return None
     zones: dict[str, str] = {}

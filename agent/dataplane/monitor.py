@@ -12,7 +12,7 @@ import errno
 import socket
 from typing import Final
 
-from agent.dataplane import xfrm
+from agent.dataplane import firewalld, xfrm
 from agent.dataplane.names import IPSEC_TABLE, TUNNEL_TABLE
 from swarm.linux.netlink import DATAGRAM, NETLINK_NETFILTER, NETLINK_XFRM, split
 
@@ -20,7 +20,7 @@ _GROUPS: Final = {
     NETLINK_NETFILTER: 1 << 6,  # linux/netfilter/nfnetlink.h: NFNLGRP_NFTABLES
     NETLINK_XFRM: 1 << 2 | 1 << 3,  # linux/xfrm.h: XFRMNLGRP_SA, XFRMNLGRP_POLICY
 }
-_TABLES: Final = (IPSEC_TABLE.encode(), TUNNEL_TABLE.encode())
+_NAMES: Final = (IPSEC_TABLE.encode(), TUNNEL_TABLE.encode(), firewalld.ZONES_CHAIN.encode())
 _REMOVALS: Final = frozenset({xfrm.DELSA, xfrm.DELPOLICY, xfrm.FLUSHSA, xfrm.FLUSHPOLICY})
 
 
@@ -30,7 +30,7 @@ def concerns_our_rules(protocol: int, data: bytes) -> bool:
     Our own changes look the same; the check that follows then finds nothing to do.
     """
     if protocol == NETLINK_NETFILTER:
-        return any(table in data for table in _TABLES)
+        return any(name in data for name in _NAMES)
     return any(kind in _REMOVALS for kind, *_ in split(data))
 
 

@@ -307,6 +307,7 @@ def test_notifications_that_concern_the_protection() -> None:
     ours, other = message(deletion, b"overswarm-ipsec\0"), message(deletion, b"kube-proxy\0\0")
     assert monitor.concerns_our_rules(NETLINK_NETFILTER, other + ours)
     assert not monitor.concerns_our_rules(NETLINK_NETFILTER, other)
+    assert monitor.concerns_our_rules(NETLINK_NETFILTER, other + b"filter_FORWARD_ZONES")
     for kind in (xfrm.DELSA, xfrm.FLUSHSA, xfrm.DELPOLICY, xfrm.FLUSHPOLICY):
         assert monitor.concerns_our_rules(NETLINK_XFRM, message(xfrm.NEWSA) + message(kind))
     assert not monitor.concerns_our_rules(NETLINK_XFRM, message(xfrm.NEWSA))
