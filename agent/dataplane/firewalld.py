@@ -8,30 +8,39 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
 from agent.dataplane.objects import TrustedInterface
 from swarm.errors import HostError
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import Listing, Nftables, NftablesError
 
 INTERFACES: Final = (f"{OUTBOUND_PREFIX}+", MESH_DEVICE)
 """As firewalld writes them: a plus sign stands for any end."""
 
-ZONES_CHAIN: Final = "filter_FORWARD_ZONES"
+ZONE_CHAINS: Final = ("filter_FORWARD_ZONES", "filter_FORWARD_POLICIES")
+"""Where firewalld 1 and 2 choose the zone of a forwarded packet."""
+
+_TRUSTED: Final = "filter_FWD_trusted"
 _TIMEOUT: Final = 20.0
 
 
 def is_used(nft: Nftables) -> bool:
     """Tell whether firewalld filters what the host forwards."""
-    return _zones(nft) is not None
+    return bool(_zone_chain(nft))
 
 
 def observe(nft: Nftables) -> Iterator[TrustedInterface]:
     """Yield our interfaces that firewalld trusts."""
-    zones = _zones(nft) or {}
+    trusted = set()
+    for rule in (item["rule"]["expr"] for item in _zone_chain(nft) if "rule" in item):
+        match rule:
+            case [{"match": {"left": {"meta": {"key": "iifname"}}, "right": str(name)}}, verdict]:
+                if {"target": _TRUSTED} in verdict.values():
+                    trusted.add(name)
     for interface in INTERFACES:
-        if zones.get(interface.replace("+", "*")) == "filter_FWD_trusted":
+        if interface.replace("+", "*") in trusted:
             yield TrustedInterface(interface=interface)
 
 
@@ -53,15 +62,9 @@ def change(item: TrustedInterface, *, put: bool) -> None:
         raise HostError(f"'{' '.join(command)}' failed: {result.stderr.strip()}")
 
 
-def _zones(nft: Nftables) -> dict[str, str] | None:
-    """Return the chain of each interface's zone; None without firewalld."""
-    try:
-        listing = nft.query(f"list chain inet firewalld {ZONES_CHAIN}")
-    except NftablesError:
-        return None
-    zones: dict[str, str] = {}
-    for rule in (item["rule"]["expr"] for item in listing if "rule" in item):
-        match rule:
-            case [{"match": {"right": str(interface)}}, {"goto": {"target": str(zone)}}]:
-                zones[interface] = zone
-    return zones
+def _zone_chain(nft: Nftables) -> Listing:
+    """Return the chain that chooses zones; empty without firewalld."""
+    for chain in ZONE_CHAINS:
+        with suppress(NftablesError):
+            return nft.query(f"list chain inet firewalld {chain}")
+    return []

@@ -20,7 +20,7 @@ _GROUPS: Final = {
     NETLINK_NETFILTER: 1 << 6,  # linux/netfilter/nfnetlink.h: NFNLGRP_NFTABLES
     NETLINK_XFRM: 1 << 2 | 1 << 3,  # linux/xfrm.h: XFRMNLGRP_SA, XFRMNLGRP_POLICY
 }
-_NAMES: Final = (IPSEC_TABLE.encode(), TUNNEL_TABLE.encode(), firewalld.ZONES_CHAIN.encode())
+_NAMES: Final = tuple(map(str.encode, (IPSEC_TABLE, TUNNEL_TABLE, *firewalld.ZONE_CHAINS)))
 _REMOVALS: Final = frozenset({xfrm.DELSA, xfrm.DELPOLICY, xfrm.FLUSHSA, xfrm.FLUSHPOLICY})
 
 
