@@ -8,6 +8,7 @@ import pytest
 
 from agent.dataplane import WantedState
 from swarm.errors import ConflictError
+from swarm.lab.processes import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -108,6 +109,12 @@ def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(site: Site) -> 
     a = site.attach(2)
     site.outside.call("serve", OUTSIDE)
     site.host.sh("nft flush ruleset")
+    # A connection that begins before the rule is back may be tracked without address translation for good.
+    wait_until(
+        lambda: "masquerade" in site.host.sh("nft list ruleset"),
+        seconds=10,
+        what="the rules stay away",
+    )
     assert a.call("fetch", OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
 
 
