@@ -155,24 +155,24 @@ class Demo:
             self.fetch("w1", "both", target)
 
     def run_service(self) -> None:
-        self.publish_service("--", *PROGRAM, "serve", "8080")
+        self.publish_service(self.swarm, "--", *PROGRAM, "serve", "8080")
 
-    def publish_service(self, *what: str) -> None:
+    def publish_service(self, command: Callable[..., str], *what: str) -> None:
         """Run three tasks of a web server, and fetch its page from every host."""
         words = ("--name", "shop", "--replicas", "3", "-p", f"{SERVICE_PORT}:8080", *what)
-        self.swarm("m1", "service", "create", *words)
+        command("m1", "service", "create", *words)
         wait_until(
             lambda: "3/3" in self.swarm("m1", "service", "ls", show=False),
             seconds=STEP_TIMEOUT,
             what=lambda: self.swarm("m1", "service", "ps", "--no-trunc", "shop", show=False),
         )
-        self.swarm("m1", "service", "ps", "shop")
+        command("m1", "service", "ps", "shop")
         for host in ("m1", "w1", "w2"):
             url = f"http://{self.lab.state.require(host).address}:{SERVICE_PORT}/"
             page = self.lab.run("m1", *PROGRAM, "fetch", url).stdout.strip()
             self.say(f"{url} answers: {page}")
             self.check("hello from" in page, f"a page at {url}", page)
-        self.swarm("m1", "service", "rm", "shop")
+        command("m1", "service", "rm", "shop")
         wait_until(
             lambda: (
                 not any(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -26,6 +26,9 @@ from swarm.lab.processes import wait_until
 
 SWARM_MODE: Final = ("d1", "d2")
 """Hosts with an engine in swarm mode, and without our daemon."""
+
+SERVER: Final = ("httpd", "-f", "-p", "8080", "-h", "/www")
+SERVICE: Final = ("--detach", "--no-resolve-image", "--stop-grace-period", "1s", IMAGE, *SERVER)
 
 PINGS: Final = 30
 """Pings, five per second, while something is killed and restarted."""
@@ -106,8 +109,7 @@ class DockerDemo(Demo):
             self.check(result.stdout == page, "the same page for Podman", result.stderr)
 
     def run_service(self) -> None:
-        image = ("--image", IMAGE, "--stop-grace-period", "1s")
-        self.publish_service(*image, "--", "httpd", "-f", "-p", "8080", "-h", "/www")
+        self.publish_service(self.docker, *SERVICE)
 
     def kill_engine(self) -> None:
         engine = self._engines["w1"]
@@ -130,25 +132,24 @@ class DockerDemo(Demo):
         for name in SWARM_MODE:
             self.docker(name, "swarm", "join", "--token", token, manager)
         self.lab.await_ready("m1", 5)
-        nodes = self.swarm("m1", "node", "ls")
+        nodes = self.docker("m1", "node", "ls")
         self.check(nodes.count("Ready") == 5, "five ready nodes", nodes)
 
     def connect_containers(self) -> None:
-        self.swarm("m1", "network", "create", "--attachable", "net1")
-        self.serve("w1", "web1", "net1")
-        self.run_container("d1", "web2", "net1", "httpd", "-f", "-p", "8080", "-h", "/www")
+        self.docker("m1", "network", "create", "-d", "overlay", "--attachable", "net1")
+        self.run_container("w1", "web1", "net1", *SERVER)
+        self.run_container("d1", "web2", "net1", *SERVER)
         self.run_container("d2", "client", "net1", "sleep", "600")
         self.ping_and_fetch("d1", "web2", "web1")
         self.ping_and_fetch("w1", "web1", "web2")
         self.ping_and_fetch("d2", "client", "web2")
-        self.swarm("w1", "endpoints")
 
     def kill_manager(self) -> None:
-        with self.pings("d1", ("exec", "web2"), self.address("w1", "web1")):
+        with self.pings("d1", ("exec", "web2"), "web1"):
             pid = self.lab.kill("m1", manager_only=True)[0]
             self.say(f"killed the only manager (pid {pid}) while d1 pings w1")
             self.lab.await_ready("m1", 5)
-        self.swarm("m1", "node", "ls")
+        self.docker("m1", "node", "ls")
         self.run_container("d2", "client2", "net1", "sleep", "600")
         self.ping_and_fetch("d2", "client2", "web1")
 
@@ -159,11 +160,11 @@ class DockerDemo(Demo):
         self.docker("d2", "network", "create", "-d", "overlay", "--attachable", "dockernet")
 
     def join_engine(self) -> None:
-        self.swarm("w2", "leave")
+        self.docker("w2", "swarm", "leave")
         token = self.docker("d2", "swarm", "join-token", "-q", "worker", show=False).strip()
         address = self.lab.state.require("w2").address
         manager = f"{self._engines['d2'].address}:2377"
-        self.swarm("w2", "join", "--advertise-addr", address, "--token", token, manager)
+        self.docker("w2", "swarm", "join", "--advertise-addr", address, "--token", token, manager)
 
         def are_ready() -> bool:
             lines = self._engines["d2"].docker("node", "ls", "--format", "{{json .}}").splitlines()
@@ -171,13 +172,14 @@ class DockerDemo(Demo):
 
         wait_until(are_ready, seconds=STEP_TIMEOUT, what="not all nodes became ready")
         self.docker("d2", "node", "ls")
-        self.serve("w2", "web1", "dockernet")
-        self.run_container("d2", "web2", "dockernet", "httpd", "-f", "-p", "8080", "-h", "/www")
+        # Virtual addresses of Docker need IPVS, which not every kernel has.
+        flags = ("--name", "web1", "--network", "dockernet", "--endpoint-mode", "dnsrr")
+        place = ("--constraint", "node.hostname==w2")
+        self.docker("d2", "service", "create", *flags, *place, *SERVICE)
+        self.run_container("d2", "web2", "dockernet", *SERVER)
         self.ping_and_fetch("d2", "web2", "web1")
-        self.ping_and_fetch("w2", "web1", "web2")
-        refused = self.attempt("w2", "node", "ls")
-        self.say(refused.stderr.strip())
-        self.check("not a swarm manager" in refused.stderr, "Docker's error", refused.stderr)
+        task = self.docker("w2", "ps", "--latest", "--format", "{{.Names}}").strip()
+        self.ping_and_fetch("w2", task, "web2")
 
     # Commands
 
@@ -219,23 +221,15 @@ class DockerDemo(Demo):
 
     def ping_and_fetch(self, host: str, container: str, target: str) -> None:
         """Ping another container by name and fetch its page."""
-        ping: Callable[[], subprocess.CompletedProcess[str]]
-        run, words = ("exec", container), ("ping", "-c1", "-W1", target)
-        if host in SWARM_MODE:
-            ping = lambda: self._engines[host].attempt(*run, *words)  # noqa: E731
-            fetch = (*run, "wget", "-q", "-O", "-", f"http://{target}:8080/")
-        else:
-            ping = lambda: self.lab.run(host, "swarm", *run, *words)  # noqa: E731
-            fetch = (*run, *PROGRAM, "fetch", f"http://{target}:8080/")
         output = [""]
 
         def is_answered() -> bool:
-            result = ping()
+            result = self._engines[host].attempt("exec", container, "ping", "-c1", "-W1", target)
             output[0] = result.stdout + result.stderr
             return result.returncode == 0
 
         wait_until(is_answered, seconds=STEP_TIMEOUT, what=lambda: f"no answer: {output[0]}")
-        page = self.docker(host, *fetch) if host in SWARM_MODE else self.swarm(host, *fetch)
+        page = self.docker(host, "exec", container, "wget", "-qO-", f"http://{target}:8080/")
         self.check(page.startswith("hello from"), f"the page of {target}", page)
         answer = next((line for line in output[0].splitlines() if "bytes from" in line), "")
         self.say(f"{container} on {host} reaches {target}: {answer}")
