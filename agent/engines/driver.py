@@ -13,7 +13,7 @@ import asyncio
 import hashlib
 import ipaddress
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -263,8 +263,11 @@ class Driver:
     async def _settle(self, docker_network: str, attachment: Attachment) -> None:
         try:
             async with asyncio.timeout(START_SECONDS):
-                while not netns_exists(attachment.netns):  # noqa: ASYNC110  # nobody tells
+                while not netns_exists(netns := self.relocate(attachment.netns)):  # noqa: ASYNC110  # nobody tells
                     await asyncio.sleep(POLL)
+                if netns != attachment.netns:  # it joined before we noticed a restart of dockerd
+                    await self._networks.change(attachment.endpoint_id, netns=netns)
+                    attachment = replace(attachment, netns=netns)
                 await self._networks.refresh_dns(attachment.container_id)
                 while not (  # noqa: ASYNC110  # nobody tells
                     name := await asyncio.to_thread(_find_interface, attachment)

@@ -118,6 +118,17 @@ async def test_a_container_is_announced_once_it_has_its_interface(
         await until(lambda: ("release", "task2") in world.log)
 
 
+async def test_a_container_joins_before_the_restart_of_dockerd_is_noticed(world: World) -> None:
+    async with engine(world) as dockerd:
+        dockerd.driver.root = Path("/proc/0/root")  # of a process that has ended
+        await dockerd.create_endpoint(await dockerd.request_address())
+        await dockerd.join()
+        dockerd.driver.root = Path("/proc/self/root")
+        await until(lambda: bool(dockerd.started))
+        (settled,) = world.dataplane.endpoints.values()
+        assert settled.netns == f"/proc/self/root{SANDBOX}"
+
+
 async def test_both_ip_versions_belong_to_one_lease(world: World) -> None:
     """Dockerd asks for each. An answer that it has already must not change."""
     async with engine(world) as dockerd:
