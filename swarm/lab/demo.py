@@ -329,7 +329,7 @@ class Demo:
 
     def idle(self, host: str, name: str, *networks: str) -> None:
         """Start a container that does nothing."""
-        self.start(host, name, networks, "sleep", "600")
+        self.start(host, name, networks, "sleep", "3600")
 
     def fetch(self, host: str, container: str, target: str) -> None:
         """Fetch the page of another container by its name."""
