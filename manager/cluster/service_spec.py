@@ -113,8 +113,9 @@ def _check_mode(spec: ServiceSpec) -> None:
     if spec.replicated is not None and spec.replicated.replicas > MAX_REPLICAS:
         raise InvalidArgumentError(f"a service may have at most {MAX_REPLICAS} replicas")
     if is_job(spec):
-        if spec.replicated_job and spec.replicated_job.total_completions > MAX_REPLICAS:
-            raise InvalidArgumentError(f"a job may have at most {MAX_REPLICAS} completions")
+        job = spec.replicated_job
+        if job and max(job.total_completions, job.max_concurrent) > MAX_REPLICAS:
+            raise InvalidArgumentError(f"a job may have at most {MAX_REPLICAS} tasks")
         if spec.update is not None:
             raise InvalidArgumentError("Service jobs may not have update options")
         if spec.endpoint is not None and spec.endpoint.ports:

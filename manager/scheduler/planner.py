@@ -1,12 +1,14 @@
 """Plans which tasks of a service to create, shut down or release. No I/O.
 
-Tasks are spread over the nodes. If nothing else changes after a plan was carried out, the next plan is empty.
+Tasks are spread over the nodes. If nothing else changes after a plan was carried out, the next plan is empty,
+unless more than ``MAX_NEW_SLOTS`` tasks were missing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, TypeAlias
 
 from manager.cluster.service_spec import MAX_REPLICAS
@@ -27,6 +29,9 @@ MAX_RESTART_DELAY: Final = 60 * SECOND
 
 QUICK_TRIES: Final = 3
 """After this many ended tasks in a slot, the next one waits even if another node could try."""
+
+MAX_NEW_SLOTS: Final = 2000
+"""Empty slots that one plan fills. The cost of a plan depends on the tasks that exist, not on how many are asked for."""
 
 SlotKey: TypeAlias = tuple[int, str]
 """(number of the replica, "") for replicated services, (0, node id) for global ones."""
@@ -68,13 +73,6 @@ def plan_service(
     count, at_once = _size(service)
     is_job = service.job_status is not None
     chooser = NodeChooser(view, service, now, refused or {})
-    wanted: list[SlotKey]
-    if count is not None:
-        wanted = [(number, "") for number in range(1, count + 1)]
-    else:
-        wanted = [(0, node.id) for node in chooser.nodes]
-        if not wanted:
-            plan.waiting = 0, chooser.explain()
     pending: list[Task] = []
     tasks: dict[SlotKey, list[Task]] = {}
     for task in sorted(view.tasks.by_service(service.id), key=_age):
@@ -82,6 +80,12 @@ def plan_service(
             tasks.setdefault((task.slot, "" if task.slot else task.node_id), []).append(task)
         else:
             pending.append(task)
+    if count is not None:
+        wanted = _numbered_slots(count, tasks)
+    else:
+        wanted = [(0, node.id) for node in chooser.nodes]
+        if not wanted:
+            plan.waiting = 0, chooser.explain()
     for key in tasks.keys() - set(wanted):
         plan.release += [
             task.id
@@ -145,6 +149,13 @@ def _size(service: Service) -> tuple[int | None, int]:
         return None, MAX_REPLICAS
     count = job.total_completions or job.max_concurrent or 1
     return count, job.max_concurrent or count
+
+
+def _numbered_slots(count: int, occupied: Iterable[SlotKey]) -> list[SlotKey]:
+    """Return the slots up to ``count`` that have tasks, and the first empty ones."""
+    numbers = {number for number, _ in occupied if 1 <= number <= count}
+    empty = (number for number in range(1, count + 1) if number not in numbers)
+    return [(number, "") for number in sorted([*numbers, *islice(empty, MAX_NEW_SLOTS)])]
 
 
 def _update_config(service: Service) -> specs_pb2.UpdateConfig:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import grpc
 import pytest
 
+from manager.cluster.service_spec import MAX_REPLICAS
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 
@@ -342,3 +344,11 @@ async def test_a_job_runs_again_when_its_tasks_are_updated(swarm: Any) -> None:
         job = await update(swarm, job, made)
         assert job.job_status.job_iteration.index == iteration
         assert not job.HasField("update_status")
+
+
+@pytest.mark.parametrize("field", ["total_completions", "max_concurrent"])
+async def test_the_size_of_a_job_is_limited(swarm: Any, field: str) -> None:
+    made = spec("render")
+    setattr(made.replicated_job, field, MAX_REPLICAS + 1)
+    with pytest.raises(grpc.aio.AioRpcError, match=f"at most {MAX_REPLICAS} tasks"):
+        await create(swarm, made)

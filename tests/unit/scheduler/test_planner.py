@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from manager.cluster.tasks import job_iteration
 from manager.scheduler.planner import (
+    MAX_NEW_SLOTS,
     MAX_RESTART_DELAY,
     RESTART_DELAY,
     SECOND,
@@ -610,3 +611,17 @@ def test_every_slot_has_one_task_after_random_changes(data: st.DataObject) -> No
     ]
     if takes:
         assert sorted(task.slot for task in good) == slots
+
+
+def test_a_plan_for_a_huge_job_is_small() -> None:
+    """An earlier release may have stored such a job."""
+    simulation = Simulation(node("a"), job(0, at_once=1 << 62))
+    assert len(simulation.plan().place) == MAX_NEW_SLOTS
+
+
+def test_a_large_service_is_placed_by_several_plans(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("manager.scheduler.planner.MAX_NEW_SLOTS", 2)
+    simulation = Simulation(node("a"), service(5))
+    assert [each.slot for each in simulation.plan().place] == [1, 2]
+    simulation.settle()
+    assert sorted(each.slot for each in simulation.running()) == [1, 2, 3, 4, 5]
