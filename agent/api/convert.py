@@ -44,7 +44,7 @@ def init_options(request: local_pb2.InitRequest) -> InitOptions:
         listen_addr=request.listen_addr,
         advertise_addr=request.advertise_addr,
         data_path_addr=request.data_path_addr,
-        availability=NodeAvailability(request.availability),
+        availability=_availability(request.availability),
         force_new_cluster=request.force_new_cluster,
         cluster=ClusterOptions(
             data_path_port=request.data_path_port,
@@ -67,7 +67,7 @@ def restore_options(request: local_pb2.RestoreRequest) -> RestoreOptions:
         listen_addr=request.listen_addr,
         advertise_addr=request.advertise_addr,
         data_path_addr=request.data_path_addr,
-        availability=NodeAvailability(request.availability),
+        availability=_availability(request.availability),
         log=request.log,
         log_cert=request.log_cert,
     )
@@ -80,8 +80,17 @@ def join_options(request: local_pb2.JoinRequest) -> JoinOptions:
         listen_addr=request.listen_addr,
         advertise_addr=request.advertise_addr,
         data_path_addr=request.data_path_addr,
-        availability=NodeAvailability(request.availability),
+        availability=_availability(request.availability),
     )
+
+
+def _availability(number: int) -> NodeAvailability:
+    try:
+        return NodeAvailability(number)
+    except ValueError:
+        raise InvalidArgumentError(
+            f"unknown availability {number}: use active, pause or drain"
+        ) from None
 
 
 def workload_spec(request: local_pb2.CreateContainerRequest, name: str) -> ContainerSpec:

@@ -87,7 +87,7 @@ async def serve(sock: socket.socket, calls: Mapping[str, Call]) -> None:
             if not isinstance(content, dict):
                 raise web.HTTPBadRequest(text="the request is not an object")
             return web.json_response(await call(content))
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise web.HTTPBadRequest(text=f"the request is not JSON: {error}") from error
         except SwarmError as error:
             log.warning("engine.call.failed", call=name, reason=str(error))

@@ -72,7 +72,7 @@ class Call:
         try:
             data = json.loads(self.query.get("filters") or "{}")
             found = {name: list(map(str, values)) for name, values in (data or {}).items()}
-        except (ValueError, TypeError, AttributeError) as error:
+        except (ValueError, TypeError, AttributeError, RecursionError) as error:
             raise RefusedError(400, "invalid filter") from error
         for name in found:
             if accepted is not None and name not in accepted:
