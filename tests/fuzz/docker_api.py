@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
 from fuzz import rpc
-from fuzz.source import Source
+from fuzz.source import JSON_TEXTS, Source
 from manager.rpc.access import Caller
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.engineapi import events, logs
@@ -17,9 +18,9 @@ from swarm.engineapi.connection import Connection
 from swarm.engineapi.daemon import Daemon
 from swarm.engineapi.errors import RefusedError, manager_refusal
 from swarm.engineapi.forms import FORMS
-from swarm.engineapi.host import HostEngine
+from swarm.engineapi.host import HostEngine, split
 from swarm.engineapi.request import Call
-from swarm.engineapi.routes import ROUTES
+from swarm.engineapi.routes import ROUTES, find_handler
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.certs import Identity, PeerIdentity, Role
 
@@ -31,6 +32,11 @@ KEYS: Final = tuple(
     )
 )  # fmt: skip
 QUERY: Final = ("filters", "version", "rollback", "force", "rotateWorkerToken", "status", "verbose")
+FILTERS: Final = (
+    *("name", "id", "label", "role", "membership", "node", "service", "mode", "desired-state"),
+    *("driver", "scope", "type", "dangling", "node.label", "runtime"),
+)
+GOLDEN: Final = Path(__file__).parents[1] / "unit/engineapi/golden"
 _STREAMS: Final = {events.follow, logs.service_logs, logs.task_logs}
 _ROUTES: Final = [(*key, handler) for key, handler in ROUTES.items() if handler not in _STREAMS]
 
@@ -62,17 +68,41 @@ class _Daemon(Daemon):
             raise manager_refusal(error.status, str(error), await self.info()) from error
 
 
+def _recorded() -> list[tuple[str, str, Any]]:
+    """Return the method, route and body of real clients' requests, and each route without a body."""
+    found = {(method, path, "null") for method, path, _ in _ROUTES}
+    for file in GOLDEN.glob("*.json"):
+        for exchange in json.loads(file.read_bytes()):
+            sent = exchange["request"]
+            _, path = split(sent["path"].partition("?")[0])
+            handler, name = find_handler(sent["method"], path) or (None, "")
+            if handler in ROUTES.values() and isinstance(sent.get("body"), dict):
+                route = path.replace(f"/{name}/", "/{name}/")
+                body = re.sub(r'"Target": "[^"/]*"', '"Target": "net"', json.dumps(sent["body"]))
+                found.add((sent["method"], route, body))
+    return [(method, path, json.loads(body)) for method, path, body in sorted(found)]
+
+
+_REQUESTS: Final = _recorded()
+
+
 def request(data: bytes) -> None:
-    """The first byte chooses the request."""
+    """The first byte chooses a request, and the others change it."""
     manager = rpc.manager()
-    source = Source(data, rpc.TEXTS)
-    method, path, handler = _ROUTES[source.byte() % len(_ROUTES)]
+    source = Source(data, (*rpc.TEXTS, *JSON_TEXTS))
+    method, path, valid = _REQUESTS[source.byte() % len(_REQUESTS)]
+    handler = ROUTES[method, path]
     name = source.text() if "{name}" in path else ""
-    query = {}
-    while choice := source.byte() & 7:
-        value = source.text() if choice else json.dumps(source.json(("name", "id", "label")))
-        query[QUERY[choice - 1]] = value
-    body = json.dumps(source.json(KEYS)).encode()
+    query = {"version": str(manager.store.view.services.require(rpc.SERVICE).meta.version.index)}
+    if choice := source.byte() & 15:
+        if choice <= len(QUERY):
+            query[QUERY[choice - 1]] = source.text()
+        else:
+            filters = {FILTERS[source.byte() % len(FILTERS)]: [source.text()]}
+            query["filters"] = json.dumps(source.change(filters, FILTERS))
+    if path.startswith("/services/") and valid:
+        valid = {**valid, "Name": "web" if name else "db"}  # only "web" exists
+    body = json.dumps(source.change(valid, KEYS)).encode()
 
     async def content() -> AsyncIterator[bytes]:
         yield body
@@ -151,8 +181,12 @@ def head(data: bytes) -> None:
 TARGETS: Final = (request, head)
 
 EXAMPLES: Final = {
+    "request": [
+        bytes([number, rpc.TEXTS.index("web") if "/services/{" in path else 0, 0, 0])
+        for number, (_, path, _) in enumerate(_REQUESTS)
+    ],
     "head": [
         b"GET /v1.41/containers/json?all=1 HTTP/1.1\r\nHost: docker\r\nConnection: keep-alive",
         b"POST /exec/x/start HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp",
-    ]
+    ],
 }

@@ -22,7 +22,7 @@ from agent.engines import driver
 from agent.engines.cni import requests, server
 from agent.networks import Networks
 from agent.runtime.spec import decode_spec, encode_spec, validate
-from fuzz.source import Source
+from fuzz.source import JSON_TEXTS, Source
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
 from swarm.diagnose.facts import ConnectionFacts, Question
@@ -153,7 +153,7 @@ def docker_plugin(data: bytes) -> None:
 
         group: Any = SimpleNamespace(create_task=create_task)
         made = driver.Driver(networks, joining=joining, settled=settled, group=group)
-        source = Source(data, TEXTS)
+        source = Source(data, (*TEXTS, *JSON_TEXTS))
         while choice := source.byte():
             name, valid = _DOCKER_CALLS[(choice - 1) % len(_DOCKER_CALLS)]
             request = source.change(valid, _DOCKER)
@@ -168,14 +168,15 @@ def docker_plugin(data: bytes) -> None:
 
 def cni(data: bytes) -> None:
     """A request of our CNI and netavark plugin."""
-    source = Source(data, (*_CNI_TEXTS, *TEXTS))
+    source = Source(data, (*_CNI_TEXTS, *TEXTS, *JSON_TEXTS))
     is_podman = source.byte() & 1
     names = ("CNI_COMMAND", "CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME", "CNI_ARGS")
     valid, content = _CNI_REQUESTS[is_podman]
     texts = [source.text() if source.byte() & 128 else each for each in valid]
     fields = zip(("1", "2") if is_podman else names, texts, strict=True)
     head = "\0".join(f"{name}={text}" for name, text in fields)
-    request = head.encode() + b"\0\0" + json.dumps(source.change(content, _CNI)).encode()
+    body = source.text() if source.byte() == 255 else json.dumps(source.change(content, _CNI))
+    request = f"{head}\0\0{body}".encode(errors="surrogatepass")
 
     async def use(networks: Networks) -> None:
         answer = await _attempt(server.CniServer(Path("/nowhere"), networks).answer(request))
@@ -225,9 +226,22 @@ def container(data: bytes) -> None:
             )
 
 
+def membership(data: bytes) -> None:
+    """The options with which a user of ``swarm.sock`` creates, joins or restores a swarm."""
+    source = Source(data, TEXTS)
+    with contextlib.suppress(SwarmError):
+        match source.byte() % 3:
+            case 0:
+                convert.init_options(source.fill(local_pb2.InitRequest()))
+            case 1:
+                convert.join_options(source.fill(local_pb2.JoinRequest()))
+            case _:
+                convert.restore_options(source.fill(local_pb2.RestoreRequest()))
+
+
 EXAMPLES: Final = {
     "docker_plugin": (b"\1\0\2\0\3\0\4\0\5\0\6\0\7",),
     "cni": (b"\0" * 8, b"\1" + b"\0" * 8),
 }
 
-TARGETS: Final = (docker_plugin, cni, question, container)
+TARGETS: Final = (docker_plugin, cni, question, container, membership)

@@ -1,4 +1,4 @@
-"""What strangers and nodes send to a manager's port 2377."""
+"""What strangers and nodes send to a manager's port 2377, and what it answers."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from unit.raft.test_raft_core import _core, _leader, _settle
+
+from agent.session.wire import assignments_untrusted, networks_untrusted, session_untrusted
 from fuzz.source import Source
 from manager.raft.codec import from_wire_untrusted
-from manager.raft.validation import find_fault
-from swarm.api.overswarm.v1 import raft_pb2
+from swarm.api.docker.swarmkit import dispatcher_pb2
+from swarm.api.overswarm.v1 import networks_pb2, raft_pb2
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.authority import csr_key_untrusted, new_key_and_csr, new_root
 from swarm.identity.certs import Identity, PeerIdentity, Role, certificates_untrusted, identity_of
@@ -52,11 +55,31 @@ def client_name(data: bytes) -> None:
 
 
 def raft_message(data: bytes) -> None:
+    """Messages to a leader or a follower, one after another."""
+    source = Source(data, ("c",))
+    core = _leader() if source.byte() & 1 else _core((1, 1), commit=1)
+    while source.byte():
+        wire = raft_pb2.RaftMessage(cluster="c", sender=2, to=1, term=1, incarnation=1)
+        with _refusals():
+            core.step(from_wire_untrusted(source.fill(wire)))
+        core.tick()
+        _settle(core)
+
+
+def answer(data: bytes) -> None:
+    """What a manager sends to a node on its streams."""
+    source = Source(data)
     with _refusals():
-        find_fault(from_wire_untrusted(Source(data).fill(raft_pb2.RaftMessage())))
+        match source.byte() % 3:
+            case 0:
+                session_untrusted(source.fill(dispatcher_pb2.SessionMessage(session_id="s")))
+            case 1:
+                assignments_untrusted(source.fill(dispatcher_pb2.AssignmentsMessage()))
+            case _:
+                networks_untrusted(source.fill(networks_pb2.WatchNetworksResponse()))
 
 
-TARGETS: Final = (certificate_request, certificate, token, client_name, raft_message)
+TARGETS: Final = (certificate_request, certificate, token, client_name, raft_message, answer)
 
 
 def _examples() -> Mapping[str, list[bytes]]:

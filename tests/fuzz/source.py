@@ -6,7 +6,8 @@ chooses fields and values instead, and all its input reaches our code.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import copy
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -25,6 +26,9 @@ TEXTS: Final = (
     *("com.docker.network.driver.overlay.vxlanid_list", "4096,4097", "encrypted", "overswarm.scheduler"),
 )  # fmt: skip
 """Texts that mean something somewhere, or should not."""
+
+JSON_TEXTS: Final = ("\ud800", "[" * 2000)
+"""JSON can contain half a character, which protobuf cannot. It can also be nested too deeply."""
 
 _LIMITS: Final[Mapping[int, tuple[int, int]]] = {
     **dict.fromkeys((FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_ENUM), (-(1 << 31), (1 << 31) - 1)),
@@ -125,20 +129,41 @@ class Source:
                     self._key(keys): self.json(keys, depth + 1) for _ in range(1 + (choice >> 3))
                 }
 
-    def change(self, value: Any, keys: Sequence[str], depth: int = 0) -> Any:
-        """Return a valid JSON value with some parts replaced. At the end of the input, nothing is."""
-        choice = self.byte()
-        if choice < 128:
-            return value
-        if choice < 160 or not isinstance(value, dict | list):
-            return self.json(keys, depth)
-        if isinstance(value, list):
-            return [self.change(each, keys, depth + 1) for each in value]
-        return {key: self.change(each, keys, depth + 1) for key, each in value.items()}
+    def change(self, value: Any, keys: Sequence[str]) -> Any:
+        """Return a copy of a JSON value with some parts replaced or added, until a byte is zero."""
+        root = [copy.deepcopy(value)]
+        while choice := self.byte():
+            places = list(_places(root))
+            parent, key = places[self.byte() % len(places)]
+            if choice >= 192 and isinstance(parent, dict):
+                key = self._key(keys)
+            parent[key] = self.json(keys) if choice >= 128 else self._like(parent[key])
+        return root[0]
+
+    def _like(self, value: Any) -> Any:
+        """Return another value of the same type, which gets past type checks."""
+        match value:
+            case bool():
+                return not value
+            case int():
+                return self.number()
+            case list():
+                return copy.deepcopy(value[:2]) + copy.deepcopy(value[:1]) or [self.text()]
+            case dict():
+                return {**value, self.text(): self.text()}
+        return self.text()
 
     def _key(self, keys: Sequence[str]) -> str:
         choice = self.byte() << 8 | self.byte()
         return keys[choice % len(keys)] if choice < 1 << 15 else self.text()
+
+
+def _places(parent: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield every object or list in a JSON value, once with each of its keys."""
+    if isinstance(parent, dict | list):
+        for key in parent if isinstance(parent, dict) else range(len(parent)):
+            yield parent, key
+            yield from _places(parent[key])
 
 
 def encode(message: Message) -> bytes:

@@ -25,9 +25,10 @@ def test_bad_input_is_refused(target: Callable[[bytes], None]) -> None:
     name = module.__name__.rpartition(".")[2]
     for path in sorted((FINDINGS / f"{name}.{target.__name__}").glob("*")):
         target(path.read_bytes())
-    for example in getattr(module, "EXAMPLES", {}).get(target.__name__, ()):
+    examples = getattr(module, "EXAMPLES", {}).get(target.__name__, ())
+    for example in examples:
         target(example)
-        for _ in range(30):
+        for _ in range(min(30, 200 // len(examples))):
             damaged = bytearray(example)
             damaged[rng.randrange(len(damaged))] = rng.randrange(256)
             target(bytes(damaged))
