@@ -12,7 +12,7 @@ import signal
 import sys
 from argparse import Namespace
 from pathlib import Path
-from typing import NoReturn
+from typing import Final, NoReturn
 
 import structlog
 import uvloop
@@ -30,12 +30,16 @@ from swarm.identity.unlock import format_unlock_key, parse_unlock_key
 from swarm.notify import Notifier
 from swarm.resident import imported
 
+SWITCH_SECONDS: Final = 0.001
+"""How long Raft's thread waits for a busy main thread. It does so after every system call."""
+
 log = structlog.get_logger("manager")
 
 
 def main(options: Namespace, front: Front) -> int:
     """Run until SIGTERM or SIGINT; return the exit code. ``manager/__main__.py`` defines the options."""
     imported()
+    sys.setswitchinterval(SWITCH_SECONDS)
     notifier = Notifier.from_environment()
     try:
         unlock_key = parse_unlock_key(sys.stdin.readline()) if options.unlock else None

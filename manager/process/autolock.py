@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from manager.cluster.changes import ChangeFeed
 from manager.cluster.cluster import unlock_key
-from manager.replication import Log
+from manager.replication import DroppedError, Log, QuorumLostError
 from manager.store import Store
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import Cluster
+
+RETRY_SECONDS: Final = 0.5
 
 
 class Autolock:
@@ -35,11 +38,23 @@ class Autolock:
         changes = ChangeFeed(self._store, Cluster)
         while True:
             await changes.next()
+            while not await self.try_apply():  # noqa: ASYNC110  # each attempt asks the leader
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def try_apply(self) -> bool:
+        """Call :meth:`apply`; return False if no leader confirms a change."""
+        try:
             await self.apply()
+        except (QuorumLostError, DroppedError):
+            return False
+        return True
 
     async def apply(self) -> None:
         """Lock, unlock or change the key as the cluster object says."""
         async with self._applying:
+            if any(unlock_key(each) != self.key for each in self._store.view.clusters.all()):
+                # A new manager replays the log, and must not follow what the cluster said long ago.
+                await self._replication.read_barrier()
             for cluster in self._store.view.clusters.all():
                 key = unlock_key(cluster)
                 await self._replication.lock(self.key, key)

@@ -10,7 +10,7 @@ from typing import Final
 
 import structlog
 
-from manager.raft import RaftNode
+from manager.raft import RaftThread
 from manager.replication import NotLeaderError
 from swarm.errors import InvariantError, SwarmError
 
@@ -22,7 +22,7 @@ RETRY_SECONDS: Final = 0.5
 log = structlog.get_logger(__name__)
 
 
-async def promote_learners(raft: RaftNode) -> None:
+async def promote_learners(raft: RaftThread) -> None:
     """Make voters of all learners as soon as they have caught up, until cancelled."""
     changed = asyncio.Event()
     unsubscribe = raft.on_status(lambda _: changed.set())

@@ -9,13 +9,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-import grpc.aio
-
 from manager.config import ManagerConfig, Mode
 from manager.etcd import EtcdAccess, EtcdLog, EtcdState, check_etcd, create_log
 from manager.process.join import JoinedGroup, has_ended
 from manager.process.leadership import Duty
 from manager.process.learners import promote_learners
+from manager.process.raft_links import RaftReceiver, open_stream
 from manager.process.raft_state import (
     create_raft_state,
     new_identity,
@@ -23,7 +22,14 @@ from manager.process.raft_state import (
     remove_raft_state,
     restore_raft_state,
 )
-from manager.raft import RaftMembership, RaftNode, RaftNodeConfig, RaftStorage, RaftTransport
+from manager.raft import (
+    RaftMembership,
+    RaftNode,
+    RaftNodeConfig,
+    RaftStorage,
+    RaftThread,
+    RaftTransport,
+)
 from manager.replication import Log, LogIdentity, LogMember, SavedState, StateMachine
 from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
 from swarm.files import read_texts
@@ -36,7 +42,7 @@ class OpenedLog:
 
     log: Log
     identity: LogIdentity
-    transport: RaftTransport | None = None
+    receiver: RaftReceiver | None = None
     """Receives the messages of other managers."""
     duties: tuple[Duty, ...] = field(default=())
     """What the leader does for the log."""
@@ -100,10 +106,11 @@ class LogOpener:
         transport = RaftTransport(
             raft_id=identity.raft_id,
             addr=config.advertise_addr,
-            channel=self._connect,
+            connect=partial(open_stream, self._dialer, asyncio.get_running_loop()),
             addresses=addresses or {},
         )
-        node = RaftNode(
+        create_node = partial(
+            RaftNode,
             config=RaftNodeConfig(
                 cluster_id=identity.cluster_id,
                 raft_id=identity.raft_id,
@@ -114,12 +121,16 @@ class LogOpener:
                 snapshot_entries=config.snapshot_interval,
             ),
             storage=storage,
-            machine=self._machine,
             transport=transport,
             rng=self._rng,
         )
-        duties = (partial(promote_learners, node),)
-        return OpenedLog(log=node, identity=identity, transport=transport, duties=duties)
+        raft = RaftThread(self._machine, lambda machine: create_node(machine=machine))
+        return OpenedLog(
+            log=raft,
+            identity=identity,
+            receiver=RaftReceiver(raft, transport),
+            duties=(partial(promote_learners, raft),),
+        )
 
     def _load_etcd(self, unlock_key: bytes | None) -> EtcdState:
         state = EtcdState.load(self._directory, unlock_key)
@@ -160,6 +171,3 @@ class LogOpener:
             force_new_group=self._config.force_new_cluster,
         )
         return OpenedLog(log=log, identity=state.identity)
-
-    async def _connect(self, addr: str) -> grpc.aio.Channel:
-        return self._dialer.channel(addr)

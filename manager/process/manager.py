@@ -228,7 +228,7 @@ class Manager:
         credentials = await certificate.load()
         trusting = certificate.with_trusted_roots(credentials)
         self._dialer.reload(trusting)
-        await autolock.apply()
+        await autolock.try_apply()
 
         client = StoreClient(store=self.store, read_barrier=replication.read_barrier)
         dispatcher = Dispatcher(self.store, self.managers, self.clock, self._rng)
@@ -241,7 +241,7 @@ class Manager:
         services = manager_services(
             client,
             replication=replication,
-            transport=opened.transport,
+            raft=opened.receiver,
             dispatcher=dispatcher,
             clock=self.clock,
             root=credentials.root_pem,
@@ -298,6 +298,9 @@ class Manager:
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(self._raise_fatal())
+            if opened.receiver is not None:
+                path = server_socket(self._control_socket.parent, Server.RAFT)
+                group.create_task(opened.receiver.run(path, remotely))
             group.create_task(record_key_age(self.store, self._key_age))
             group.create_task(autolock.run())
             group.create_task(self._update_listener(listener))

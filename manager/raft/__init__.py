@@ -7,13 +7,15 @@ Bridging Theory and Practice" (2014). Why this is our own implementation: ``docs
 - ``core`` is the algorithm, without I/O. ``leader``, ``log``, ``membership``, ``progress``,
   ``snapshots`` and ``validation`` are its parts.
 - ``messages``, ``ready``, ``events`` and ``config`` contain its data types and limits.
-- ``node`` runs the core, with ``storage`` and ``keys`` (the disk), ``transport`` and ``codec`` (gRPC).
+- ``node`` runs the core, with ``storage`` and ``keys`` (the disk), ``transport``, ``codec`` and ``streams``
+  (the network).
+- ``thread`` runs the node apart from the rest of the manager.
 
 How to use it::
 
     storage = RaftStorage.create(directory, LogIdentity(...))     # or .open(directory)
-    transport = RaftTransport(raft_id=..., addr=..., channel=dial)
-    node = RaftNode(config=..., storage=storage, machine=store, transport=transport, rng=rng)
+    transport = RaftTransport(raft_id=..., addr=..., connect=open_stream)
+    node = RaftThread(store, lambda machine: RaftNode(machine=machine, storage=storage, transport=transport, ...))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())                # until cancelled
         await node.ready()
@@ -46,6 +48,7 @@ from manager.raft.membership import RaftMembership
 from manager.raft.messages import RaftSnapshot
 from manager.raft.node import RaftNode, RaftStatus
 from manager.raft.storage import DATABASE, KEY_FILE, RaftStorage
+from manager.raft.thread import RaftThread
 from manager.raft.transport import RaftTransport
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 
@@ -67,6 +70,7 @@ __all__ = [
     "RaftSnapshot",
     "RaftStatus",
     "RaftStorage",
+    "RaftThread",
     "RaftTransport",
     "StateLostError",
     "StorageError",

@@ -79,8 +79,8 @@ class RaftStatus(LogStatus):
     """
 
     role: RaftRole
-    commit_index: int
-    applied_index: int
+    settled: bool
+    """False while a new leader has not applied all commands of earlier leaders."""
     outage: str = NO_LEADER
 
 
@@ -123,8 +123,7 @@ class RaftNode:
         """When a delay was last reported, and how long it was."""
         self._rejections: Counter[RaftRejectReason] = Counter()
         self._callbacks: dict[Callable[[RaftStatus], None], None] = {}
-        self._reported: tuple[Any, ...] = ()
-        """The last status that the callbacks got, as far as they care."""
+        self._reported: RaftStatus | None = None
 
     # Running ------------------------------------------------------------------------------------
 
@@ -235,9 +234,9 @@ class RaftNode:
                 # The process or the machine was suspended. Do not catch up on missed ticks: the
                 # leader's messages could not arrive between them, so they would end in an election.
                 due = loop.time()
-            before = time.thread_time()
+            before = time.process_time()
             await asyncio.sleep(max(delay, 0))
-            self._report_delay(loop.time(), loop.time() - due, time.thread_time() - before)
+            self._report_delay(loop.time(), loop.time() - due, time.process_time() - before)
             core.tick()
             self._wake.set()
             remaining -= core.removed
@@ -247,7 +246,7 @@ class RaftNode:
     def _report_delay(self, now: float, seconds: float, busy: float) -> None:
         """Warn if Raft does not run in time; repeat it if that gets worse, or after a minute.
 
-        ``busy`` is the CPU time that this thread has used since the last tick. If it is much less, other programs had
+        ``busy`` is the CPU time that this process has used since the last tick. If it is much less, other programs had
         the CPU.
         """
         reported, longest = self._longest_delay
@@ -281,7 +280,7 @@ class RaftNode:
             self._handle_event(core, event)
         if self._is_snapshot_due(core):
             self._snapshot_due.set()
-        self._report_status(core)
+        self._report_status()
         self._wake_waiting()
         return bool(ready.committed or ready.restore)
 
@@ -364,15 +363,13 @@ class RaftNode:
             self._snapshot_due.clear()
             self._wake.set()
 
-    def _report_status(self, core: RaftCore) -> None:
-        members = core.log.membership.members
-        current = (core.role, core.term, core.leader_id, members)
-        if current == self._reported:
-            return
-        if not self._reported or self._reported[3] != members:
-            self._transport.update_members(members)
-        self._reported = current
+    def _report_status(self) -> None:
         status = self.status
+        if status == self._reported:
+            return
+        if self._reported is None or self._reported.members != status.members:
+            self._transport.update_members(status.members)
+        self._reported = status
         for callback in tuple(self._callbacks):
             callback(status)
 
@@ -466,15 +463,6 @@ class RaftNode:
             await self._next_round()
         return core.leader_id
 
-    def quorum(self, managers: int) -> int:
-        """See :meth:`manager.replication.Log.quorum`."""
-        return managers // 2 + 1
-
-    @property
-    def access(self) -> bytes:
-        """See :attr:`manager.replication.Log.access`."""
-        return b""
-
     async def lock(self, old: bytes | None, new: bytes | None) -> None:
         """See :meth:`manager.replication.Log.lock`."""
         await self.between_writes(partial(self._storage.lock, old, new))
@@ -496,14 +484,13 @@ class RaftNode:
             term=core.term,
             role=core.role,
             leader_id=core.leader_id,
-            commit_index=core.log.commit,
-            applied_index=core.log.applied,
+            settled=_settled(core),
             members=core.log.membership.members,
             active=frozenset(core.leader.active_members() if core.leader else ()),
         )
 
     def on_status(self, callback: Callable[[RaftStatus], None]) -> Callable[[], None]:
-        """Call back when the role, term, leader or members change. Returns how to unsubscribe."""
+        """Call back when the status changes. Returns how to unsubscribe."""
         self._callbacks[callback] = None
 
         def unsubscribe() -> None:

@@ -1,4 +1,4 @@
-"""Raft messages over gRPC: one outgoing stream to every other manager, and one incoming from each.
+"""Raft messages between managers: one outgoing stream to every other manager, and one incoming from each.
 
 Nothing here waits for a slow peer. Each peer has a limited queue and its own task. Messages that do
 not fit or cannot be delivered are dropped and reported; Raft repeats what it needs.
@@ -13,13 +13,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
-import grpc
 import structlog
 
 from manager.raft.codec import from_wire_untrusted, to_wire
 from manager.raft.messages import Append, Body, RaftMessage, SnapshotChunk
 from manager.replication import LogMember
-from swarm.api.overswarm.v1 import raft_pb2, raft_pb2_grpc
+from swarm.api.overswarm.v1 import raft_pb2
 from swarm.errors import SwarmError, UnavailableError, WireError
 
 log = structlog.get_logger("manager.raft.transport")
@@ -43,8 +42,11 @@ RETRY_SECONDS = (0.1, 0.5)
 """First and longest delay before a peer is called again. The delay doubles in between, and ends when
 the peer is heard from."""
 
-ChannelFactory: TypeAlias = Callable[[str], Awaitable[grpc.aio.Channel]]
-"""Opens a channel to a manager's host:port, with this node's certificate."""
+Write: TypeAlias = Callable[[raft_pb2.RaftMessage], Awaitable[None]]
+"""Sends a message. Raises a SwarmError or an OSError if the stream has ended."""
+
+Connect: TypeAlias = Callable[[str], contextlib.AbstractAsyncContextManager[Write]]
+"""Opens a stream to a manager's host:port."""
 
 
 @dataclass(slots=True, eq=False)
@@ -95,7 +97,7 @@ class RaftTransport:
         *,
         raft_id: int,
         addr: str,
-        channel: ChannelFactory,
+        connect: Connect,
         addresses: Mapping[int, str] | None = None,
     ) -> None:
         """Create a transport; ``run`` starts it.
@@ -103,13 +105,13 @@ class RaftTransport:
         Args:
             raft_id: this member.
             addr: host:port where the others reach this member.
-            channel: opens channels; the transport closes them.
+            connect: opens streams.
             addresses: other managers' addresses, for a new member that does not have the membership
                 yet.
         """
         self._raft_id = raft_id
         self._addr = addr
-        self._channel = channel
+        self._connect = connect
         self._addresses: dict[int, str] = dict(addresses or {})
         """Of managers outside the membership: new and removed ones."""
         self._members: Mapping[int, LogMember] = {}
@@ -191,7 +193,7 @@ class RaftTransport:
         next message, maybe a vote, then goes to a new stream without delay.
         """
         clock = asyncio.get_running_loop().time
-        delay = RETRY_SECONDS[0]
+        delay, reason = RETRY_SECONDS[0], ""
         while True:
             await peer.first()
             opened = clock()
@@ -203,8 +205,11 @@ class RaftTransport:
                         await write(await peer.first())
                         peer.remove_first()
                         written = True
-            except (grpc.RpcError, SwarmError, OSError, asyncio.InvalidStateError) as error:
-                log.debug("peer.lost", peer=f"{peer.raft_id:x}", addr=peer.addr, error=str(error))
+            except (SwarmError, OSError) as error:
+                # Say once why a manager cannot be reached, not at every attempt.
+                report = log.debug if written or str(error) == reason else log.warning
+                reason = str(error)
+                report("peer.lost", peer=f"{peer.raft_id:x}", addr=peer.addr, error=reason)
             if written and clock() - opened >= STABLE_SECONDS:
                 continue
             if written:
@@ -223,29 +228,25 @@ class RaftTransport:
         self, peer: RaftPeer
     ) -> AsyncIterator[Callable[[RaftMessage], Awaitable[None]]]:
         """Open a stream to a peer, and return how to write to it."""
-        async with asyncio.timeout(WRITE_SECONDS):
-            channel = await self._channel(peer.addr)
-        async with channel:
-            call = raft_pb2_grpc.RaftStub(channel).Messages()
+        async with contextlib.AsyncExitStack() as stack:
+            async with asyncio.timeout(WRITE_SECONDS):
+                send = await stack.enter_async_context(self._connect(peer.addr))
             reply_to = self._addr
 
             async def write(message: RaftMessage) -> None:
                 nonlocal reply_to
                 async with asyncio.timeout(WRITE_SECONDS):
-                    await call.write(to_wire(message, reply_to=reply_to))
+                    await send(to_wire(message, reply_to=reply_to))
                 reply_to = ""
 
-            try:
-                yield write
-            finally:
-                call.cancel()
+            yield write
 
     # Incoming streams -----------------------------------------------------------------------------
 
     async def handle_stream(
         self, messages: AsyncIterator[raft_pb2.RaftMessage], node_id: str | None
-    ) -> raft_pb2.RaftStreamEnd:
-        """Serve ``overswarm.v1.Raft/Messages`` until the other manager ends the stream.
+    ) -> None:
+        """Deliver messages until the other manager ends the stream.
 
         Args:
             messages: the stream.
@@ -258,18 +259,13 @@ class RaftTransport:
         stream = object()
         try:
             async for wire in messages:
-                try:
-                    running = self.receive(wire, node_id, stream)
-                except WireError as error:
-                    log.warning(
-                        "message.rejected", reason="malformed", caller=node_id, error=str(error)
-                    )
-                    raise
-                if not running:
+                if not self.receive(wire, node_id, stream):
                     raise UnavailableError("this manager is not ready")
+        except WireError as error:
+            log.warning("message.rejected", reason="malformed", caller=node_id, error=str(error))
+            raise
         finally:
             self.end_incoming(stream)
-        return raft_pb2.RaftStreamEnd()
 
     def receive(self, wire: raft_pb2.RaftMessage, node_id: str | None, stream: object) -> bool:
         """Deliver an incoming message. Return False if this member does not run.

@@ -1,4 +1,4 @@
-"""Managers join and leave the group of managers, and exchange the messages of Raft.
+"""Managers join and leave the group of managers.
 
 Docker's managers are rejected, because they use another replication protocol.
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -22,7 +22,6 @@ from manager.raft import (
     MAX_VOTERS,
     ConfChangeRejectedError,
     ConfChangeRejection,
-    RaftTransport,
 )
 from manager.replication import Log, LogMember, NotLeaderError
 from manager.rpc.access import Caller
@@ -31,7 +30,6 @@ from manager.rpc.log_access import check_not_moving
 from manager.rpc.requests import StoreClient, retry_quorum_check
 from swarm.api.docker.swarmkit import membership_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.api.overswarm.v1 import raft_pb2
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -187,18 +185,6 @@ class RaftMembership:
                 ),
             )
         return response
-
-
-class RaftMessages:
-    """Handler of ``overswarm.v1.Raft``: passes the messages of other managers to the Raft node."""
-
-    def __init__(self, transport: RaftTransport) -> None:
-        self._transport = transport
-
-    async def Messages(
-        self, request: AsyncIterator[raft_pb2.RaftMessage], caller: Caller
-    ) -> raft_pb2.RaftStreamEnd:
-        return await self._transport.handle_stream(request, caller.node_id)
 
 
 def _address_untrusted(addr: str, caller_address: str) -> str:

@@ -8,7 +8,6 @@ from typing import Any
 
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.raft import RaftTransport
 from manager.replication import Log
 from manager.rpc.attachments import ResourceAllocator
 from manager.rpc.backups import Backups
@@ -20,7 +19,7 @@ from manager.rpc.health import DockerHealth, with_standard_services
 from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
 from manager.rpc.networks import AttachableNetworks, Networks
-from manager.rpc.raft import RaftMembership, RaftMessages
+from manager.rpc.raft import RaftMembership
 from manager.rpc.requests import StoreClient
 from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService
@@ -49,7 +48,7 @@ def manager_services(
     client: StoreClient,
     *,
     replication: Log,
-    transport: RaftTransport | None,
+    raft: object | None,
     dispatcher: Dispatcher,
     clock: Clock,
     root: bytes,
@@ -83,7 +82,7 @@ def manager_services(
         (backup_pb2, "Backups", Backups(client)),
         (diagnostics_pb2, "Diagnostics", Diagnostics(client)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
-        (raft_pb2, "Raft", transport and RaftMessages(transport)),
+        (raft_pb2, "Raft", raft),
     )
     services = [
         RpcService(descriptor=module.DESCRIPTOR.services_by_name[name], handler=handler)

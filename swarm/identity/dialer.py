@@ -59,6 +59,9 @@ CHANNEL_OPTIONS: Final[dict[str, int | str]] = {
     "grpc.max_receive_message_length": (1 << 31) - 1,
 }
 
+_NO_ROOT: Final = "no root CA is known yet to verify a manager with"
+_DIAL_ERRORS: Final = (OSError, ValueError, CertificateError)  # ValueError: IDNA rejects the name
+
 log = structlog.get_logger(__name__)
 
 ChannelOption: TypeAlias = tuple[str, int | str]
@@ -146,7 +149,7 @@ class TlsDialer:
         if self._stopped:
             raise UnavailableError(f"not connecting to {target}: this process is stopping")
         if server_name is not None and self._context is None:
-            raise PreconditionError("no root CA is known yet to verify a manager with")
+            raise PreconditionError(_NO_ROOT)
         split_target(target)
         route = self._routes.get((target, server_name))
         if route is None:
@@ -160,6 +163,19 @@ class TlsDialer:
                 self._start(self._group, route)
         route.last_used = next(self._counter)
         return f"unix:{route.path}"
+
+    async def connect(self, target: str, protocol: str) -> TlsConnection:
+        """Connect to a manager without gRPC, and offer it an ALPN protocol. Any thread may call this.
+
+        Raises:
+            DialError: the connection failed.
+            PreconditionError: there are no roots to verify a manager with.
+        """
+        try:
+            return await self._connect(target, MANAGER_NAME, protocol)
+        except _DIAL_ERRORS as error:
+            fault = classify(error)
+            raise DialError(fault, explain(fault, target, MANAGER_NAME, error)) from error
 
     def forget(self, target: str) -> None:
         """Close all connections to a manager, and the sockets that lead to it."""
@@ -246,29 +262,37 @@ class TlsDialer:
 
     async def _dial(self, route: _Route) -> TlsConnection | None:
         """Connect to a manager; on failure record the error and return None."""
-        context = unverified_context() if route.server_name is None else self._context
-        credentials = self._credentials
         try:
-            try:
-                return await _connect_tls(route, context)
-            except ssl.SSLCertVerificationError as error:
-                if not is_self_signed(error) or credentials is None or route.server_name is None:
-                    raise
-            # During a root rotation OpenSSL mistakes the manager's intermediate certificate for a self-signed one, so
-            # verify the chain ourselves.
-            remote = await _connect_tls(route, unverified_context(credentials))
-            try:
-                check_server(remote.session, credentials, route.server_name, datetime.now(UTC))
-            except BaseException:
-                remote.abort()
-                raise
-        except (
-            OSError,
-            ValueError,
-            CertificateError,
-        ) as error:  # ValueError: IDNA rejects the name
+            return await self._connect(route.target, route.server_name)
+        except _DIAL_ERRORS as error:
             self._failed(route, error)
             return None
+
+    async def _connect(
+        self, target: str, server_name: str | None, *protocols: str
+    ) -> TlsConnection:
+        credentials, context = self._credentials, self._context
+        if server_name is None:
+            return await _connect_tls(target, None, unverified_context())
+        if credentials is None or context is None:
+            raise PreconditionError(_NO_ROOT)
+        if protocols:
+            context = client_context(credentials, *protocols)
+        try:
+            return await _connect_tls(target, server_name, context)
+        except ssl.SSLCertVerificationError as error:
+            if not is_self_signed(error):
+                raise
+        # During a root rotation OpenSSL mistakes the manager's intermediate certificate for a self-signed one, so
+        # verify the chain ourselves.
+        remote = await _connect_tls(
+            target, server_name, unverified_context(credentials, *protocols)
+        )
+        try:
+            check_server(remote.session, credentials, server_name, datetime.now(UTC))
+        except BaseException:
+            remote.abort()
+            raise
         return remote
 
     def _failed(self, route: _Route, error: Exception) -> None:
@@ -290,10 +314,11 @@ def _channel(
     return grpc.aio.insecure_channel(unix_target, options=list(merged.items()))
 
 
-async def _connect_tls(route: _Route, context: ssl.SSLContext | None) -> TlsConnection:
-    assert context is not None  # noqa: S101  # checked when the route was opened
-    host, port = split_target(route.target)
-    remote = TlsConnection(context, server_side=False, server_name=route.server_name or host)
+async def _connect_tls(
+    target: str, server_name: str | None, context: ssl.SSLContext
+) -> TlsConnection:
+    host, port = split_target(target)
+    remote = TlsConnection(context, server_side=False, server_name=server_name or host)
     try:
         await remote.adopt(await _connect_tcp(host, port))
         await remote.handshake(HANDSHAKE_TIMEOUT)

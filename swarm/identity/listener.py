@@ -56,7 +56,7 @@ from swarm.identity.sockets import (
     serve,
     split_target,
 )
-from swarm.identity.tls import TlsFault, classify, server_context
+from swarm.identity.tls import RAFT_PROTOCOL, TlsFault, classify, server_context
 from swarm.turns import Turns
 
 LOG_INTERVAL: Final = 10.0
@@ -72,12 +72,14 @@ log = structlog.get_logger(__name__)
 
 
 class Server(StrEnum):
-    """The gRPC servers of a manager, by who is connected to them."""
+    """The servers of a manager, by who is connected to them."""
 
     PUBLIC = "public"
     """Strangers: clients without a certificate, and removed nodes."""
     MEMBERS = "members"
     MANAGERS = "managers"
+    RAFT = "raft"
+    """Not gRPC: managers that ask for Raft's own protocol."""
 
 
 class CloseReason(StrEnum):
@@ -307,8 +309,10 @@ class TlsListener:
             self._reject(CloseReason.FULL, address)
             return
         self._members[client] = member
-        is_manager = peer.identity.role is Role.MANAGER
-        server = Server.MANAGERS if is_manager else Server.MEMBERS
+        server = Server.MEMBERS
+        if peer.identity.role is Role.MANAGER:
+            is_raft = client.session.selected_alpn_protocol() == RAFT_PROTOCOL
+            server = Server.RAFT if is_raft else Server.MANAGERS
         try:
             await self._relay(client, name, peer, server)
         finally:
@@ -339,7 +343,8 @@ class TlsListener:
             path = server_socket(self._directory, server)
             await upstream.adopt(await connect_unix(path, name=name))
         except OSError as error:
-            self._reject(CloseReason.UPSTREAM, peer.address, error)
+            if server is not Server.RAFT:  # which does not run yet while a manager joins
+                self._reject(CloseReason.UPSTREAM, peer.address, error)
             return
         if await relay(client, upstream, first_byte=self.limits.first_byte, lifetime=lifetime):
             self._reject(CloseReason.TIMEOUT, peer.address)

@@ -58,6 +58,8 @@ class RelayConnection(asyncio.Protocol):
         self._other: RelayConnection | None = None
         self._unsent: list[bytes] = []
         self._aborted = False
+        self._drained: asyncio.Event | None = None
+        """Exists while the write buffer is full."""
 
     async def adopt(self, sock: socket.socket) -> None:
         """Take over a connected socket.
@@ -95,6 +97,24 @@ class RelayConnection(asyncio.Protocol):
         if not self.transport.is_closing():
             self.transport.write(data)
 
+    def expect_nothing(self) -> None:
+        """Use the connection only for :meth:`send`. It ends when the peer closes it or sends anything."""
+        self.on_data = self.abort
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    async def send(self, data: bytes) -> None:
+        """Wait for room in the write buffer, and send data.
+
+        Raises:
+            ConnectionResetError: the connection is closed.
+        """
+        if self._drained is not None:
+            await self._drained.wait()
+        if self.transport.is_closing():
+            raise ConnectionResetError(errno.ECONNRESET, "the connection is closed")
+        self.write(data)
+
     def close(self) -> None:
         """Close the connection after its write buffer has been sent."""
         self.transport.close()
@@ -116,10 +136,12 @@ class RelayConnection(asyncio.Protocol):
         self._forward(data)
 
     def pause_writing(self) -> None:
+        self._drained = asyncio.Event()
         if self._other is not None and not self._other.transport.is_closing():
             self._other.transport.pause_reading()
 
     def resume_writing(self) -> None:
+        self._wake_sender()
         if self._other is not None and not self._other.transport.is_closing():
             self._other.transport.resume_reading()
 
@@ -128,6 +150,7 @@ class RelayConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.error = self.error or exc
+        self._wake_sender()
         if not self.closed.done():
             self.closed.set_result(None)
         if self.on_closed is not None:
@@ -136,6 +159,11 @@ class RelayConnection(asyncio.Protocol):
             self._other.close()
         # Without these cycles, the memory is freed at once.
         self._other = self.on_data = self.on_closed = None
+
+    def _wake_sender(self) -> None:
+        if self._drained is not None:
+            self._drained.set()
+            self._drained = None
 
     def _set_transport(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's does not inherit from it

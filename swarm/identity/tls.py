@@ -21,6 +21,9 @@ from cryptography import x509
 from swarm.errors import HostError
 from swarm.identity.certs import CertFault, CertificateError, Credentials, pem_of, verify_chain
 
+RAFT_PROTOCOL: Final = "overswarm-raft/1"
+"""ALPN name of the connections that carry Raft's messages instead of gRPC."""
+
 _TLS12_CIPHERS: Final = (
     "ECDHE-ECDSA-AES256-GCM-SHA384:ECDHE-RSA-AES256-GCM-SHA384:"
     "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:"
@@ -62,21 +65,23 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_OPTIONAL
     context.num_tickets = 0
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
-    return _configured(context, credentials)
+    return _configured(context, credentials, RAFT_PROTOCOL)
 
 
-def client_context(credentials: Credentials) -> ssl.SSLContext:
+def client_context(credentials: Credentials, *protocols: str) -> ssl.SSLContext:
     """The server's certificate and name are verified, and the node's own certificate is sent.
+
+    ``protocols`` are offered in addition to ``h2``.
 
     Raises:
         HostError: the credentials cannot be loaded.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.hostname_checks_common_name = False
-    return _configured(context, credentials)
+    return _configured(context, credentials, *protocols)
 
 
-def unverified_context(credentials: Credentials | None = None) -> ssl.SSLContext:
+def unverified_context(credentials: Credentials | None = None, *protocols: str) -> ssl.SSLContext:
     """The server is not verified, so the caller must do that.
 
     Raises:
@@ -85,13 +90,15 @@ def unverified_context(credentials: Credentials | None = None) -> ssl.SSLContext
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    return _configured(context, credentials)
+    return _configured(context, credentials, *protocols)
 
 
-def _configured(context: ssl.SSLContext, credentials: Credentials | None) -> ssl.SSLContext:
+def _configured(
+    context: ssl.SSLContext, credentials: Credentials | None, *protocols: str
+) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers(_TLS12_CIPHERS)
-    context.set_alpn_protocols(["h2"])
+    context.set_alpn_protocols([*protocols, "h2"])
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_COMPRESSION
     if credentials is None:
         return context

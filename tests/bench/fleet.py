@@ -219,8 +219,10 @@ class _Step:
                 "ms",
                 worst=max(probe) * 1000,
             ),
-            self._row("longest delay of Raft so far", longest * 1000, "ms"),
-            self._row("  CPU time of the manager in one", busy * 1000, "ms", goal="<= 100"),
+            self._row(
+                "longest delay of Raft, if above 100 ms", longest * 1000, "ms", goal="<= 100"
+            ),
+            self._row("  CPU time of the manager in one", busy * 1000, "ms"),
         ]
 
 

@@ -137,7 +137,7 @@ class Manager:
         services = manager_services(
             client,
             replication=log,
-            transport=None,
+            raft=None,
             dispatcher=dispatcher,
             clock=clock,
             root=b"",

@@ -25,8 +25,7 @@ def status(role: RaftRole, leader: int | None, term: int = 1) -> RaftStatus:
         term=term,
         role=role,
         leader_id=leader,
-        commit_index=1,
-        applied_index=1,
+        settled=True,
         members=MEMBERS,
         active=frozenset(),
     )

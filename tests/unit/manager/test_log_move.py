@@ -142,7 +142,7 @@ async def test_a_move_to_an_etcd_that_is_gone_can_be_given_up(three: Group, etcd
     assert "web" in await names(leader)
     await leader.network("after")
     # The others may still run, and must not take part here.
-    removed = leader.manager.replication._core.log.membership.removed
+    removed = leader.manager.replication._node._core.log.membership.removed
     assert removed == status.members.keys() - {status.id}
 
 

@@ -17,7 +17,7 @@ from support.manager_groups import Group, SwarmMaker, names, status, until
 from manager.clock import Clock
 from manager.process.manager import first_cause
 from manager.process.raft_state import mark_unusable
-from manager.raft import RaftLockedError, StateLostError, StorageError, is_locked
+from manager.raft import RaftLockedError, RaftThread, StateLostError, StorageError, is_locked
 from manager.replication import RemovedError
 from manager.rpc.raft import NEW_MEMBER, RAFT_ID_KEY
 from swarm.api.docker.swarmkit import (
@@ -31,8 +31,9 @@ from swarm.api.docker.swarmkit import (
 )
 from swarm.contract import REQUEST_ID_KEY, VERSION_KEY
 from swarm.errors import UnavailableError
-from swarm.identity.certs import certificates_untrusted
+from swarm.identity.certs import Credentials, certificates_untrusted
 from swarm.identity.keystore import KeyStore, LockedError
+from swarm.identity.tls import RAFT_PROTOCOL
 from swarm.model import NodeRole, NodeState, Reachability
 
 pytestmark = pytest.mark.slow
@@ -347,6 +348,24 @@ class TestMembership:
         await moved.network("web")
 
 
+@only_raft
+@pytest.mark.parametrize("role", ["manager", "worker", "stranger"])
+async def test_only_managers_reach_raft(group: Group, role: str) -> None:
+    """Raft closes a stream with a malformed message silently; gRPC servers send their settings first."""
+    first = group.managers[0]
+    engine = first.engine("other", ours=True)
+    tokens = first.cluster.root_ca.join_tokens
+    await engine.join(tokens.manager if role == "manager" else tokens.worker)
+    credentials = engine.credentials
+    if role == "stranger":
+        credentials = Credentials(root_pem=credentials.root_pem)
+    connection = await engine.dialer(credentials).connect(first.target, RAFT_PROTOCOL)
+    connection.expect_nothing()
+    connection.write(bytes(4) if role == "manager" else b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+    await connection.closed
+    assert (connection.received == 0) is (role == "manager")
+
+
 class TestLock:
     @only_raft
     async def test_switching_on_locks_every_manager_under_new_data_keys(self, three: Group) -> None:
@@ -356,7 +375,7 @@ class TestLock:
         key = await autolock(three.followers[0], True)
         for manager in three.running:
             await until(lambda m=manager: is_locked(m.state_dir / "raft" / "raft.key"))
-            store = manager.manager.replication._storage
+            store = manager.manager.replication._node._storage
             await until(lambda s=store: len(s._keys.keys) == 1)
             assert before[manager].isdisjoint(store._keys.keys.values())
             await until(lambda m=manager: certificate_locked(m))
@@ -364,6 +383,26 @@ class TestLock:
         await restarted.stop()
         await restarted.start(unlock_key=key)
         await restarted.network("web")
+
+    @only_raft
+    async def test_a_new_manager_ignores_the_time_before_autolock(
+        self, group: Group, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """It replays the log, but never writes its keys unencrypted."""
+        for number in range(20):
+            await group.managers[0].network(f"n{number}")
+        await autolock(group.managers[0], True)
+        monkeypatch.setattr("manager.raft.core.MAX_APPLY_ENTRIES", 1)
+        keys, lock = [], RaftThread.lock
+
+        async def record(raft: RaftThread, old: bytes | None, new: bytes | None) -> None:
+            keys.append(new)
+            await lock(raft, old, new)
+
+        monkeypatch.setattr(RaftThread, "lock", record)
+        await group.add()
+        await until(lambda: keys)
+        assert None not in keys
 
     async def test_a_manager_joins_a_locked_swarm_locked(self, group: Group) -> None:
         key = await autolock(group.managers[0], True)
@@ -376,7 +415,7 @@ class TestLock:
 
 
 def data_keys(manager: Any) -> set[bytes]:
-    return set(manager.manager.replication._storage._keys.keys.values())
+    return set(manager.manager.replication._node._storage._keys.keys.values())
 
 
 def certificate_locked(manager: Any) -> bool:

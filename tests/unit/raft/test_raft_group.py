@@ -1,4 +1,4 @@
-"""Three managers with real disks and real gRPC streams, on unix sockets."""
+"""Three managers with real disks and real streams, on unix sockets."""
 
 from __future__ import annotations
 
@@ -9,10 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
-import grpc
 import pytest
 
 from manager.raft import transport as transport_module
@@ -22,7 +19,8 @@ from manager.raft.events import RaftRole
 from manager.raft.messages import Heartbeat, RaftMessage
 from manager.raft.node import RaftNode
 from manager.raft.storage import RaftStorage
-from manager.raft.transport import RaftTransport
+from manager.raft.streams import MAX_MESSAGE_BYTES, frame, read_untrusted
+from manager.raft.transport import RaftTransport, Write
 from manager.replication import (
     LogIdentity,
     LogMember,
@@ -30,8 +28,9 @@ from manager.replication import (
     QuorumLostError,
     RemovedError,
 )
-from swarm.api.overswarm.v1 import raft_pb2, raft_pb2_grpc
-from swarm.errors import SwarmError, WireError
+from swarm.api.overswarm.v1 import raft_pb2
+from swarm.errors import WireError
+from swarm.identity.relay import RelayConnection
 
 CONFIG = RaftNodeConfig(
     cluster_id="c1",
@@ -64,19 +63,37 @@ class _WordList:
         self.words = data.split(b",") if data else []
 
 
-class _Servicer(raft_pb2_grpc.RaftServicer):
-    def __init__(self, transport: RaftTransport) -> None:
-        self.transport = transport
+async def _listen(transport: RaftTransport, addr: str) -> Callable[[], Awaitable[None]]:
+    """Pass streams to a transport; return how to end them."""
+    tasks: list[asyncio.Task[None]] = []
 
-    async def Messages(self, request_iterator: Any, context: Any) -> raft_pb2.RaftStreamEnd:  # noqa: N802
-        try:
-            return await self.transport.handle_stream(request_iterator, None)
-        except SwarmError as error:
-            await context.abort(grpc.StatusCode[error.status], str(error))
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        tasks.append(asyncio.create_task(transport.handle_stream(read_untrusted(reader), None)))
+        tasks[-1].add_done_callback(lambda _: writer.close())
+
+    async def stop() -> None:
+        server.close()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    server = await asyncio.start_unix_server(accept, addr.removeprefix("unix:"))
+    return stop
 
 
-async def _dial(addr: str) -> grpc.aio.Channel:
-    return grpc.aio.insecure_channel(addr)
+@asynccontextmanager
+async def _dial(addr: str, opened: list[RelayConnection] | None = None) -> AsyncIterator[Write]:
+    connection = RelayConnection()
+    try:
+        await asyncio.get_running_loop().create_unix_connection(
+            lambda: connection, addr.removeprefix("unix:")
+        )
+        connection.expect_nothing()
+        if opened is not None:
+            opened.append(connection)
+        yield lambda message: connection.send(frame(message))
+    finally:
+        connection.abort()
 
 
 class _Manager:
@@ -105,7 +122,7 @@ class _Manager:
             addr=self.addr,
             bootstrap=bootstrap,
         )
-        transport = RaftTransport(raft_id=self.number, addr=self.addr, channel=_dial)
+        transport = RaftTransport(raft_id=self.number, addr=self.addr, connect=_dial)
         self.node = RaftNode(
             config=config,
             storage=storage,
@@ -113,16 +130,13 @@ class _Manager:
             transport=transport,
             rng=random.Random(self.number),
         )
-        server = grpc.aio.server()
-        raft_pb2_grpc.add_RaftServicer_to_server(_Servicer(transport), server)
-        server.add_insecure_port(self.addr)
-        await server.start()
+        close = await _listen(transport, self.addr)
         task = asyncio.ensure_future(self.node.run())
 
         async def stop() -> BaseException | None:
             task.cancel()
             (result,) = await asyncio.gather(task, return_exceptions=True)
-            await server.stop(None)
+            await close()
             return result
 
         self.task = task
@@ -267,7 +281,7 @@ def _heartbeat() -> raft_pb2.RaftMessage:
 
 
 def test_a_certificate_is_valid_for_its_own_manager_only() -> None:
-    transport = RaftTransport(raft_id=1, addr="unix:none", channel=_dial)
+    transport = RaftTransport(raft_id=1, addr="unix:none", connect=_dial)
     transport.update_members({2: LogMember(raft_id=2, node_id="n2", addr="unix:m2")})
     assert not transport.receive(_heartbeat(), "n2", None)
     with pytest.raises(WireError, match="speaks for"):
@@ -285,7 +299,7 @@ class _Reports:
 
 
 async def test_a_member_is_disconnected_when_its_last_stream_ends() -> None:
-    transport, tells = RaftTransport(raft_id=1, addr="unix:none", channel=_dial), _Reports()
+    transport, tells = RaftTransport(raft_id=1, addr="unix:none", connect=_dial), _Reports()
     transport.update_members({2: LogMember(raft_id=2, node_id="n2", addr="unix:m2")})
     running = asyncio.create_task(transport.run(tells.ignore, tells.ignore, tells.lost.append))
     await asyncio.sleep(0)
@@ -306,17 +320,10 @@ async def test_the_first_message_after_a_restart_arrives(
 ) -> None:
     """The old stream ended while there was nothing to send."""
     monkeypatch.setattr(transport_module, "STABLE_SECONDS", 0.0)
-    heard, calls = asyncio.Queue[RaftMessage](), list[Any]()
-
-    def capture(channel: grpc.aio.Channel) -> Any:
-        calls.append(stub(channel).Messages())
-        return SimpleNamespace(Messages=lambda: calls[-1])
-
-    stub = raft_pb2_grpc.RaftStub
-    monkeypatch.setattr(raft_pb2_grpc, "RaftStub", capture)
+    heard, opened = asyncio.Queue[RaftMessage](), list[RelayConnection]()
     tells, addr = _Reports(), f"unix:{tmp_path}/there.sock"
-    here = RaftTransport(raft_id=1, addr="unix:none", channel=_dial)
-    there = RaftTransport(raft_id=2, addr=addr, channel=_dial)
+    here = RaftTransport(raft_id=1, addr="unix:none", connect=partial(_dial, opened=opened))
+    there = RaftTransport(raft_id=2, addr=addr, connect=_dial)
     here.update_members({2: LogMember(raft_id=2, node_id="n2", addr=addr)})
     async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
         running = [
@@ -324,18 +331,15 @@ async def test_the_first_message_after_a_restart_arrives(
             tasks.create_task(there.run(heard.put_nowait, tells.ignore, tells.ignore)),
         ]
         for term in (1, 2, 3):
-            server = grpc.aio.server()
-            raft_pb2_grpc.add_RaftServicer_to_server(_Servicer(there), server)
-            server.add_insecure_port(addr)
-            await server.start()
+            close = await _listen(there, addr)
             await asyncio.sleep(0)
             word = Heartbeat(commit=0)
             here.send(
                 [RaftMessage(cluster="c1", sender=1, to=2, term=term, incarnation=1, body=word)]
             )
             assert (await heard.get()).term == term
-            await server.stop(None)
-            await calls[-1].code()  # until this side knows that the stream has ended
+            await close()
+            await opened[-1].closed  # until this side knows that the stream has ended
         for task in running:
             task.cancel()
 
@@ -354,11 +358,11 @@ async def test_a_dead_leader_is_replaced_within_an_election_timeout(
 
 
 @pytest.mark.slow
-async def test_malformed_streams_are_rejected(tmp_path: Path) -> None:
+@pytest.mark.parametrize("data", [bytes(4), b"\0\0\0\1\xff", (MAX_MESSAGE_BYTES + 1).to_bytes(4)])
+async def test_malformed_streams_are_rejected(tmp_path: Path, data: bytes) -> None:
     async with _group(tmp_path, 1) as managers:
-        async with grpc.aio.insecure_channel(managers[0].addr) as channel:
-            call = raft_pb2_grpc.RaftStub(channel).Messages(iter([raft_pb2.RaftMessage()]))
-            with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await call
-            assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        reader, writer = await asyncio.open_unix_connection(managers[0].addr.removeprefix("unix:"))
+        writer.write(data)
+        assert await reader.read() == b""
+        writer.close()
         await managers[0].node.propose(b"still here")

@@ -146,7 +146,7 @@ async def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
             await node.propose(b"one")
     async with _running(tmp_path) as (node, machine, _):
         assert machine.words == ["one"]
-        assert await node.read_barrier() == node.status.commit_index
+        assert await node.read_barrier() == node._running().log.commit
 
 
 async def test_the_only_member_leads_without_waiting_for_a_tick(tmp_path: Path) -> None:
@@ -225,7 +225,7 @@ async def test_snapshots_replace_the_log(tmp_path: Path) -> None:
     async with _running(tmp_path, config) as (node, machine, _):
         assert machine.words == [*words, "last"]
         assert machine.restored >= 10
-        assert await node.propose(b"more") == (node.status.applied_index, "more")
+        assert await node.propose(b"more") == (node._running().log.applied, "more")
 
 
 async def test_large_entries_cause_earlier_snapshots(tmp_path: Path) -> None:

@@ -1,0 +1,270 @@
+"""Runs a Raft node in a thread with its own event loop, so that no other work of the manager delays a heartbeat.
+
+The state machine and all callers stay in the main loop. The thread sends entries, changes of status and the results of
+calls to it through one queue, ``call_soon_threadsafe``. They therefore arrive in order: when a call returns, the state
+machine has applied everything that the node had applied by then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import structlog
+import uvloop
+
+from manager.raft.events import RaftRole
+from manager.raft.node import RaftNode, RaftStatus
+from manager.replication import DroppedError, QuorumLostError, StateMachine
+from swarm.errors import InvariantError, SwarmError, UnavailableError
+
+T = TypeVar("T")
+
+STUCK_SECONDS: Final = 5.0
+"""How often the main loop is checked, and how long it may take to answer."""
+
+log = structlog.get_logger("manager.raft")
+
+
+async def call_in(loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[T]]) -> T:
+    """Make a call in the event loop of another thread. It is cancelled with its caller."""
+
+    async def run() -> T:
+        return await call()
+
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), loop))
+
+
+class RaftThread:
+    """Implements :class:`manager.replication.Log` for the main loop. :class:`RaftNode` describes the calls.
+
+    Args:
+        machine: is only used in the main loop.
+        create_node: returns the node that drives a state machine.
+    """
+
+    def __init__(
+        self, machine: StateMachine, create_node: Callable[[StateMachine], RaftNode]
+    ) -> None:
+        self._main = asyncio.get_running_loop()
+        self._machine = _MachineProxy(machine, self._main)
+        self._node = create_node(self._machine)
+        self._node.on_status(self._send_status)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The thread's, while it accepts calls."""
+        self._started = asyncio.Event()
+        self._status: RaftStatus | None = None
+        self._callbacks: dict[Callable[[RaftStatus], None], None] = {}
+
+    async def run(self) -> None:
+        """Run until cancelled. When this ends, so has the thread."""
+        loop = self._loop = uvloop.new_event_loop()
+        stop = asyncio.Event()
+        with ThreadPoolExecutor(1, thread_name_prefix="raft") as thread:
+            ended = self._main.run_in_executor(thread, _run_loop, loop, stop)
+            self._started.set()
+            try:
+                await call_in(loop, self._run_node)
+            finally:
+                self._loop = None
+                loop.call_soon_threadsafe(stop.set)
+                while not ended.done():  # it may need the main loop to finish
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.wait([ended])
+
+    async def call(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Make a call in the thread.
+
+        Raises:
+            UnavailableError: the thread does not run, or has ended during the call.
+        """
+        if self._loop is None:
+            raise _not_running()
+        try:
+            result = await call_in(self._loop, call)
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            raise QuorumLostError("The manager stopped during the call.") from None
+        if self._machine.failure is not None:
+            raise _not_running() from self._machine.failure
+        return result
+
+    async def ready(self) -> None:
+        await self._started.wait()
+        await self.call(self._node.ready)
+
+    async def stop_gracefully(self) -> None:
+        with contextlib.suppress(UnavailableError):
+            await self.call(self._node.stop_gracefully)
+
+    async def propose(self, data: bytes) -> Any:
+        applied = await self.call(partial(self._propose, data, self.status))
+        return applied.result()
+
+    async def read_barrier(self) -> int:
+        return await self.call(self._node.read_barrier)
+
+    async def settled(self) -> None:
+        with contextlib.suppress(UnavailableError):
+            while not self.status.settled:
+                await self.call(self._node.settled)
+
+    async def add_member(self, *, raft_id: int, node_id: str, addr: str) -> None:
+        await self.call(partial(self._node.add_member, raft_id=raft_id, node_id=node_id, addr=addr))
+
+    async def promote(self, raft_id: int) -> None:
+        await self.call(partial(self._node.promote, raft_id))
+
+    async def update_member(self, *, raft_id: int, addr: str) -> None:
+        await self.call(partial(self._node.update_member, raft_id=raft_id, addr=addr))
+
+    async def remove(self, raft_id: int) -> None:
+        await self.call(partial(self._node.remove, raft_id))
+
+    async def transfer_leadership(self) -> int:
+        return await self.call(self._node.transfer_leadership)
+
+    async def lock(self, old: bytes | None, new: bytes | None) -> None:
+        await self.call(partial(self._node.lock, old, new))
+
+    def quorum(self, managers: int) -> int:
+        return managers // 2 + 1
+
+    @property
+    def access(self) -> bytes:
+        return b""
+
+    @property
+    def status(self) -> RaftStatus:
+        """The last status that the node has reported."""
+        if self._status is None or self._loop is None:
+            raise _not_running()
+        return self._status
+
+    def on_status(self, callback: Callable[[RaftStatus], None]) -> Callable[[], None]:
+        self._callbacks[callback] = None
+        return partial(self._callbacks.pop, callback, None)
+
+    def _set_status(self, new: RaftStatus) -> None:
+        old, self._status = self._status, new
+        if self._loop is not None and (old is None or _essence(old) != _essence(new)):
+            for callback in tuple(self._callbacks):
+                callback(new)
+
+    # In the thread --------------------------------------------------------------------------------
+
+    def _send_status(self, status: RaftStatus) -> None:
+        self._machine.send(partial(self._set_status, status))
+
+    async def _run_node(self) -> None:
+        """Run the node until it or the state machine fails."""
+        tasks = [
+            asyncio.create_task(each)
+            for each in (self._node.run(), self._machine.watch(), self._watch_main_loop())
+        ]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def _watch_main_loop(self) -> None:
+        """Pause Raft while the main loop is stuck, so that the others replace a leader that answers nobody."""
+        while True:
+            answered = threading.Event()
+            self._main.call_soon_threadsafe(answered.set)
+            await asyncio.sleep(STUCK_SECONDS)
+            if not answered.is_set():
+                log.warning("raft.paused", reason="the manager is stuck")
+                answered.wait()
+
+    async def _propose(self, data: bytes, seen: RaftStatus) -> Any:
+        """Propose a command, unless this manager has become the leader since the caller read the state."""
+        status = self._node.status
+        if status.role is RaftRole.LEADER and (seen.role, seen.term) != (status.role, status.term):
+            raise DroppedError("This manager has just become the leader; try again.")
+        return await self._node.propose(data)
+
+
+class _MachineProxy:
+    """The state machine as the thread sees it. Calls return at once, and the main loop carries them out.
+
+    Attributes:
+        failure: why the state machine cannot go on. All later calls fail with it.
+    """
+
+    def __init__(self, machine: StateMachine, main: asyncio.AbstractEventLoop) -> None:
+        self.failure: Exception | None = None
+        self._machine = machine
+        self._main = main
+        self._calls: list[Callable[[], None]] = []
+        self._failed: Future[None] = Future()
+        self._failed.set_running_or_notify_cancel()  # so that it cannot be cancelled
+
+    async def watch(self) -> None:
+        """Wait for a failure, and raise it."""
+        await asyncio.wrap_future(self._failed)
+
+    def apply(self, index: int, data: bytes) -> Future[Any]:
+        return self.send(partial(self._machine.apply, index, data), may_refuse=True)
+
+    def restore(self, index: int, data: bytes) -> None:
+        self.send(partial(self._machine.restore, index, data))
+
+    def capture(self) -> Callable[[], bytes]:
+        captured = self.send(self._machine.capture)
+        return lambda: captured.result()()  # noqa: PLW0108  # it must wait later, not now
+
+    def send(self, call: Callable[[], T], *, may_refuse: bool = False) -> Future[T]:
+        """Have the main loop make a call. With ``may_refuse``, a SwarmError only concerns the caller."""
+        result: Future[T] = Future()
+
+        def run() -> None:
+            if self.failure is not None:
+                result.set_exception(self.failure)
+                return
+            try:
+                result.set_result(call())
+            except Exception as error:  # noqa: BLE001  # raised in the thread
+                result.set_exception(error)
+                refused = isinstance(error, SwarmError) and not isinstance(error, InvariantError)
+                if not (refused and may_refuse):
+                    self.failure = error
+                    self._failed.set_exception(error)
+
+        if not self._calls:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._calls.append(run)
+        return result
+
+    def _flush(self) -> None:
+        """Send the calls of one round together. This runs before the result of any task can follow them."""
+        calls, self._calls = self._calls, []
+
+        def run() -> None:
+            for call in calls:
+                call()
+
+        self._main.call_soon_threadsafe(run)
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+    """Run an event loop until ``stop`` is set; then cancel its tasks and wait for them."""
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(stop.wait())
+
+
+def _essence(status: RaftStatus) -> object:
+    """Return the parts of a status that callbacks are told about."""
+    return status.role, status.term, status.leader_id, status.members
+
+
+def _not_running() -> UnavailableError:
+    return UnavailableError("The raft node does not run.")

@@ -1,0 +1,83 @@
+"""A Raft node in its own thread, with the state machine in the main loop."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from unit.raft.test_raft_node import CONFIG, _NoTransport, _storage, _WordList
+
+from manager.raft import DroppedError, RaftNode, RaftRole, RaftThread
+from swarm.errors import ConflictError, InvariantError, UnavailableError
+
+
+@asynccontextmanager
+async def _running(path: Path) -> AsyncIterator[tuple[RaftThread, _WordList, asyncio.Task[None]]]:
+    words = _WordList()
+    raft = RaftThread(
+        words,
+        lambda machine: RaftNode(
+            config=replace(CONFIG, snapshot_entries=5),
+            storage=_storage(path),
+            machine=machine,
+            transport=_NoTransport(),
+            rng=random.Random(1),
+        ),
+    )
+    before = set(threading.enumerate())
+    task = asyncio.create_task(raft.run())
+    try:
+        await raft.ready()
+        yield raft, words, task
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+    assert set(threading.enumerate()) <= before
+
+
+async def test_calls_return_after_the_state_machine_has_caught_up(tmp_path: Path) -> None:
+    expected = [str(number) for number in range(50)]
+    async with _running(tmp_path) as (raft, words, _):
+        for word in expected:
+            assert (await raft.propose(word.encode()))[1] == word == words.words[-1]
+        with pytest.raises(ConflictError):
+            await raft.propose(b"0")
+        await raft.update_member(raft_id=7, addr="192.0.2.8:2377")
+        assert raft.status.members[7].addr == "192.0.2.8:2377"
+    async with _running(tmp_path) as (_, words, _):
+        assert words.restored
+        assert words.words == expected
+
+
+async def test_nothing_is_applied_after_a_bug_in_the_state_machine(tmp_path: Path) -> None:
+    async with _running(tmp_path) as (raft, words, task):
+        for result in await asyncio.gather(
+            *map(raft.propose, (b"bug", b"a")), return_exceptions=True
+        ):
+            assert isinstance(result, UnavailableError)
+        with pytest.raises(InvariantError):
+            await task
+        assert not words.words
+
+
+async def test_callers_get_an_error_when_the_thread_ends(tmp_path: Path) -> None:
+    async with _running(tmp_path) as (raft, _, _):
+        waiting = asyncio.create_task(raft.call(asyncio.Event().wait))
+        await raft.read_barrier()
+    for call in (waiting, raft.read_barrier()):
+        with pytest.raises(UnavailableError):
+            await call
+
+
+async def test_a_command_from_before_the_election_is_dropped(tmp_path: Path) -> None:
+    """It was built on a state that may lack the last leader's commands."""
+    async with _running(tmp_path) as (raft, _, _):
+        raft._status = replace(raft.status, role=RaftRole.CANDIDATE)
+        with pytest.raises(DroppedError):
+            await raft.propose(b"a")
