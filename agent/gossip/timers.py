@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
-MAX_STEP: Final = 2.0  # seconds; far above the longest pause between two ticks of a healthy node
+MAX_STEP: Final = 2.0  # seconds; well above MAX_SLEEP
+MAX_SLEEP: Final = 1.0  # seconds between two ticks while no round is needed
 TOLERANCE: Final = 1e-6  # seconds; deadlines this close are due, whatever rounding says
 
 
@@ -25,6 +27,16 @@ class Timer:
 
     def cancel(self) -> None:
         self.action = None
+
+
+@dataclass(slots=True)
+class _Rounds:
+    """See :meth:`Timers.every`."""
+
+    due: float
+    interval: float
+    action: Callable[[], None]
+    needed: Callable[[], bool]
 
 
 class Timers:
@@ -41,6 +53,7 @@ class Timers:
         self._outside = now  # the last reading of the caller's clock
         self._heap: list[tuple[float, int, Timer]] = []
         self._count = 0
+        self._rounds: list[_Rounds] = []
 
     def start(self, outside: float) -> None:
         """Synchronize with the caller's clock without advancing."""
@@ -52,6 +65,20 @@ class Timers:
         self._outside = outside
         self.stalled += max(0.0, step - MAX_STEP)
         self.now += min(max(0.0, step), MAX_STEP)
+        for each in self._rounds:
+            if each.due <= self.now and not each.needed():
+                each.due = self.now + each.interval - (self.now - each.due) % each.interval
+
+    def every(
+        self,
+        seconds: float,
+        action: Callable[[], None],
+        *,
+        first: float,
+        needed: Callable[[], bool],
+    ) -> None:
+        """Repeat an action, beginning after ``first`` seconds. An idle node sleeps through rounds that are not needed."""
+        self._rounds.append(_Rounds(self.now + first, seconds, action, needed))
 
     def after(self, seconds: float, action: Callable[[], None]) -> Timer:
         return self.at(self.now + seconds, action)
@@ -64,6 +91,10 @@ class Timers:
 
     def run_due(self) -> None:
         """Run all actions that are due, including those that become due meanwhile."""
+        for each in self._rounds:
+            if each.due <= self.now + TOLERANCE:
+                each.due = self.now + each.interval
+                each.action()
         while self._heap and self._heap[0][0] <= self.now + TOLERANCE:
             action = heapq.heappop(self._heap)[2].action
             if action is not None:
@@ -73,6 +104,7 @@ class Timers:
         """Return when ``run_due`` has something to do, on the caller's clock."""
         while self._heap and self._heap[0][2].action is None:
             heapq.heappop(self._heap)
-        if not self._heap:
-            return None
-        return self._outside + (self._heap[0][0] - self.now)
+        due = [each.due if each.needed() else self.now + MAX_SLEEP for each in self._rounds]
+        if self._heap:
+            due.append(self._heap[0][0])
+        return self._outside + (min(due) - self.now) if due else None

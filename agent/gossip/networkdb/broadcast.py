@@ -33,7 +33,17 @@ class TableBroadcaster:
 
     def start(self) -> None:
         state = self._state
-        state.timers.after(state.rng.random() * state.timing.table_interval, self._tick)
+        interval = state.timing.table_interval
+        state.timers.every(
+            interval, self._tick, first=state.rng.random() * interval, needed=self._has_events
+        )
+
+    def _has_events(self) -> bool:
+        """Return whether there are events to send, and somebody to send them to."""
+        return any(
+            (network.local_events or network.relayed_events) and self._state.nodes.has_active(name)
+            for name, network in self._state.networks.items()
+        )
 
     def send(self, network: str, key: TableKey, events: list[bytes]) -> None:
         """Gossip a change of this node's own entry."""
@@ -63,7 +73,6 @@ class TableBroadcaster:
                 self._gossip(name, network, self._state.timing.flush_nodes, relay=False)
 
     def _tick(self) -> None:
-        self._state.timers.after(self._state.timing.table_interval, self._tick)
         for name, network in self._state.networks.items():
             if network.local_events or network.relayed_events:
                 self._gossip(name, network, GOSSIP_PEERS, relay=True)

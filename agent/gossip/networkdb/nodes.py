@@ -100,6 +100,9 @@ class NodeRecords:
         """Return the nodes last seen at an IP address."""
         return list(self._by_host.get(host, {}).values())
 
+    def has_active(self, network: str) -> bool:
+        return bool(self._active_on.get(network))
+
     def active_on(self, network: str) -> list[NodeRecord]:
         """Return the active nodes attached to a network."""
         return list(self._active_on.get(network, {}).values())

@@ -140,12 +140,15 @@ class Swim:
     def start(self) -> None:
         """Announce this node and start the periodic work, each part at a random moment."""
         self._broadcast_alive(self.me)
-        for action, interval in (
-            (self._probe_tick, self.timing.probe_interval),
-            (self._gossip_tick, self.timing.gossip_interval),
-            (self._push_pull_tick, self._push_pull_interval()),
-        ):
-            self._timers.after(self._rng.random() * interval, action)
+        timers, timing, random = self._timers, self.timing, self._rng.random
+        timers.after(random() * timing.probe_interval, self._probe_tick)
+        timers.every(
+            timing.gossip_interval,
+            self._gossip_tick,
+            first=random() * timing.gossip_interval,
+            needed=self._has_news,
+        )
+        timers.after(random() * self._push_pull_interval(), self._push_pull_tick)
 
     def leave(self) -> None:
         """Announce that this node leaves. It still answers until it is stopped."""
@@ -543,11 +546,11 @@ class Swim:
 
     # -- gossip and push/pull --------------------------------------------------------------
 
+    def _has_news(self) -> bool:
+        return len(self.members) > 1 and bool(self.broadcasts or self.delegate.broadcasts)
+
     def _gossip_tick(self) -> None:
         timing, now = self.timing, self._timers.now
-        self._timers.after(timing.gossip_interval, self._gossip_tick)
-        if not self.broadcasts and not self.delegate.broadcasts:
-            return
 
         def eligible(member: SwimMember) -> bool:
             recently_dead = (

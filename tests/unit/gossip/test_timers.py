@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.gossip.timers import MAX_STEP, Timers
+from agent.gossip.timers import MAX_SLEEP, MAX_STEP, Timers
 
 
 def test_timers_run_in_order_unless_cancelled() -> None:
@@ -45,3 +45,17 @@ def test_rounding_does_not_delay_a_timer() -> None:
         timers.advance(deadline)
         timers.run_due()
     assert len(ran) == 5
+
+
+def test_rounds_without_work_wake_nobody_and_keep_their_rhythm() -> None:
+    timers, work = Timers(0.0), list[str]()
+    timers.every(0.2, work.clear, first=0.1, needed=lambda: bool(work))
+    assert timers.next_deadline() == MAX_SLEEP
+    timers.advance(1.0)
+    work.append("event")
+    timers.run_due()
+    assert work
+    assert timers.next_deadline() == pytest.approx(1.1)
+    timers.advance(1.1)
+    timers.run_due()
+    assert not work
