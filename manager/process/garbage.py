@@ -18,6 +18,9 @@ YOUNG_SECONDS: Final = 0.25
 """How often young objects are searched. Python itself would wait for their number to grow, so it misses those that
 replace others."""
 
+FEW_NODES: Final = 100
+"""So few create little garbage, which is searched less often."""
+
 BLOCKS_PER_NODE: Final = 1000
 """More memory blocks than a node and its session need."""
 
@@ -31,7 +34,7 @@ async def collect_garbage(store: Store) -> None:
     needed = sys.getallocatedblocks()
     while True:
         for _ in range(YOUNG_ROUNDS):
-            await asyncio.sleep(YOUNG_SECONDS)
+            await asyncio.sleep(YOUNG_SECONDS * (1 if len(store.view.nodes) > FEW_NODES else 4))
             gc.collect(generation=1)
         needed = collect_if_grown(needed, len(store.view.nodes))
 

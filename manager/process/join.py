@@ -206,7 +206,7 @@ async def report_address(replication: Log, addr: str, dialer: TlsDialer) -> None
         return member is not None and member.addr != addr
 
     while True:
-        await wait_for_status(replication, has_changed)
+        await wait_for_status(replication, has_changed, poll=None)
         status = replication.status
         try:
             if status.leader_id == status.id:
@@ -241,15 +241,17 @@ async def _report_address(
         raise failure
 
 
-async def wait_for_status(replication: Log, condition: Callable[[LogStatus], bool]) -> None:
-    """Return when the status of the log meets a condition."""
+async def wait_for_status(
+    replication: Log, condition: Callable[[LogStatus], bool], poll: float | None = POLL_SECONDS
+) -> None:
+    """Return when the status of the log meets a condition. One that only concerns the members needs no ``poll``."""
     changed = asyncio.Event()
     unsubscribe = replication.on_status(lambda _: changed.set())
     try:
         while not condition(replication.status):
             changed.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_SECONDS):  # not every change is announced
+                async with asyncio.timeout(poll):
                     await changed.wait()
     finally:
         unsubscribe()

@@ -237,6 +237,10 @@ class RaftNode:
             before = time.process_time()
             await asyncio.sleep(max(delay, 0))
             self._report_delay(loop.time(), loop.time() - due, time.process_time() - before)
+            if core.leader is not None and core.log.membership.members.keys() == {core.id}:
+                await self._progressed.wait()  # an only member needs no ticks
+                due = loop.time()
+                continue
             core.tick()
             self._wake.set()
             remaining -= core.removed

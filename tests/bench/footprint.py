@@ -59,8 +59,13 @@ def run() -> Sequence[Row]:
     return [
         *(Row(what=what, value=size / 2**20, unit="MiB", goal=goal) for what, size, goal in sizes),
         *(
-            Row(what=f"{what}, of a core", value=100 * used[host] / INTERVAL, unit="%", goal=goal)
-            for what, host, goal in (("worker", "w1", "<= 0.5 %"), ("manager node", "m1", ""))
+            Row(
+                what=f"{what}, of a core", value=100 * seconds / INTERVAL, unit="%", goal="<= 0.5 %"
+            )
+            for what, seconds in (
+                ("worker", used["w1"]),
+                ("manager, in addition", used["m1"] - used["w1"]),
+            )
         ),
     ]
 
