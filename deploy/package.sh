@@ -15,7 +15,7 @@ PYTHON=$python bash deploy/packages.sh run package >&2
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 chmod 755 "$root"
-version=$("$python" -c 'import tomllib; print(tomllib.load(open("pyproject.toml", "rb"))["project"]["version"])')
+version=$("$python" -B -c 'from swarm.release import VERSION; print(VERSION)')
 
 printf '==> building overswarm %s\n' "$version" >&2
 "$python" -m venv "$root$home"

@@ -9,16 +9,16 @@ A release that needs something new in the log, in gossip or in a call reads it f
 from __future__ import annotations
 
 import re
-from functools import cache
-from importlib import metadata
 
 from swarm.errors import PreconditionError
 
+VERSION = "0.1.0"
+"""The package gets its version from here. Reading it from the package would cost every process 1 MiB."""
 
-@cache
+
 def version() -> str:
     """Return the version of this program."""
-    return metadata.version("overswarm")
+    return VERSION
 
 
 def require_compatible(who: str, theirs: str, ours: str = "") -> None:

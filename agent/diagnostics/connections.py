@@ -13,10 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-import dns.exception
-import dns.message
-import dns.rdatatype
-
 from agent.dataplane.model import IPAddress
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from swarm.diagnose.facts import ConnectionFacts, Target
@@ -128,6 +124,10 @@ async def _resolve(place: Place, host: str) -> tuple[IPAddress, ...]:
 
 async def _query(place: Place, name: str, kind: str) -> list[IPAddress]:
     """Ask the container's name server."""
+    import dns.exception  # large, and only needed on nodes with containers
+    import dns.message
+    import dns.rdatatype
+
     try:
         query = dns.message.make_query(name, kind)
     except dns.exception.DNSException as error:

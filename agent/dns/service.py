@@ -7,15 +7,18 @@ import socket
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import structlog
 
 from agent.dns import redirect
-from agent.dns.forwarder import Forwarder, Upstream
 from agent.dns.names import NameTable
-from agent.dns.server import Server
 from swarm.errors import PreconditionError, SwarmError
+
+if TYPE_CHECKING:
+    from agent.dns.forwarder import Forwarder
+    from agent.dns.server import Server
 
 log = structlog.get_logger(component="dns")
 
@@ -36,7 +39,7 @@ class DnsService:
         self.ready = asyncio.Event()
         """Set while :meth:`serve` may be called."""
         self._rng = rng
-        self._forwarder = Forwarder(rng=rng)
+        self._forwarder: Forwarder | None = None
         self._group: asyncio.TaskGroup | None = None
         self._served: dict[str, tuple[str, Server]] = {}
         """Network namespace and server of each container."""
@@ -83,6 +86,11 @@ class DnsService:
             NotFoundError: the namespace does not exist.
             HostError: the host cannot create the sockets or the nftables rules.
         """
+        # dnspython takes 4 MiB, which a node without containers does not need.
+        from agent.dns.forwarder import Forwarder, Upstream
+        from agent.dns.server import Server
+
+        self._forwarder = self._forwarder or Forwarder(rng=self._rng)
         parsed = tuple(
             replace(upstream, netns=netns_path) if upstream.host == redirect.ADDRESS else upstream
             for upstream in map(Upstream.parse, upstreams)
