@@ -71,7 +71,7 @@ class NodeChooser:
         )
         try:
             self._spread_keys = spread_keys(service.spec.task.placement)
-        except InvalidArgumentError:  # managers refuse it; an old one may not have
+        except InvalidArgumentError:  # Docker's managers also ignore invalid preferences
             self._spread_keys = ()
         self._by_group: Counter[tuple[str, ...]] = Counter()
         self._best: list[_Rank] | None = None

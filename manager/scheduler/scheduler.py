@@ -68,7 +68,12 @@ class Scheduler:
             now = self._now()
             for service_id in [each for each, time in self._due.items() if time <= now]:
                 del self._due[service_id]
-                await self._schedule(service_id)
+                try:
+                    await self._schedule(service_id)
+                except InvariantError:
+                    raise
+                except Exception:  # it would also end every later leader
+                    log.exception("scheduler.internal_error", service=service_id)
                 await asyncio.sleep(0)
             busy = loop.time() - started
             await asyncio.sleep(max(GATHER_SECONDS, busy * IDLE_SHARE))

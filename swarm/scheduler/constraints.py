@@ -13,6 +13,9 @@ from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.errors import InvalidArgumentError
 from swarm.model import Node, Platform
 
+MAX_PREFERENCES: Final = 16
+"""Of one service. The cost of ranking a node grows with the square of their number."""
+
 _FORM: Final = re.compile(r"\s*([a-zA-Z0-9_.\-/]+)\s*(==|!=)\s*(\S(?:.*\S)?)\s*")
 _KEYS: Final = frozenset(
     {"node.id", "node.hostname", "node.role", "node.platform.os", "node.platform.arch"}
@@ -33,9 +36,13 @@ def parse(text: str) -> tuple[str, bool, str]:
     if found is None:
         raise InvalidArgumentError(f"constraint {text!r} is not of the form key==value, key!=value")
     key, operator, value = found.groups()
-    if key not in _KEYS and not key.startswith((_NODE_LABEL, _ENGINE_LABEL)):
+    if not _is_key(key):
         raise InvalidArgumentError(f"constraint {text!r} has the unknown key {key}")
     return key, operator == "==", value
+
+
+def _is_key(text: str) -> bool:
+    return text in _KEYS or text.startswith((_NODE_LABEL, _ENGINE_LABEL))
 
 
 def satisfies(placement: bytes | None, node: Node) -> bool:
@@ -51,11 +58,18 @@ def spread_keys(placement: bytes | None) -> tuple[str, ...]:
     """Return the keys over whose values tasks are to be spread, the most important one first.
 
     Raises:
-        InvalidArgumentError: a key is unknown.
+        InvalidArgumentError: a key is unknown, or there are too many.
     """
     keys = tuple(each.spread.spread_descriptor for each in _parsed(placement).preferences)
+    if len(keys) > MAX_PREFERENCES:
+        raise InvalidArgumentError(
+            f"a service may have at most {MAX_PREFERENCES} placement preferences"
+        )
     for key in keys:
-        parse(f"{key}==x")
+        if not _is_key(key):
+            raise InvalidArgumentError(
+                f"placement preference has the unknown key {key!r:.100}: use one like node.labels.zone"
+            )
     return keys
 
 

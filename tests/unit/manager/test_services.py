@@ -7,8 +7,10 @@ from typing import Any
 
 import grpc
 import pytest
+from support.manager_groups import until
 
 from manager.cluster.service_spec import MAX_REPLICAS
+from manager.scheduler.planner import plan_service
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 
@@ -352,3 +354,19 @@ async def test_the_size_of_a_job_is_limited(swarm: Any, field: str) -> None:
     setattr(made.replicated_job, field, MAX_REPLICAS + 1)
     with pytest.raises(grpc.aio.AioRpcError, match=f"at most {MAX_REPLICAS} tasks"):
         await create(swarm, made)
+
+
+async def test_a_bug_with_one_service_does_not_end_the_manager(
+    swarm: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = await create(swarm, spec("broken"))
+
+    def plan(view: Any, service: Any, *others: Any) -> Any:
+        if service.id == broken.id:
+            raise KeyError("a bug")
+        return plan_service(view, service, *others)
+
+    monkeypatch.setattr("manager.scheduler.scheduler.plan_service", plan)
+    await swarm.use_scheduler()
+    other = await create(swarm, spec("other"))
+    await until(lambda: swarm.manager.store.view.tasks.by_service(other.id))
