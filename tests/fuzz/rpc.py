@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Coroutine
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, Final
+from unittest.mock import patch
 
 from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
@@ -34,6 +35,7 @@ from manager.rpc.access import Access, Caller, access_of
 from manager.rpc.requests import StoreClient
 from manager.rpc.server import RpcService
 from manager.rpc.services import manager_services
+from manager.scheduler import scheduler
 from manager.scheduler.scheduler import Scheduler
 from manager.store import Store, Transaction
 from swarm.api import codec
@@ -44,6 +46,7 @@ from swarm.api.docker.swarmkit import (
     specs_pb2,
     types_pb2,
 )
+from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.contract import AGENT_VERSION_LABEL, RUNTIME_PLUGIN
 from swarm.engineapi.convert import to_text
 from swarm.engineapi.objects import network_json
@@ -156,8 +159,10 @@ class Manager:
         self._dispatcher = dispatcher
         self._streams: dict[str, Any] = {}
         self.sessions = dict.fromkeys((WORKER, OTHER), "")
-        self._keep_sessions()
-        self.clock.run(1000)  # the scheduler places the tasks
+        # The scheduler places the tasks. They get ids that callers know.
+        with patch.object(scheduler, "new_id", iter(TEXTS).__next__):
+            self._keep_sessions()
+            self.clock.run(1000)
         self._saved = self.store.index, self.store.snapshot()
 
     def _time(self) -> int:
@@ -230,11 +235,12 @@ class Manager:
     def react(self, call: Coroutine[Any, Any, None]) -> None:
         """Wait for a call, let the duties of the leader react, and restore the old state."""
         self._keep_sessions()
-        self.wait(call)
-        if self.store.index != self._saved[0]:
-            self.clock.run(REACTION_MS)
-            self._check_state()
-            self.store.restore(*self._saved)
+        with patch.object(scheduler.log, "exception", _raise_again):
+            self.wait(call)
+            if self.store.index != self._saved[0]:
+                self.clock.run(REACTION_MS)
+                self._check_state()
+                self.store.restore(*self._saved)
 
     def _check_state(self) -> None:
         """Check that another manager can take over the state, and that clients can read all of it."""
@@ -246,6 +252,10 @@ class Manager:
             network_json(codec.encode(network))
         self.store.restore(self.store.index, snapshot)
         assert self.store.snapshot() == snapshot
+
+
+def _raise_again(*_: Any, **__: Any) -> None:
+    raise AssertionError("the scheduler has logged a bug")
 
 
 async def _accept(*_: Any) -> None:
@@ -295,6 +305,36 @@ def call(data: bytes) -> None:
 TARGETS: Final = (call,)
 
 
+def _changes() -> dict[str, Any]:
+    """Return more calls that succeed; most need the id or version of an object."""
+    view = manager().store.view
+    report = dispatcher_pb2.UpdateTaskStatusRequest()
+    status = report.updates.add(task_id=view.tasks.by_node(WORKER)[0].id).status
+    status.state, status.timestamp.seconds, status.container.exit_code = (
+        types_pb2.TASK_STATE_FAILED,
+        1,
+        1,
+    )
+    status.port_status.ports.add(target_port=80, published_port=90)
+    node = control_pb2.UpdateNodeRequest(
+        node_id=WORKER, spec=codec.encode(view.nodes.require(WORKER).spec)
+    )
+    node.node_version.index = view.nodes.require(WORKER).meta.version.index
+    cluster = control_pb2.UpdateClusterRequest(cluster_id="c")
+    cluster.cluster_version.index = view.clusters.only().meta.version.index
+    cluster.spec.annotations.name, cluster.spec.dispatcher.heartbeat_period.seconds = "default", 5
+    tasks = scheduler_pb2.CreateTasksRequest()
+    tasks.placements.add(node_id=WORKER, service_id=SERVICE, slot=9)
+    secret = specs_pb2.SecretSpec(annotations=types_pb2.Annotations(name="key"), data=b"x")
+    return {
+        "UpdateTaskStatus": report,
+        "UpdateNode": node,
+        "UpdateCluster": cluster,
+        "CreateTasks": tasks,
+        "CreateSecret": control_pb2.CreateSecretRequest(spec=secret),
+    }
+
+
 def _examples() -> dict[str, list[bytes]]:
     """Return calls that succeed, from which the fuzzer gets further than from nothing."""
     service = specs_pb2.ServiceSpec(annotations=types_pb2.Annotations(name="db"))
@@ -325,6 +365,7 @@ def _examples() -> dict[str, list[bytes]]:
         "RemoveService": control_pb2.RemoveServiceRequest(service_id=SERVICE),
         "RemoveNode": control_pb2.RemoveNodeRequest(node_id=WORKER, force=True),
     }
+    calls |= _changes()
     jobs = control_pb2.CreateServiceRequest(spec=job)
     names = [method.name for _, method in manager().methods]
     version = manager().store.view.services.require(SERVICE).meta.version

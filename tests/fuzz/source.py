@@ -106,6 +106,10 @@ class Source:
             case FieldDescriptor.CPPTYPE_STRING:
                 text = self.text()
                 return text.encode() if field.type == FieldDescriptor.TYPE_BYTES else text
+            case FieldDescriptor.CPPTYPE_ENUM if _is_sparse(field):
+                values = field.enum_type.values  # type: ignore[union-attr]  # it is an enum
+                choice = self.byte()
+                return values[choice % len(values)].number if choice < 192 else choice
             case kind:
                 low, high = _LIMITS[kind]
                 return min(max(self.number(), low), high)
@@ -158,6 +162,11 @@ class Source:
         return keys[choice % len(keys)] if choice < 1 << 15 else self.text()
 
 
+def _is_sparse(field: FieldDescriptor) -> bool:
+    """Return whether a field is an enum whose values are not small numbers, such as the state of a task."""
+    return field.enum_type is not None and field.enum_type.values[-1].number >= 192
+
+
 def _places(parent: Any) -> Iterator[tuple[Any, Any]]:
     """Yield every object or list in a JSON value, once with each of its keys."""
     if isinstance(parent, dict | list):
@@ -179,6 +188,8 @@ def encode(message: Message) -> bytes:
 def _encode_value(field: FieldDescriptor, value: Any) -> bytes:
     if field.message_type is not None:
         return encode(value)
+    if field.enum_type is not None and _is_sparse(field):
+        return bytes([field.enum_type.values_by_number[value].index])
     if isinstance(value, float):
         return bytes([FLOATS.index(value)])
     if isinstance(value, str | bytes):
