@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import socket
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,6 +20,7 @@ import structlog
 from aiohttp import web
 
 from swarm.errors import SwarmError
+from swarm.untrusted import json_untrusted
 
 NAME: Final = "overswarm"
 """Of the driver; dockerd looks for a socket with this name."""
@@ -83,11 +83,11 @@ async def serve(sock: socket.socket, calls: Mapping[str, Call]) -> None:
         if call is None:
             raise web.HTTPNotFound(text=f"{name} is not implemented")
         try:
-            content = json.loads(await request.read() or b"{}")
+            content = json_untrusted(await request.read() or b"{}")
             if not isinstance(content, dict):
                 raise web.HTTPBadRequest(text="the request is not an object")
             return web.json_response(await call(content))
-        except (ValueError, RecursionError) as error:
+        except ValueError as error:
             raise web.HTTPBadRequest(text=f"the request is not JSON: {error}") from error
         except SwarmError as error:
             log.warning("engine.call.failed", call=name, reason=str(error))

@@ -14,6 +14,7 @@ from swarm.engineapi.convert import Json, fields
 from swarm.engineapi.daemon import Daemon
 from swarm.engineapi.errors import RefusedError
 from swarm.engineapi.host import MAX_VERSION, HostEngine, text
+from swarm.untrusted import json_untrusted
 
 MAX_BODY: Final = 4 << 20
 """Largest body of a request that is answered here, in bytes; a config has at most 1 MB, in base64."""
@@ -46,6 +47,12 @@ class Call:
     daemon: Daemon
     engine: HostEngine
 
+    def __post_init__(self) -> None:
+        try:
+            "".join((self.path, *self.query.values(), *self.request.headers.values())).encode()
+        except UnicodeEncodeError:
+            raise RefusedError(400, "the URL or a header is not valid UTF-8") from None
+
     @property
     def query(self) -> Mapping[str, str]:
         return self.request.query
@@ -70,9 +77,9 @@ class Call:
         Other filters than those in ``accepted`` are refused; None accepts all.
         """
         try:
-            data = json.loads(self.query.get("filters") or "{}")
+            data = json_untrusted(self.query.get("filters") or "{}")
             found = {name: list(map(str, values)) for name, values in (data or {}).items()}
-        except (ValueError, TypeError, AttributeError, RecursionError) as error:
+        except (ValueError, TypeError, AttributeError) as error:
             raise RefusedError(400, "invalid filter") from error
         for name in found:
             if accepted is not None and name not in accepted:
@@ -104,8 +111,8 @@ class Call:
         if not data.strip():
             raise RefusedError(400, "invalid JSON: got EOF while reading request body")
         try:
-            found = json.loads(data)
-        except (ValueError, RecursionError) as error:
+            found = json_untrusted(data)
+        except ValueError as error:
             raise RefusedError(400, f"invalid JSON: {error}") from error
         fields(found)
         return dict(found or {})

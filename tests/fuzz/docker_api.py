@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -114,7 +115,8 @@ def request(data: bytes) -> None:
         headers={"X-Registry-Auth": name},
         content=SimpleNamespace(iter_any=content),
     )
-    call = Call(
+    call = partial(
+        Call,
         request=sent,
         path=path.replace("{name}", name),
         name=name,
@@ -125,7 +127,7 @@ def request(data: bytes) -> None:
 
     async def answer() -> None:
         try:
-            await handler(call)
+            await handler(call())
         except InvariantError:
             raise
         except (RefusedError, SwarmError):

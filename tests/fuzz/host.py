@@ -27,6 +27,7 @@ from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
 from swarm.diagnose.facts import ConnectionFacts, Question
 from swarm.errors import InvariantError, SwarmError
+from swarm.untrusted import json_untrusted
 
 ENDPOINT: Final = "e" * 64
 POOL: Final = f"{network().id}/10.0.1.0/24"
@@ -156,7 +157,10 @@ def docker_plugin(data: bytes) -> None:
         source = Source(data, (*TEXTS, *JSON_TEXTS))
         while choice := source.byte():
             name, valid = _DOCKER_CALLS[(choice - 1) % len(_DOCKER_CALLS)]
-            request = source.change(valid, _DOCKER)
+            try:
+                request = json_untrusted(json.dumps(source.change(valid, _DOCKER)))
+            except ValueError:
+                continue
             if isinstance(request, dict):
                 json.dumps(await _attempt(made.calls[name](request)))
         for task in tasks:

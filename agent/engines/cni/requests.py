@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from typing import Any, Final
 from agent.balancer.hostports import MAX_PORTS
 from agent.networks import Attachment, AttachRequest
 from swarm.errors import InvalidArgumentError, SwarmError, WireError
+from swarm.untrusted import json_untrusted
 
 MAX_REQUEST: Final = 1 << 20
 NAME_SERVER: Final = "127.0.0.11"
@@ -80,8 +80,8 @@ def parse_untrusted(data: bytes) -> tuple[dict[str, str], dict[str, Any]]:
         raise WireError("the plugin's request is incomplete")
     lines = head.decode("utf-8", "replace").split("\0")
     try:
-        content = json.loads(body) if body.strip() else {}
-    except (ValueError, RecursionError) as error:
+        content = json_untrusted(body) if body.strip() else {}
+    except ValueError as error:
         raise WireError(f"the configuration is not valid JSON: {error}") from error
     if not isinstance(content, dict):
         raise WireError("the configuration is not a JSON object")
