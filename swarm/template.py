@@ -17,7 +17,7 @@ from swarm.errors import InvalidArgumentError
 
 MAX_PADDING: Final = 1024
 
-_ACTION = re.compile(r"\{\{(-?)\s*(.*?)\s*(-?)\}\}", re.DOTALL)
+_ACTION = re.compile(r"\{\{(-?)(.*?)(-?)\}\}", re.DOTALL)
 _ASSIGNMENT = re.compile(r"\s*(\$\w+)(?:\s*,\s*(\$\w+))?\s*:?=(.*)", re.DOTALL)
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|`[^`]*`|:=|[(),|]|[^\s(),|"`]+|.', re.DOTALL)
 _LITERAL = re.compile(r'".*"|-?(?:0|[1-9]\d{0,17})|true|false', re.DOTALL)
@@ -81,12 +81,13 @@ class _Scope:
 def _parse(template: str) -> list[str | _Block]:
     stack = [_Block()]
     position, trim = 0, False
-    for match in _ACTION.finditer(template):
+    # After the last "}}", the search would start again at every "{{".
+    for match in _ACTION.finditer(template, 0, template.rfind("}}") + 2):
         text = template[position : match.start()]
         text = text.lstrip() if trim else text
         stack[-1].append(text.rstrip() if match[1] else text)
         position, trim = match.end(), bool(match[3])
-        _parse_action(stack, match[2])
+        _parse_action(stack, match[2].strip())
     if len(stack) > 1:
         raise TemplateError(f"{{{{{stack[-1].action}}}}} has no {{{{end}}}}")
     rest = template[position:]

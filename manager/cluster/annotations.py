@@ -13,7 +13,7 @@ MAX_LABELS: Final = 1024
 MAX_LABEL: Final = 64 * 1024
 """Longest label, key and value together, in characters."""
 
-DNS_LABEL: Final = re.compile(r"[a-zA-Z0-9](?:[-_]*[a-zA-Z0-9]+)*", re.ASCII)
+DNS_LABEL: Final = re.compile(r"[a-zA-Z0-9](?:[-_a-zA-Z0-9]*[a-zA-Z0-9])?", re.ASCII)
 
 
 def check_name(name: str) -> None:
