@@ -18,6 +18,8 @@ import structlog
 from fuzz import corpus
 
 MAX_BYTES: Final = 4096
+HANG_SECONDS: Final = 30
+"""An input that takes longer is a finding."""
 GENERATED: Final = [f"swarm.api.{each}" for each in ("docker", "networkdb", "overswarm")]
 """Has nothing to find, and takes minutes to instrument."""
 
@@ -36,7 +38,12 @@ def main() -> None:
     findings = Path(__file__).parent / "findings" / name
     directories = [str(each) for each in (inputs, findings) if each.is_dir()]
     # Long inputs from the start: many messages need them.
-    limits = [f"-max_total_time={seconds}", f"-max_len={MAX_BYTES}", "-len_control=0"]
+    limits = [
+        f"-max_total_time={seconds}",
+        f"-max_len={MAX_BYTES}",
+        "-len_control=0",
+        f"-timeout={HANG_SECONDS}",
+    ]
     atheris.Setup([sys.argv[0], *limits, *directories], run)
     atheris.Fuzz()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -12,6 +13,7 @@ from unit.raft.test_raft_core import _core, _leader, _settle
 from agent.session.wire import assignments_untrusted, networks_untrusted, session_untrusted
 from fuzz.source import Source
 from manager.raft.codec import from_wire_untrusted
+from manager.raft.streams import frame, read_untrusted
 from swarm.api.docker.swarmkit import dispatcher_pb2
 from swarm.api.overswarm.v1 import networks_pb2, raft_pb2
 from swarm.errors import InvariantError, SwarmError
@@ -66,6 +68,20 @@ def raft_message(data: bytes) -> None:
         _settle(core)
 
 
+def raft_stream(data: bytes) -> None:
+    """The bytes of a connection that carries Raft's messages."""
+
+    async def read() -> None:
+        reader = asyncio.StreamReader()
+        reader.feed_data(data)
+        reader.feed_eof()
+        async for wire in read_untrusted(reader):
+            from_wire_untrusted(wire)
+
+    with _refusals():
+        asyncio.run(read())
+
+
 def answer(data: bytes) -> None:
     """What a manager sends to a node on its streams."""
     source = Source(data)
@@ -79,7 +95,15 @@ def answer(data: bytes) -> None:
                 networks_untrusted(source.fill(networks_pb2.WatchNetworksResponse()))
 
 
-TARGETS: Final = (certificate_request, certificate, token, client_name, raft_message, answer)
+TARGETS: Final = (
+    certificate_request,
+    certificate,
+    token,
+    client_name,
+    raft_message,
+    raft_stream,
+    answer,
+)
 
 
 def _examples() -> Mapping[str, list[bytes]]:
@@ -93,6 +117,9 @@ def _examples() -> Mapping[str, list[bytes]]:
     return {
         "certificate_request": [csr.partition(b"\n")[2]],
         "certificate": [root.cert_pem.partition(b"\n")[2], issued.partition(b"\n")[2]],
+        "raft_stream": [
+            frame(raft_pb2.RaftMessage(cluster="c", heartbeat=raft_pb2.RaftHeartbeat(commit=1)))
+        ],
         "token": [str(new_token(root.cert_pem)).encode()],
         "client_name": [socket_name(peer).removeprefix("swarm.").encode()],
     }

@@ -23,6 +23,7 @@ from fuzz.source import Source, encode
 from manager.ca.certificates import sign_node_certificate
 from manager.ca.reconciler import reconcile_root_ca
 from manager.clock import Clock
+from manager.cluster import service_spec
 from manager.cluster.networks import create_network
 from manager.cluster.nodes import create_node
 from manager.cluster.services import create_service
@@ -75,6 +76,9 @@ TEXTS: Final = (WORKER, OTHER, MANAGER, NETWORK, SERVICE, "net", "web")
 
 ROLES: Final = (Role.WORKER, Role.SCHEDULER, Role.DEPLOYER, Role.MANAGER)
 """Those with the fewest rights first."""
+
+MAX_REPLICAS: Final = 20
+"""More tasks take longer, but reach no new code."""
 
 ANSWER_MS: Final = 2000
 """How long a call may take."""
@@ -235,7 +239,10 @@ class Manager:
     def react(self, call: Coroutine[Any, Any, None]) -> None:
         """Wait for a call, let the duties of the leader react, and restore the old state."""
         self._keep_sessions()
-        with patch.object(scheduler.log, "exception", _raise_again):
+        with (
+            patch.object(scheduler.log, "exception", _raise_again),
+            patch.object(service_spec, "MAX_REPLICAS", MAX_REPLICAS),
+        ):
             self.wait(call)
             if self.store.index != self._saved[0]:
                 self.clock.run(REACTION_MS)
