@@ -1,4 +1,4 @@
-"""Throughput and latency of an encrypted overlay against ESP and VXLAN that are made by hand.
+"""Throughput and latency of an encrypted overlay against Docker's, and against devices that are made by hand.
 
 Where this kernel has no ESP it runs in an emulated machine under Debian's stock kernel: only the shares of
 the floor mean anything there, the figures themselves are those of an emulator.
@@ -10,8 +10,10 @@ import json
 import os
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,17 +21,22 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # in the guest this is the p
 
 from kernel import machine
 from netns.dataplane.conftest import Child, World
+from support.mixed import engine_lab, engines_in
 
 from agent.dataplane import IpsecKey
 from bench import traffic
-from bench.table import Row, SkippedError
+from bench.table import Row, SkippedError, progress
 from swarm.errors import HostError
+from swarm.lab import processes
+from swarm.lab.engine import IMAGE, DockerEngine, missing_programs
 
 KEYS = [IpsecKey(lamport=number, key=bytes([number]) * 16) for number in (1, 2, 3)]
 AEAD = "'rfc4106(gcm(aes))' 0x000102030405060708090a0b0c0d0e0f10111213 64"
 """As ours: AES-128-GCM, 64-bit ICV."""
-GUEST_ROUNDS, GUEST_SECONDS, GUEST_PINGS = 5, 4.0, 300
-TIMEOUT = 900
+GUEST_ROUNDS, GUEST_SECONDS, GUEST_PINGS = 10, 2.0, 200
+TIMEOUT = 1800
+ENGINE_SECONDS = 300
+"""For each step of an engine under emulation."""
 
 
 def run() -> Sequence[Row]:
@@ -52,8 +59,12 @@ def measure(directory: Path) -> list[Row]:
     world = World(directory)
     try:
         ours = _overlay(world)
-        bare = _by_hand(world)
-        return traffic.compare("encrypted: ", ours, bare, "ESP and VXLAN made by hand")
+        baselines = {f"ESP, {traffic.BRIDGED}": _by_hand(world)}
+        if lacking := missing_programs():
+            progress(f"not compared with dockerd: {', '.join(lacking)} missing")
+            return traffic.compare("encrypted: ", ours, baselines)
+        with _engines(world, directory) as baselines["dockerd"]:
+            return traffic.compare("encrypted: ", ours, baselines)
     finally:
         world.close()
 
@@ -83,10 +94,41 @@ def _by_hand(world: World) -> tuple[Any, Any, str]:
         spi = 0x101 if node is one else 0x102
         node.sh(
             f"ip xfrm policy add dir out src {node.vtep} dst {there.vtep} proto udp "
-            f"dport {traffic.PORT} tmpl src {node.vtep} dst {there.vtep} proto esp spi {spi} "
+            f"dport {traffic.PORT + 1} tmpl src {node.vtep} dst {there.vtep} proto esp spi {spi} "
             "mode transport"
         )
-    return traffic.by_hand(world, mtu=1424)
+    return traffic.bridged((one, two), world.container, mtu=1424)
+
+
+@contextmanager
+def _engines(world: World, folder: Path) -> Iterator[tuple[Any, Any, str]]:
+    """Start a swarm of two engines, with a task on each that is on an encrypted network."""
+    first, second = world.container(), world.container()
+    with engine_lab("benc") as lab:
+        lab.build(["m1"])  # a lab needs a host; its daemon is in no cluster
+        with engines_in(lab, ("d1", "d2"), folder) as engines:
+            one, two = engines.values()
+            docker = partial(one.docker, timeout=ENGINE_SECONDS)
+            docker("swarm", "init", "--advertise-addr", one.address, "--dispatcher-heartbeat=90s")
+            token = docker("swarm", "join-token", "-q", "worker").strip()
+            two.docker("swarm", "join", "--token", token, one.address, timeout=ENGINE_SECONDS)
+            docker("network", "create", "-d", "overlay", "-o", "encrypted", "secret")
+            options = ("--detach", "--no-resolve-image", "--mode=global", "--network=secret")
+            docker("service", "create", *options, "--endpoint-mode=dnsrr", IMAGE, "sleep", "10000")
+            _enter_task(first, one)
+            address = _enter_task(second, two)
+            if not first.call("ping_until", address, 25.0):
+                raise RuntimeError("the engines' containers do not reach each other")
+            yield first, second, address
+
+
+def _enter_task(child: Child, engine: DockerEngine) -> str:
+    """Move a child into the network namespace of an engine's only task; return its address."""
+    running = partial(engine.docker, "ps", "-q")
+    processes.wait_until(running, seconds=30, what=lambda: f"no task on {engine.host}", pause=5)
+    (shown,) = json.loads(engine.docker("inspect", running().strip()))
+    child.call("enter", f"/proc/{engine._init_pid()}/root/proc/{shown['State']['Pid']}/ns/net")
+    return str(shown["NetworkSettings"]["Networks"]["secret"]["IPAddress"])
 
 
 def _in_guest(folder: Path) -> list[Row]:
@@ -120,10 +162,13 @@ def _in_guest(folder: Path) -> list[Row]:
 def main() -> None:
     """Measure in the guest and leave the rows in a file."""
     from kernel.conftest import Forked
+    from kernel.test_engine import PATIENCE, prepare_kernel
 
+    prepare_kernel()
+    processes.TIMEOUT_FACTOR = PATIENCE  # type: ignore[misc]  # it was read at the import
     Child.spawn = staticmethod(Forked)  # type: ignore[assignment]  # starting Python anew takes seconds here
     traffic.ROUNDS, traffic.SECONDS, traffic.PINGS = GUEST_ROUNDS, GUEST_SECONDS, GUEST_PINGS
-    rows = measure(Path("/run/bench"))
+    rows = measure(Path("/tmp/bench"))
     Path(sys.argv[1]).write_text(json.dumps([asdict(row) for row in rows]), encoding="utf-8")
 
 

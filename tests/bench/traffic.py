@@ -10,7 +10,7 @@ import json
 import shutil
 import statistics
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -40,11 +40,10 @@ def run() -> Sequence[Row]:
                 bridged(world.nodes[-2:], world.container),
             )
             rows = [
-                *compare("", ours, bare, "a VXLAN made by hand"),
-                *compare("beside what engines make: ", ours, usual, BRIDGED),
+                *compare("", ours, {"a VXLAN made by hand": bare, BRIDGED: usual}),
             ]
             serve(world)
-            return [*rows, *compare("with a service on the network: ", ours, usual, BRIDGED)]
+            return [*rows, *compare("with a service on the network: ", ours, {BRIDGED: usual})]
         finally:
             world.close()
 
@@ -82,7 +81,7 @@ def serve(world: World) -> None:
         )
 
 
-def by_hand(world: World, mtu: int = 1450) -> tuple[Any, Any, str]:
+def by_hand(world: World) -> tuple[Any, Any, str]:
     """Return two namespaces joined by VXLAN between the same nodes, and the second one's address."""
     nodes, containers = world.nodes[-2:], (world.container(), world.container())
     for i, container in enumerate(containers):
@@ -90,7 +89,7 @@ def by_hand(world: World, mtu: int = 1450) -> tuple[Any, Any, str]:
         here.sh(
             f"ip link add vxb type vxlan id 99 dstport {PORT} local {here.vtep} "
             f"remote {there.vtep} nolearning; ip link set vxb address 02:00:00:00:00:0{i + 1} "
-            f"mtu {mtu} netns {container.process.pid}"
+            f"mtu 1450 netns {container.process.pid}"
         )
         container.sh(
             f"ip link set lo up; ip addr add 10.99.0.{i + 1}/24 dev vxb; ip link set vxb up; "
@@ -99,33 +98,35 @@ def by_hand(world: World, mtu: int = 1450) -> tuple[Any, Any, str]:
     return (*containers, "10.99.0.2")
 
 
-def bridged(nodes: Sequence[Any], new_namespace: Callable[[], Any]) -> tuple[Any, Any, str]:
+def bridged(
+    nodes: Sequence[Any], new_namespace: Callable[[], Any], mtu: int = 1450
+) -> tuple[Any, Any, str]:
     """Return two namespaces joined as engines do it: a veth each, a bridge, a VXLAN device on it."""
     containers = new_namespace(), new_namespace()
     for i, container in enumerate(containers):
         here, there, bridge = nodes[i], nodes[1 - i], new_namespace()
         here.sh(
             f"ip link add vxc type vxlan id 98 dstport {PORT + 1} local {here.vtep} proxy; "
-            f"ip link set vxc mtu 1450 netns {bridge.process.pid}"
+            f"ip link set vxc mtu {mtu} netns {bridge.process.pid}"
         )
         bridge.sh(
             "ip link add br0 type bridge; ip link set vxc master br0 up; ip link set br0 up; "
             f"ip link add port type veth peer name eth0 address 02:42:0a:62:00:0{i + 1} "
-            f"netns {container.process.pid}; ip link set port mtu 1450 master br0 up; "
+            f"netns {container.process.pid}; ip link set port mtu {mtu} master br0 up; "
             f"ip neigh add 10.98.0.{2 - i} lladdr 02:42:0a:62:00:0{2 - i} dev vxc; "
             f"bridge fdb add 02:42:0a:62:00:0{2 - i} dev vxc dst {there.vtep} self permanent"
         )
         container.sh(
-            "ip link set lo up; ip link set eth0 mtu 1450 up; "
+            f"ip link set lo up; ip link set eth0 mtu {mtu} up; "
             f"ip addr add 10.98.0.{i + 1}/24 dev eth0"
         )
     return (*containers, "10.98.0.2")
 
 
 def compare(
-    kind: str, ours: tuple[Any, Any, str], bare: tuple[Any, Any, str], floor_name: str
+    kind: str, ours: tuple[Any, Any, str], floors: Mapping[str, tuple[Any, Any, str]]
 ) -> list[Row]:
-    """Measure both in turns and return the rows."""
+    """Measure all in turns and return the rows."""
     rows: list[Row] = []
     measures: tuple[tuple[str, str, Callable[..., float], bool], ...] = (
         ("TCP, one stream", "Gbit/s", tcp, True),
@@ -134,35 +135,39 @@ def compare(
         ("round trip", "us", round_trip, False),
     )
     for what, unit, measure, more_is_better in measures:
-        pairs: list[tuple[float, float]] = []
-        for turn in range(ROUNDS):
-            order = (ours, bare) if turn % 2 else (bare, ours)
-            found = {id(one): measure(*one) for one in order}
-            pairs.append((found[id(ours)], found[id(bare)]))
-        mine, theirs = (sorted(values) for values in zip(*pairs, strict=True))
-        share = statistics.median(
-            (one / other if more_is_better else other / one) for one, other in pairs
-        )
-        progress(f"{kind}{what}: {statistics.median(mine):.2f} {unit}, {share:.3f} of the floor")
-        rows += [
-            Row(
-                what=f"{kind}{what}",
-                value=statistics.median(mine),
-                best=mine[-1] if more_is_better else mine[0],
-                worst=mine[0] if more_is_better else mine[-1],
-                count=ROUNDS,
-                unit=unit,
-                floor=statistics.median(theirs),
-                floor_name=floor_name,
-            ),
-            Row(
-                what=f"{kind}{what}: median share of the floor, turn by turn",
-                value=share,
-                unit="",
-                count=ROUNDS,
-                goal=">= 0.97",
-            ),
+        paths = [ours, *floors.values()]
+        turns = [
+            {id(one): measure(*one) for one in (paths if turn % 2 else paths[::-1])}
+            for turn in range(ROUNDS)
         ]
+        for floor_name, floor in floors.items():
+            pairs = [(found[id(ours)], found[id(floor)]) for found in turns]
+            mine, theirs = (sorted(values) for values in zip(*pairs, strict=True))
+            share = statistics.median(
+                (one / other if more_is_better else other / one) for one, other in pairs
+            )
+            progress(
+                f"{kind}{what}: {statistics.median(mine):.2f} {unit}, {share:.3f} of {floor_name}"
+            )
+            rows += [
+                Row(
+                    what=f"{kind}{what}",
+                    value=statistics.median(mine),
+                    best=mine[-1] if more_is_better else mine[0],
+                    worst=mine[0] if more_is_better else mine[-1],
+                    count=ROUNDS,
+                    unit=unit,
+                    floor=statistics.median(theirs),
+                    floor_name=floor_name,
+                ),
+                Row(
+                    what=f"{kind}{what}: median share of the floor, turn by turn",
+                    value=share,
+                    unit="",
+                    count=ROUNDS,
+                    goal=">= 0.97",
+                ),
+            ]
     return rows
 
 

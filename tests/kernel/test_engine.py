@@ -130,8 +130,6 @@ def lab() -> Iterator[Lab]:
         patch.setattr(processes, "TIMEOUT_FACTOR", PATIENCE)
         patch.setattr("swarm.client.CALL_TIMEOUT", CALL_SECONDS)
         patch.setenv("SWARM_LAB_TIMEOUT_FACTOR", str(PATIENCE))
-        if not (CGROUPS / "cgroup.controllers").exists():
-            subprocess.run(["mount", "-t", "cgroup2", "cgroup2", str(CGROUPS)], check=True)
         prepare_kernel()
         with engine_lab("kern") as made:
             yield made
@@ -144,6 +142,8 @@ def prepare_kernel() -> None:
     the first one elsewhere: the kernel hands that one's setting to every namespace made later, to the sandboxes of
     virtual addresses, too, whose replies are forwarded.
     """
+    if not (CGROUPS / "cgroup.controllers").exists():
+        subprocess.run(["mount", "-t", "cgroup2", "cgroup2", str(CGROUPS)], check=True)
     subprocess.run([MODPROBE.read_text().strip(), "-a", *IPVS], check=True)
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1", encoding="ascii")
 

@@ -665,6 +665,11 @@ def release_ports() -> None:
         _held.pop().close()
 
 
+def enter(netns: str) -> None:
+    """Move into the network namespace of somebody else's container."""
+    libc.setns(open_netns(netns), libc.CLONE_NEWNET)
+
+
 def timed_datagrams(address: str, port: int, slices: int, each: int = 64) -> float:
     """Send datagrams of 1400 bytes; return the seconds of one, without those that were disturbed.
 
