@@ -14,9 +14,12 @@ from typing import Final
 
 from manager.store import Store
 
-YOUNG_SECONDS: Final = 0.25
+YOUNG_SECONDS: Final = 0.1
 """How often young objects are searched. Python itself would wait for their number to grow, so it misses those that
 replace others."""
+
+THRESHOLDS: Final = (5000, 1, (1 << 31) - 1)
+"""Python also searches young objects, because the timer cannot during a long step. It never searches old ones."""
 
 FEW_NODES: Final = 100
 """So few create little garbage, which is searched less often."""
@@ -24,17 +27,17 @@ FEW_NODES: Final = 100
 BLOCKS_PER_NODE: Final = 1000
 """More memory blocks than a node and its session need."""
 
-YOUNG_ROUNDS: Final = 240
+YOUNG_ROUNDS: Final = 600
 """Searches of young objects after which the size of the process is checked."""
 
 
 async def collect_garbage(store: Store) -> None:
-    """Run the garbage collector of this process, instead of Python, until cancelled."""
-    gc.disable()
+    """Run the garbage collector of this process until cancelled."""
+    gc.set_threshold(*THRESHOLDS)
     needed = sys.getallocatedblocks()
     while True:
         for _ in range(YOUNG_ROUNDS):
-            await asyncio.sleep(YOUNG_SECONDS * (1 if len(store.view.nodes) > FEW_NODES else 4))
+            await asyncio.sleep(YOUNG_SECONDS * (1 if len(store.view.nodes) > FEW_NODES else 10))
             gc.collect(generation=1)
         needed = collect_if_grown(needed, len(store.view.nodes))
 

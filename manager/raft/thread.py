@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -27,6 +28,9 @@ T = TypeVar("T")
 
 STUCK_SECONDS: Final = 5.0
 """How often the main loop is checked, and how long it may take to answer."""
+
+PRIORITY: Final = -10
+"""The thread's nice value. It needs little CPU time, but must get it at once, also on a busy machine."""
 
 log = structlog.get_logger("manager.raft")
 
@@ -257,6 +261,8 @@ class _MachineProxy:
 
 def _run_loop(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
     """Run an event loop until ``stop`` is set; then cancel its tasks and wait for them."""
+    with contextlib.suppress(PermissionError):
+        os.nice(PRIORITY)  # on Linux, of this thread only
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         runner.run(stop.wait())
 

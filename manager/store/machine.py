@@ -275,7 +275,7 @@ class StoreMachine:
         )
 
         def encode() -> bytes:
-            records = tuple(
+            records = (
                 StoreRecord(
                     table=table,
                     object=b"".join(parts),
@@ -285,7 +285,10 @@ class StoreMachine:
                 )
                 for table, parts, meta in objects
             )
-            return codec.dumps(replace(snapshot, records=records))
+            # Concatenated messages are one message. Raft's thread cannot run during a single large call.
+            empty = StoreSnapshot(records=(), pools=(), last_vni=0, outcomes=(), last_ports=())
+            encoded = [codec.dumps(replace(empty, records=(each,))) for each in records]
+            return b"".join([*encoded, codec.dumps(snapshot)])
 
         return encode
 
