@@ -3,7 +3,7 @@
 How to use it::
 
     store = Store(clock_ns=time.time_ns)
-    raft = RaftNode(machine=store, ...)
+    raft = RaftThread(store, ...)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(raft.run())
         tasks.create_task(store.run(raft))
