@@ -173,6 +173,11 @@ class RaftNode:
         finally:
             self._release_callers()
 
+    @property
+    def failure(self) -> Exception | None:
+        """The error with which ``run`` has ended, if any."""
+        return self._stopped if isinstance(self._stopped, Exception) else None
+
     def _release_callers(self) -> None:
         """Let nobody wait for a node that has stopped."""
         self._fail_proposals(_outcome_unknown)

@@ -80,6 +80,9 @@ class RaftThread:
                 while not ended.done():  # it may need the main loop to finish
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.wait([ended])
+                # A caller may notice a failure first, and have this task cancelled.
+                if failure := self._machine.failure or self._node.failure:
+                    raise failure
 
     async def call(self, call: Callable[[], Awaitable[T]]) -> T:
         """Make a call in the thread.

@@ -81,3 +81,15 @@ async def test_a_command_from_before_the_election_is_dropped(tmp_path: Path) -> 
         raft._status = replace(raft.status, role=RaftRole.CANDIDATE)
         with pytest.raises(DroppedError):
             await raft.propose(b"a")
+
+
+async def test_a_failure_is_raised_even_if_a_caller_notices_it_first(tmp_path: Path) -> None:
+    """That caller's error cancels ``run``, but does not tell the user the cause."""
+    async with _running(tmp_path) as (raft, _, task):
+        raft._node._storage.failing = True
+        write = asyncio.run_coroutine_threadsafe(raft._node.propose(b"a"), raft._loop)
+        assert isinstance(write.exception(20), UnavailableError)
+        task.cancel()
+        await asyncio.wait([task])
+        assert not task.cancelled()
+        assert "disk is full" in str(task.exception())
