@@ -211,7 +211,9 @@ def check_access(
     original = _original_caller(metadata)
     if original is not None:
         if member is None or member.role is not Role.MANAGER:
-            raise PermissionDeniedError("only managers of this cluster may forward calls")
+            raise PermissionDeniedError(
+                "this node is not a swarm manager, so it may not forward calls: use a manager"
+            )
         peer = original
         member = member_of(peer.identity)
     if not access.open:
