@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import socket
 from contextlib import suppress
 from dataclasses import replace
@@ -86,16 +87,20 @@ class DnsService:
             NotFoundError: the namespace does not exist.
             HostError: the host cannot create the sockets or the nftables rules.
         """
-        # dnspython takes 4 MiB, which a node without containers does not need.
-        from agent.dns.forwarder import Forwarder, Upstream
-        from agent.dns.server import Server
-
-        self._forwarder = self._forwarder or Forwarder(rng=self._rng)
-        parsed = tuple(
-            replace(upstream, netns=netns_path) if upstream.host == redirect.ADDRESS else upstream
-            for upstream in map(Upstream.parse, upstreams)
-        )
         async with self._lock(key):
+            # dnspython takes 4 MiB, which a node without containers does not need.
+            if self._forwarder is None:
+                await asyncio.to_thread(importlib.import_module, "agent.dns.server")
+            from agent.dns.forwarder import Forwarder, Upstream
+            from agent.dns.server import Server
+
+            self._forwarder = self._forwarder or Forwarder(rng=self._rng)
+            parsed = tuple(
+                replace(upstream, netns=netns_path)
+                if upstream.host == redirect.ADDRESS
+                else upstream
+                for upstream in map(Upstream.parse, upstreams)
+            )
             self._require_group()
             known_path, server = self._served.get(key, (None, None))
             if server is not None and known_path == netns_path:
