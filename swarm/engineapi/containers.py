@@ -87,7 +87,7 @@ def _take_others(body: Json) -> Json:
     endpoints = fields(values.get("networkingconfig"), "NetworkingConfig").get("endpointsconfig")
     if not endpoints or not isinstance(endpoints, dict):
         return {}
-    mode = fields(values.get("hostconfig"), "HostConfig").get("networkmode")
+    mode = str(fields(values.get("hostconfig"), "HostConfig").get("networkmode"))
     first = mode if mode in endpoints else next(iter(endpoints))
     if mac := fields(endpoints[first]).get("macaddress"):
         body["MacAddress"] = mac  # where those engines look for it
@@ -102,7 +102,9 @@ def _networks(body: Json) -> Iterator[str]:
     values = fields(body)
     yield str(fields(values.get("hostconfig"), "HostConfig").get("networkmode") or "")
     networking = fields(values.get("networkingconfig"), "NetworkingConfig")
-    yield from networking.get("endpointsconfig") or ()
+    endpoints = networking.get("endpointsconfig") or {}
+    fields(endpoints, "EndpointsConfig")  # checks the type
+    yield from endpoints
 
 
 async def _names_by_id(call: Call, texts: list[str]) -> dict[str, str]:

@@ -179,7 +179,10 @@ def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
     if ipam:
         driver = {"Name": ipam.get("driver") or "default", "Options": ipam.get("options")}
         spec.ipam.CopyFrom(from_json(types_pb2.IPAMOptions, {"Driver": driver}))
-        for each in ipam.get("config") or ():
+        configs = ipam.get("config") or []
+        if not isinstance(configs, list):
+            raise InvalidArgumentError("IPAM.Config is not a list")
+        for each in configs:
             config = fields(each, "IPAM.Config")
             try:
                 spec.ipam.configs.add(

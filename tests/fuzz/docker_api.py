@@ -45,12 +45,13 @@ _ROUTES: Final = [(*key, handler) for key, handler in ROUTES.items() if handler 
 class _Daemon(Daemon):
     """The daemon of a manager in this process."""
 
-    def __init__(self, manager: rpc.Manager) -> None:
+    def __init__(self, manager: rpc.Manager, *, in_swarm: bool) -> None:
+        self._node_id = rpc.MANAGER if in_swarm else ""
         self._manager = manager
 
     async def local(self, method: str, request: Any, *, limit: float = 0) -> Any:
         if method == "Info":
-            return local_pb2.InfoResponse(node_id=rpc.MANAGER, manager=True)
+            return local_pb2.InfoResponse(node_id=self._node_id, manager=bool(self._node_id))
         raise RefusedError(503, "not here")
 
     async def manager(self, method: str, request: Any) -> Any:
@@ -84,7 +85,11 @@ def _recorded() -> list[tuple[str, str, Any]]:
     return [(method, path, json.loads(body)) for method, path, body in sorted(found)]
 
 
-_REQUESTS: Final = _recorded()
+_CONTAINER: Final = {
+    "NetworkingConfig": {"EndpointsConfig": {"net": {}}},
+    "HostConfig": {"NetworkMode": "net"},
+}
+_REQUESTS: Final = [*_recorded(), ("POST", "/containers/create", _CONTAINER)]
 
 
 def request(data: bytes) -> None:
@@ -121,7 +126,7 @@ def request(data: bytes) -> None:
         path=path.replace("{name}", name),
         name=name,
         version=(1, 41),
-        daemon=_Daemon(manager),
+        daemon=_Daemon(manager, in_swarm=path not in {"/swarm/init", "/swarm/join"}),
         engine=HostEngine(()),
     )
 
