@@ -246,7 +246,7 @@ def _element(
         return _enumeration(field.enum_type)
     if field.type == field.TYPE_BYTES:
         if is_text:
-            return bytes.decode, lambda value, _: value.encode()
+            return bytes.decode, lambda value, _: str.encode(value)
         return (
             lambda value: base64.b64encode(value).decode(),
             lambda value, _: base64.b64decode(value, validate=True),
