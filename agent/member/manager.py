@@ -134,7 +134,7 @@ class ManagerProcess:
         self._unlocked.set()
 
     async def run(self) -> None:
-        """Keep the manager running until cancelled, then stop it."""
+        """Keep the manager running until cancelled, then stop it. Return if the others have removed it."""
         loop = asyncio.get_running_loop()
         with self._notifications():
             backoff = 0.0
@@ -149,7 +149,7 @@ class ManagerProcess:
                     await self._watch(process)
                 if self._removed:
                     log.info("manager.removed", status=self.status)
-                    await loop.create_future()
+                    return
                 if self.locked:
                     log.warning("manager.locked")
                     await self._unlocked.wait()

@@ -57,6 +57,9 @@ LEAVE_TIMEOUT: Final = 20.0
 FORCED_LEAVE_TIMEOUT: Final = 5.0
 """Seconds the other managers have to remove this one from the Raft group."""
 
+REJOIN_PAUSE: Final = 2.0
+"""Seconds between checks of a removed manager's role; enough for the news of a demotion to arrive."""
+
 RETRY_BASE: Final = 1.0
 RETRY_MAX: Final = 30.0
 NETWORKS_POLL: Final = 0.2
@@ -433,8 +436,25 @@ class Member:
         )
         if unlock_key:
             manager.unlock(format_unlock_key(unlock_key))
-        self._manager_task = self._group.create_task(manager.run())
+        self._manager_task = self._group.create_task(self._keep_managing(manager))
         return manager
+
+    async def _keep_managing(self, manager: ManagerProcess) -> None:
+        """Run the manager. If it is promoted again before its demotion is complete, let it join with a new log."""
+        while True:
+            await manager.run()
+            while True:
+                await asyncio.sleep(REJOIN_PAUSE)
+                async with self._changing:
+                    if self.info and self.running and self.running.should_manage:
+                        self._state_dir.wipe_manager()
+                        self._configure_join(self.info.addresses)
+                        break
+            log.info("manager.rejoining")
+
+    def _configure_join(self, addresses: Addresses) -> None:
+        managers = [peer.addr for peer in self._state_dir.load_managers()]
+        self._state_dir.save_manager_config(join_config(addresses, managers))
 
     async def _stop_manager(self) -> None:
         await _cancel(self._manager_task)
@@ -453,8 +473,7 @@ class Member:
         async with self._changing:
             info = dataclasses.replace(info, manager=manager)
             if manager:
-                managers = [peer.addr for peer in self._state_dir.load_managers()]
-                self._state_dir.save_manager_config(join_config(info.addresses, managers))
+                self._configure_join(info.addresses)
             else:
                 await self._stop_manager()  # it owns the certificate files while it runs
             await self._save_credentials(credentials)

@@ -113,6 +113,7 @@ class CertificateRenewer:
     def demand(self, role: Role) -> None:
         """Handle a manager's demand for a new certificate; it is repeated until it succeeds."""
         if role is Role.MANAGER and is_manager(self.credentials):
+            self._schedule.role = None  # a demotion may have been undone
             self._fast_checks = FAST_FILE_CHECKS
         else:
             self._schedule.demanded(role, _now())

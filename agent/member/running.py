@@ -168,6 +168,14 @@ class RunningMember:
         """UDP port of VXLAN in this cluster."""
         return (self._node and self._node.vxlan_udp_port) or VXLAN_PORT
 
+    @property
+    def should_manage(self) -> bool:
+        """Whether there is a session, and it says that this node is a manager and is to stay one."""
+        node = self._node
+        if node is None or not self.sessions or self.session.last_error:
+            return False
+        return node.role is node.spec.desired_role is NodeRole.MANAGER
+
     async def run(self) -> None:
         """Take part in the cluster until cancelled or until a part fails; containers keep their networks."""
         async with asyncio.TaskGroup() as group:

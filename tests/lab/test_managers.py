@@ -6,6 +6,7 @@ One lab for all: five hosts for managers, of which three manage between the test
 from __future__ import annotations
 
 import json
+import signal
 import time
 from collections.abc import Iterator
 
@@ -235,3 +236,17 @@ def test_a_bridge_node_keeps_the_swarm_going(managers: Cluster) -> None:
     await_managers(lab, bridge, 3)
     for host in MANAGERS:
         check(lab, host, ledger)
+
+
+def test_a_manager_that_missed_its_demotion_returns_when_promoted(managers: Cluster) -> None:
+    """It never gets a worker's certificate, which would make it delete its log."""
+    lab = managers.lab
+    node, agent = node_id(managers, "m3"), processes.find_module(lab.state, "m3", "agent")
+    processes.send_signal(agent, signal.SIGSTOP)
+    try:
+        managers.swarm("m1", "node", "demote", node)
+        await_managers(lab, "m1", 2)
+        managers.swarm("m1", "node", "promote", node)
+    finally:
+        processes.send_signal(agent, signal.SIGCONT)
+    await_managers(lab, "m1", 3)
