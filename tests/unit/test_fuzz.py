@@ -25,10 +25,9 @@ def test_bad_input_is_refused(target: Callable[[bytes], None]) -> None:
     name = module.__name__.rpartition(".")[2]
     for path in sorted((FINDINGS / f"{name}.{target.__name__}").glob("*")):
         target(path.read_bytes())
-    examples = getattr(module, "EXAMPLES", {}).get(target.__name__, ())
-    for example in examples:
+    for example in getattr(module, "EXAMPLES", {}).get(target.__name__, ()):
         target(example)
-        for _ in range(min(30, 200 // len(examples))):
+        for _ in range(30):
             damaged = bytearray(example)
             damaged[rng.randrange(len(damaged))] = rng.randrange(256)
             target(bytes(damaged))
