@@ -19,16 +19,18 @@ YOUNG_SECONDS: Final = 0.1
 replace others."""
 
 THRESHOLDS: Final = (5000, 1, (1 << 31) - 1)
-"""Python also searches young objects, because the timer cannot during a long step. It never searches old ones."""
+"""Python still collects young objects, because our timer cannot fire while the event loop is busy. It never collects
+old ones."""
 
 FEW_NODES: Final = 100
-"""So few create little garbage, which is searched less often."""
+FEW_NODES_SECONDS: Final = 1.0
+"""Replaces ``YOUNG_SECONDS`` in small clusters, which create little garbage."""
 
 BLOCKS_PER_NODE: Final = 1000
 """More memory blocks than a node and its session need."""
 
-YOUNG_ROUNDS: Final = 600
-"""Searches of young objects after which the size of the process is checked."""
+SIZE_SECONDS: Final = 60.0
+"""How often the size of the process is checked."""
 
 
 async def collect_garbage(store: Store) -> None:
@@ -36,8 +38,9 @@ async def collect_garbage(store: Store) -> None:
     gc.set_threshold(*THRESHOLDS)
     needed = sys.getallocatedblocks()
     while True:
-        for _ in range(YOUNG_ROUNDS):
-            await asyncio.sleep(YOUNG_SECONDS * (1 if len(store.view.nodes) > FEW_NODES else 10))
+        pause = YOUNG_SECONDS if len(store.view.nodes) > FEW_NODES else FEW_NODES_SECONDS
+        for _ in range(round(SIZE_SECONDS / pause)):
+            await asyncio.sleep(pause)
             gc.collect(generation=1)
         needed = collect_if_grown(needed, len(store.view.nodes))
 
