@@ -447,8 +447,9 @@ class Member:
                 await asyncio.sleep(REJOIN_PAUSE)
                 async with self._changing:
                     if self.info and self.running and self.running.should_manage:
-                        self._state_dir.wipe_manager()
+                        # In this order, a crash in between only repeats the attempt.
                         self._configure_join(self.info.addresses)
+                        self._state_dir.wipe_log()
                         break
             log.info("manager.rejoining")
 

@@ -142,6 +142,10 @@ class StateDirectory:
     def wipe_manager(self) -> None:
         """Delete the files of the manager process after a demotion."""
         (self.path / MANAGER_CONFIG).unlink(missing_ok=True)
+        self.wipe_log()
+
+    def wipe_log(self) -> None:
+        """Delete the manager's copy of the log."""
         shutil.rmtree(self.path / RAFT, ignore_errors=True)
 
 
