@@ -343,7 +343,9 @@ class TlsListener:
             path = server_socket(self._directory, server)
             await upstream.adopt(await connect_unix(path, name=name))
         except OSError as error:
-            if server is not Server.RAFT:  # which does not run yet while a manager joins
+            if server is Server.RAFT:  # normal while this manager joins
+                log.debug("listener.raft.unavailable", peer=peer.address, detail=str(error))
+            else:
                 self._reject(CloseReason.UPSTREAM, peer.address, error)
             return
         if await relay(client, upstream, first_byte=self.limits.first_byte, lifetime=lifetime):
