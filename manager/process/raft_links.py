@@ -1,7 +1,7 @@
 """Connects Raft's thread to the other managers, through port 2377.
 
-gRPC needs the main loop, so Raft's messages use plain TLS connections, which ALPN tells from the others. Managers of an
-earlier release only know gRPC, which is used with them.
+gRPC needs the main loop, so Raft uses plain TLS connections with its own ALPN name. It falls back to gRPC for managers
+of an earlier release.
 """
 
 from __future__ import annotations

@@ -243,7 +243,7 @@ class RaftNode:
             await asyncio.sleep(max(delay, 0))
             self._report_delay(loop.time(), loop.time() - due, time.process_time() - before)
             if core.leader is not None and core.log.membership.members.keys() == {core.id}:
-                await self._progressed.wait()  # an only member needs no ticks
+                await self._progressed.wait()  # a single manager needs no ticks
                 due = loop.time()
                 continue
             core.tick()

@@ -1,4 +1,4 @@
-"""A stream of Raft messages on the wire: each is preceded by its size, in four bytes with the highest first."""
+"""A stream of Raft messages on the wire: each has a four-byte, big-endian length prefix."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ class RaftThread:
         self._node = create_node(self._machine)
         self._node.on_status(self._send_status)
         self._loop: asyncio.AbstractEventLoop | None = None
-        """The thread's, while it accepts calls."""
+        """The thread's event loop, while it accepts calls."""
         self._started = asyncio.Event()
         self._status: RaftStatus | None = None
         self._callbacks: dict[Callable[[RaftStatus], None], None] = {}

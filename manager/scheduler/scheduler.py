@@ -72,7 +72,7 @@ class Scheduler:
                     await self._schedule(service_id)
                 except InvariantError:
                     raise
-                except Exception:  # it would also end every later leader
+                except Exception:  # a crash here would repeat on every new leader
                     log.exception("scheduler.internal_error", service=service_id)
                 await asyncio.sleep(0)
             busy = loop.time() - started
