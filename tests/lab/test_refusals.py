@@ -21,8 +21,14 @@ def token(cluster: Cluster) -> str:
 
 def join(cluster: Cluster, token: str, *words: str) -> str:
     """Let w3, which belongs to nobody, try to join; the refusal. It must belong to nobody afterwards."""
-    error = cluster.refused("w3", "join", "--token", token, *words)
-    assert cluster.swarm("w3", "info", "--format", "{{.Swarm}}").strip() == "inactive"
+    try:
+        error = cluster.refused("w3", "join", "--token", token, *words)
+        assert cluster.swarm("w3", "info", "--format", "{{.Swarm}}").strip() == "inactive"
+    except AssertionError:
+        # Other tests share the cluster and need w3 outside it.
+        cluster.attempt("w3", "leave", "--force")
+        cluster.attempt("m1", "node", "rm", "--force", "w3")
+        raise
     return error
 
 
@@ -49,9 +55,9 @@ def test_distant_release(
     cluster: Cluster, token: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that is too new learns it before it becomes a member."""
-    package = tmp_path / "overswarm-0.99.0.dist-info"
-    package.mkdir()
-    (package / "METADATA").write_text("Metadata-Version: 2.1\nName: overswarm\nVersion: 0.99.0\n")
+    (tmp_path / "sitecustomize.py").write_text(
+        "from swarm import release\nrelease.VERSION = '0.99.0'\n"
+    )
     nodes = cluster.swarm("m1", "node", "ls", "-q")
     with monkeypatch.context() as newer:
         newer.setenv("PYTHONPATH", str(tmp_path))
