@@ -8,6 +8,7 @@ parentheses, Go's functions ``and or not eq ne lt le gt ge len index slice print
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,9 +18,15 @@ from swarm.errors import InvalidArgumentError
 
 MAX_PADDING: Final = 1024
 
+MAX_COST: Final = 1024 * 1024
+"""Limits the time and memory for untrusted templates. Copying one character costs 1."""
+STEP_COST: Final = 16
+"""The cost of evaluating one character of an action, or of visiting one item of a list."""
+
 _ACTION = re.compile(r"\{\{(-?)(.*?)(-?)\}\}", re.DOTALL)
 _ASSIGNMENT = re.compile(r"\s*(\$\w+)(?:\s*,\s*(\$\w+))?\s*:?=(.*)", re.DOTALL)
-_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|`[^`]*`|:=|[(),|]|[^\s(),|"`]+|.', re.DOTALL)
+# If the closing quote were required, the search for it would start again at every escaped quote.
+_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|`[^`]*`|:=|[(),|]|[^\s(),|"`]+|.', re.DOTALL)
 _LITERAL = re.compile(r'".*"|-?(?:0|[1-9]\d{0,17})|true|false', re.DOTALL)
 _VERB = re.compile(r"%([-+ 0]*)(\d{0,4})(?:\.(\d{1,3}))?(.)", re.DOTALL)
 _NOTHING: Final = object()
@@ -29,16 +36,35 @@ class TemplateError(InvalidArgumentError):
     """The template is malformed, or refers to a field that does not exist."""
 
 
-def render(template: str, value: object) -> str:
-    """Render a template for a value of dicts, lists and scalars.
+@dataclass(slots=True)
+class Budget:
+    """What rendering may still cost. Several templates can share it."""
+
+    left: float = MAX_COST
+
+    def spend(self, cost: int) -> None:
+        self.left -= cost
+        if self.left < 0:
+            raise TemplateError(
+                "the templates need too much time or memory: use fewer loops and shorter texts"
+            )
+
+
+def render(template: str, value: object, budget: Budget | None = None) -> str:
+    """Render a template for a value of dicts, lists and scalars. An untrusted template needs a budget.
 
     Raises:
         TemplateError: it cannot be rendered.
     """
+    budget = budget or Budget(math.inf)
+    texts = []
     try:
-        return "".join(_render(_parse(template), _Scope(value, value)))
+        for text in _render(_parse(template), _Scope(value, value, budget)):
+            budget.spend(STEP_COST + len(text))
+            texts.append(text)
     except RecursionError:
         raise TemplateError("the template is nested too deeply") from None
+    return "".join(texts)
 
 
 def fields(template: str) -> list[str]:
@@ -72,10 +98,12 @@ class _Block:
 class _Scope:
     dot: Any
     root: Any
+    budget: Budget
     variables: dict[str, Any] = field(default_factory=dict)
 
     def inner(self, dot: Any) -> _Scope:
-        return _Scope(dot, self.root, dict(self.variables))
+        self.budget.spend(STEP_COST + len(self.variables))
+        return _Scope(dot, self.root, self.budget, dict(self.variables))
 
 
 def _parse(template: str) -> list[str | _Block]:
@@ -126,6 +154,7 @@ def _render(parts: Sequence[str | _Block], scope: _Scope) -> Iterator[str]:
         if isinstance(part, str):
             yield part
             continue
+        scope.budget.spend(STEP_COST * len(part.action))
         keyword, _, expression = part.action.partition(" ")
         if keyword not in {"range", "if", "with"}:
             keyword, expression = "", part.action
@@ -217,6 +246,7 @@ class _Expression:
         if piped is not _NOTHING:
             arguments.append(piped)
         if isinstance(first, _Name):
+            scope.budget.spend(_call_cost(first.text, arguments))
             return self._call(first.text, arguments)
         if arguments:
             raise TemplateError(f"{_to_text(first)!r:.40} is not a function")
@@ -249,9 +279,11 @@ class _Expression:
             return word[1:-1]
         if _LITERAL.fullmatch(word):
             try:
-                return json.loads(word, strict=False)
+                value = json.loads(word, strict=False)
+                str(value).encode()  # fails for an unpaired surrogate
             except ValueError:
                 raise TemplateError(f"{word} is not a valid text") from None
+            return value
         if word == "nil":
             return None
         if word.startswith("$"):
@@ -285,6 +317,24 @@ def _to_text(value: object) -> str:
 
 
 # Functions
+
+
+def _call_cost(name: str, arguments: list[Any]) -> int:
+    match name, arguments:
+        case "join", [str() | list() | Mapping() as items, separator]:
+            return _size(items) + len(items) * _size(separator)
+        case "printf" | "pad", _:
+            return _size(arguments) + len(arguments) * MAX_PADDING
+    return _size(arguments)
+
+
+def _size(value: object) -> int:
+    """Return the cost of reading a value."""
+    if isinstance(value, Mapping):
+        value = [*value, *value.values()]
+    if isinstance(value, list | tuple):
+        return STEP_COST + sum(map(_size, value))
+    return STEP_COST + len(str(value))
 
 
 def _index(value: Any, *keys: Any) -> Any:

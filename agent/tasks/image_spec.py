@@ -18,7 +18,7 @@ from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.engineapi.convert import to_json
 from swarm.errors import InvalidArgumentError
 from swarm.model import PortProtocol, PublishMode, Task
-from swarm.template import render
+from swarm.template import Budget, render
 
 NETWORK_LABEL: Final = "overswarm.network"
 """Label of the container that holds the network namespace of a task."""
@@ -54,10 +54,11 @@ def container_spec(task: Task, node: str) -> specs_pb2.ContainerSpec:
         "Node": {"ID": task.node_id, "Hostname": node},
         "Task": {"ID": task.id, "Name": task_name(task), "Slot": task.slot or task.node_id},
     }
-    spec.hostname = render(spec.hostname, values)
-    spec.env[:] = [render(each, values) for each in spec.env]
+    budget = Budget()
+    spec.hostname = render(spec.hostname, values, budget)
+    spec.env[:] = [render(each, values, budget) for each in spec.env]
     for mount in spec.mounts:
-        mount.source = render(mount.source, values)
+        mount.source = render(mount.source, values, budget)
     return spec
 
 

@@ -20,3 +20,8 @@ def test_a_long_name_with_an_invalid_end_is_refused(end: str) -> None:
 def test_a_long_template_without_an_end_is_refused(filling: str) -> None:
     with pytest.raises(InvalidArgumentError):
         render("{{" + filling * MAX_SPEC, {})
+
+
+def test_a_long_text_without_a_closing_quote_is_refused() -> None:
+    with pytest.raises(InvalidArgumentError):
+        render("{{" + '"\\' * (MAX_SPEC // 2) + "}}", {})
