@@ -450,6 +450,8 @@ class Member:
                         # In this order, a crash in between only repeats the attempt.
                         self._configure_join(self.info.addresses)
                         self._state_dir.wipe_log()
+                        # As after any promotion, the key is unlocked until the manager has joined.
+                        await self._save_credentials(self.running.credentials)
                         break
             log.info("manager.rejoining")
 

@@ -169,6 +169,11 @@ class RunningMember:
         return (self._node and self._node.vxlan_udp_port) or VXLAN_PORT
 
     @property
+    def credentials(self) -> Credentials:
+        """The current certificate and key of this node."""
+        return self._renewer.credentials
+
+    @property
     def should_manage(self) -> bool:
         """Whether there is a session, and it says that this node is a manager and is to stay one."""
         node = self._node

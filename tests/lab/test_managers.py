@@ -27,6 +27,7 @@ from support.majority import (
 )
 from support.writer import Writer, check
 
+from swarm.identity.keystore import KeyStore, LockedError
 from swarm.lab import processes
 from swarm.lab.cluster import Lab
 from swarm.lab.faults import Partition
@@ -238,8 +239,8 @@ def test_a_bridge_node_keeps_the_swarm_going(managers: Cluster) -> None:
         check(lab, host, ledger)
 
 
-def test_a_manager_that_missed_its_demotion_returns_when_promoted(managers: Cluster) -> None:
-    """It never gets a worker's certificate, which would make it delete its log."""
+def demote_and_promote_unnoticed(managers: Cluster) -> None:
+    """Demote m3 and promote it again while its agent is stopped."""
     lab = managers.lab
     node, agent = node_id(managers, "m3"), processes.find_module(lab.state, "m3", "agent")
     processes.send_signal(agent, signal.SIGSTOP)
@@ -249,4 +250,29 @@ def test_a_manager_that_missed_its_demotion_returns_when_promoted(managers: Clus
         managers.swarm("m1", "node", "promote", node)
     finally:
         processes.send_signal(agent, signal.SIGCONT)
-    await_managers(lab, "m1", 3)
+
+
+def test_a_manager_that_missed_its_demotion_returns_when_promoted(managers: Cluster) -> None:
+    """It never gets a worker's certificate, which would make it delete its log."""
+    demote_and_promote_unnoticed(managers)
+    await_managers(managers.lab, "m1", 3)
+
+
+def test_a_locked_manager_that_missed_its_demotion_needs_no_unlock_key() -> None:
+    """Like any promoted worker, it gets the key from the other managers."""
+    with clean_lab("rejoin") as lab:
+        lab.up(managers=3, workers=0)
+        cluster, keys = Cluster(lab), KeyStore(lab.state.state_dir("m3") / "certificates")
+
+        def is_locked() -> bool:
+            try:
+                keys.load()
+            except LockedError:
+                return True
+            return False
+
+        cluster.swarm("m1", "update", "--autolock=true")
+        wait_until(is_locked, seconds=20, what="m3 has not locked its key")
+        demote_and_promote_unnoticed(cluster)
+        await_managers(lab, "m1", 3)
+        assert is_locked()
