@@ -20,6 +20,7 @@ from swarm.model import (
     ServiceSpec,
     TaskSpec,
 )
+from swarm.scheduler.constraints import check_preferences
 
 MAX_SPEC: Final = 256 * 1024
 """Size of a service or task spec in bytes. Every task sends a copy to its node."""
@@ -61,6 +62,7 @@ def check_task_spec(spec: TaskSpec) -> None:
         check_container(spec.container)
     if spec.generic is not None:
         check_generic(spec.generic)
+    check_preferences(spec.placement)
     check_networks(spec.networks)
 
 

@@ -15,7 +15,6 @@ from manager.cluster.nodes import can_run
 from manager.cluster.tasks import is_current, runtime_of
 from manager.store import View
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.errors import InvalidArgumentError
 from swarm.model import Node, NodeAvailability, NodeState, Resources, Service, TaskState
 from swarm.scheduler.constraints import has_platform, satisfies, spread_keys, value_of
 
@@ -69,10 +68,7 @@ class NodeChooser:
             and is_current(service, task)
             and now - (task.status.timestamp or 0) < REJECTION_MEMORY
         )
-        try:
-            self._spread_keys = spread_keys(service.spec.task.placement)
-        except InvalidArgumentError:  # Docker's managers also ignore invalid preferences
-            self._spread_keys = ()
+        self._spread_keys = spread_keys(service.spec.task.placement)
         self._by_group: Counter[tuple[str, ...]] = Counter()
         self._best: list[_Rank] | None = None
         """A heap of the nodes that may have room."""

@@ -30,8 +30,8 @@ from swarm.model import (
     ServiceSpec,
     TaskSpec,
 )
+from swarm.scheduler.constraints import is_key
 from swarm.scheduler.constraints import parse as parse_constraint
-from swarm.scheduler.constraints import spread_keys
 
 _RESTART_CONDITIONS: Final = {
     "none": specs_pb2.RESTART_CONDITION_NONE,
@@ -241,14 +241,16 @@ def _placement(flags: Mapping[str, Any]) -> bytes | None:
     )
     for text in flags["placement_pref"]:
         strategy, _, key = text.partition("=")
-        if strategy != "spread":
-            raise click.BadParameter(f"{text!r} is not spread=KEY", param_hint="--placement-pref")
+        if strategy != "spread" or not is_key(key):
+            raise click.BadParameter(
+                f"{text!r} is not spread=KEY with a key like node.labels.zone",
+                param_hint="--placement-pref",
+            )
         placement.preferences.add().spread.spread_descriptor = key
     data = placement.SerializeToString()
     try:
         for text in flags["constraint"]:
             parse_constraint(text)
-        spread_keys(data)
     except InvalidArgumentError as error:
         raise click.BadParameter(str(error)) from error
     return data or None

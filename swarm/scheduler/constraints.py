@@ -36,12 +36,13 @@ def parse(text: str) -> tuple[str, bool, str]:
     if found is None:
         raise InvalidArgumentError(f"constraint {text!r} is not of the form key==value, key!=value")
     key, operator, value = found.groups()
-    if not _is_key(key):
+    if not is_key(key):
         raise InvalidArgumentError(f"constraint {text!r} has the unknown key {key}")
     return key, operator == "==", value
 
 
-def _is_key(text: str) -> bool:
+def is_key(text: str) -> bool:
+    """Return whether constraints and preferences know this key."""
     return text in _KEYS or text.startswith((_NODE_LABEL, _ENGINE_LABEL))
 
 
@@ -57,20 +58,18 @@ def satisfies(placement: bytes | None, node: Node) -> bool:
 def spread_keys(placement: bytes | None) -> tuple[str, ...]:
     """Return the keys over whose values tasks are to be spread, the most important one first.
 
-    Raises:
-        InvalidArgumentError: a key is unknown, or there are too many.
+    Unknown keys are skipped, as Docker's managers do.
     """
-    keys = tuple(each.spread.spread_descriptor for each in _parsed(placement).preferences)
-    if len(keys) > MAX_PREFERENCES:
+    keys = (each.spread.spread_descriptor for each in _parsed(placement).preferences)
+    return tuple(filter(is_key, keys))[:MAX_PREFERENCES]
+
+
+def check_preferences(placement: bytes | None) -> None:
+    """Raise InvalidArgumentError if a placement has too many preferences."""
+    if len(_parsed(placement).preferences) > MAX_PREFERENCES:
         raise InvalidArgumentError(
             f"a service may have at most {MAX_PREFERENCES} placement preferences"
         )
-    for key in keys:
-        if not _is_key(key):
-            raise InvalidArgumentError(
-                f"placement preference has the unknown key {key!r:.100}: use one like node.labels.zone"
-            )
-    return keys
 
 
 def has_platform(placement: bytes | None, node: Node) -> bool:

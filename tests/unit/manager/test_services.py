@@ -108,6 +108,11 @@ async def test_a_service_is_returned_unchanged_with_its_endpoint(swarm: Any) -> 
         (lambda s: setattr(s.annotations, "name", "-a"), "INVALID_ARGUMENT", "DNS name"),
         (lambda s: s.ClearField("replicated"), "INVALID_ARGUMENT", "service mode"),
         (lambda s: s.task.ClearField("container"), "INVALID_ARGUMENT", "missing runtime"),
+        (
+            lambda s: [s.task.placement.preferences.add() for _ in range(17)],
+            "INVALID_ARGUMENT",
+            "at most 16 placement preferences",
+        ),
         (lambda s: s.task.container.ClearField("image"), "INVALID_ARGUMENT", "image reference"),
         (lambda s: s.task.attachment.SetInParent(), "UNIMPLEMENTED", "unimplemented runtime"),
         (lambda s: s.task.networks.add(target="nowhere"), "NOT_FOUND", "network nowhere not"),

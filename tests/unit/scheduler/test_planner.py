@@ -50,7 +50,7 @@ from swarm.model import (
     TaskStatus,
     Version,
 )
-from swarm.scheduler.constraints import MAX_PREFERENCES, has_platform, parse, satisfies, spread_keys
+from swarm.scheduler.constraints import has_platform, parse, satisfies, spread_keys
 
 NOW = 1_000 * SECOND
 
@@ -627,14 +627,11 @@ def test_a_large_service_is_placed_by_several_plans(monkeypatch: pytest.MonkeyPa
     assert sorted(each.slot for each in simulation.running()) == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize(
-    "keys", [["node.role==manager"], [" node.id"], ["node.id"] * (MAX_PREFERENCES + 1)]
-)
-def test_invalid_preferences_are_ignored(keys: list[str]) -> None:
+@pytest.mark.parametrize("invalid", ["node.role==manager", " node.id"])
+def test_an_invalid_preference_is_ignored_and_the_others_apply(invalid: str) -> None:
     placement = specs_pb2.Placement()
-    for key in keys:
+    for key in (invalid, "node.labels.zone"):
         placement.preferences.add().spread.spread_descriptor = key
     spec = TaskSpec(placement=placement.SerializeToString())
-    with pytest.raises(InvalidArgumentError, match="placement preference"):
-        spread_keys(spec.placement)
+    assert spread_keys(spec.placement) == ("node.labels.zone",)
     assert len(Simulation(node("a"), service(2, task=spec)).plan().place) == 2
