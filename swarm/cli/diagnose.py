@@ -79,7 +79,9 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
     from swarm.diagnose.output import as_json, print_connectivity, print_trace
 
     with ProgressLine() as progress:
-        found = check_connectivity(client, outbound=outbound, progress=progress.step)
+        found = check_connectivity(
+            client, outbound=outbound, progress=progress.step, warn=progress.warn
+        )
     if form:
         fields = {
             "Works": found.works,

@@ -230,6 +230,9 @@ class ProgressLine:
         else:
             self._spinner.update(text)
 
+    def warn(self, text: str) -> None:
+        print(f"Warning: {printable(text)}", file=sys.stderr)
+
     def __enter__(self) -> Self:
         if self._spinner is not None:
             self._spinner.start()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -20,7 +21,7 @@ from swarm.diagnose.facts import (
 from swarm.diagnose.nodes import Nodes
 from swarm.diagnose.trace import trace
 from swarm.diagnose.workload import Workload, workload
-from swarm.errors import PreconditionError
+from swarm.errors import PreconditionError, SwarmError
 from swarm.identity.sockets import split_target
 from swarm.model import NodeAvailability, NodeState
 
@@ -103,7 +104,11 @@ class _Case:
 
 
 def check_connectivity(
-    client: Client, *, outbound: str = "", progress: Callable[[str], None] = lambda _: None
+    client: Client,
+    *,
+    outbound: str = "",
+    progress: Callable[[str], None] = lambda _: None,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> Connectivity:
     """Test every pair of nodes.
 
@@ -111,6 +116,7 @@ def check_connectivity(
         client: of a manager's daemon.
         outbound: ``host:port`` that containers must reach outside the overlay; by default a manager.
         progress: called with a description before each step.
+        warn: called for each container that could not be removed.
     """
     nodes = Nodes(client)
     if not client.info().manager:
@@ -120,7 +126,7 @@ def check_connectivity(
     skipped, broken, chosen = _choose(nodes)
     if not chosen:
         raise PreconditionError("no node can run a container")
-    with workload(client, nodes, chosen, progress) as containers:
+    with workload(client, nodes, chosen, progress, warn) as containers:
         for node_id in chosen:
             if node_id not in containers.endpoints:
                 reason = containers.errors.get(node_id, "its container was not found")
@@ -250,5 +256,7 @@ def _find_cause(
         ends = case.result.source, case.result.target
         if ends in broken and case.result.test is Kind.TCP:
             source = containers.endpoints[case.node_id].container
-            return trace(client, source, case.target.host, echo.PORT, progress=progress).hops
+            with contextlib.suppress(SwarmError):  # one of the nodes may have died
+                return trace(client, source, case.target.host, echo.PORT, progress=progress).hops
+            break
     return ()

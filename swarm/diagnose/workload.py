@@ -21,13 +21,14 @@ from swarm.contract import PROCESS_KIND, SCHEDULER_LABEL
 from swarm.diagnose import echo
 from swarm.diagnose.facts import EndpointFacts, FindQuestion, Question
 from swarm.diagnose.nodes import Nodes
-from swarm.errors import DeadlineError, NotFoundError, SwarmError
+from swarm.errors import NotFoundError, SwarmError
 from swarm.model import (
     Annotations,
     EndpointSpec,
     GenericRuntimeSpec,
     NetworkAttachmentConfig,
     NetworkSpec,
+    NodeState,
     PortConfig,
     PortProtocol,
     Service,
@@ -69,7 +70,11 @@ class Workload:
 
 @contextlib.contextmanager
 def workload(
-    client: Client, nodes: Nodes, node_ids: Sequence[str], progress: Callable[[str], None]
+    client: Client,
+    nodes: Nodes,
+    node_ids: Sequence[str],
+    progress: Callable[[str], None],
+    warn: Callable[[str], None],
 ) -> Iterator[Workload]:
     """Run a container on each node; remove everything at the end, also after a signal."""
     with _signals_raise():
@@ -92,7 +97,11 @@ def workload(
         finally:
             with _signals_ignored():
                 progress("Removing the containers")
-                _remove(client, name)
+                for node_id in _remove(client, name):
+                    warn(
+                        f"a test container may still run on {nodes.name(node_id)}; "
+                        "the node removes it when it reaches a manager again"
+                    )
 
 
 def _is_leftover(service: Service) -> bool:
@@ -176,8 +185,11 @@ def _find_endpoints(nodes: Nodes, name: str) -> dict[str, EndpointFacts]:
     }
 
 
-def _remove(client: Client, name: str) -> None:
-    """Remove service and network, whichever exist, and wait until the containers have ended."""
+def _remove(client: Client, name: str) -> list[str]:
+    """Remove service and network, whichever exist, and wait until the containers have ended.
+
+    Return the ids of the nodes that have not confirmed that.
+    """
     services = [each for each in client.services() if each.spec.annotations.name == name]
     for service in services:
         with contextlib.suppress(NotFoundError):
@@ -189,12 +201,13 @@ def _remove(client: Client, name: str) -> None:
                     control_pb2.RemoveNetworkRequest(network_id=network.id)
                 )
     deadline = time.monotonic() + REMOVE_TIMEOUT
-    while services and client.tasks(service_ids=[each.id for each in services]):
-        if time.monotonic() > deadline:
-            raise DeadlineError(
-                f"some containers of {name} have not ended; 'swarm node ls' shows whether a node is down"
-            )
+    while services and (tasks := client.tasks(service_ids=[each.id for each in services])):
+        waiting = {task.node_id for task in tasks}
+        down = {node.id for node in client.nodes() if node.status.state is NodeState.DOWN}
+        if waiting <= down or time.monotonic() > deadline:
+            return sorted(waiting)
         time.sleep(POLL)
+    return []
 
 
 @contextlib.contextmanager

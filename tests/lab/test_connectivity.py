@@ -15,6 +15,11 @@ from swarm.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
+BLOCK_VXLAN = (
+    "add table inet foreign; add chain inet foreign drops { type filter hook input priority 0; }; "
+    "add rule inet foreign drops udp dport 4789 drop"
+)
+
 
 @pytest.fixture(scope="module")
 def eight() -> Iterator[Cluster]:
@@ -60,11 +65,7 @@ def test_all_pairs(eight: Cluster) -> None:
 
 def test_a_node_that_others_do_not_reach(eight: Cluster) -> None:
     """The matrix shows it, and a trace says why."""
-    block = (
-        "add table inet foreign; add chain inet foreign drops { type filter hook input priority 0; }; "
-        "add rule inet foreign drops udp dport 4789 drop"
-    )
-    assert eight.lab.run("w3", "nft", block).returncode == 0
+    assert eight.lab.run("w3", "nft", BLOCK_VXLAN).returncode == 0
     result = eight.lab.run("m1", "swarm", "connectivity", timeout=180)
     eight.lab.run("w3", "nft", "delete table inet foreign")
     assert result.returncode == 1
@@ -88,3 +89,28 @@ def test_an_interrupted_command_cleans_up(eight: Cluster) -> None:
         command.stderr.read()
         assert command.wait(60) == 130
     assert_nothing_is_left(eight)
+
+
+def test_a_node_that_dies_meanwhile_does_not_hide_the_results() -> None:
+    with clean_lab("conndie") as lab:
+        lab.up(managers=1, workers=1)
+        assert lab.run("w1", "nft", BLOCK_VXLAN).returncode == 0  # so that the tests take a while
+        argv, environment = lab.argv("m1", ("swarm", "connectivity", "--format", "json"))
+        with subprocess.Popen(
+            argv, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        ) as command:
+            assert command.stderr is not None
+            assert any(line.startswith("==> Testing") for line in command.stderr)
+            lab.kill("w1")
+            output, errors = command.communicate(timeout=240)
+        assert output, errors
+        assert json.loads(output)[0]["Results"]
+        assert "a test container may still run on w1" in errors
+        lab.start("w1")
+        cluster = Cluster(lab)
+        wait_until(
+            lambda: "connectivity" not in cluster.swarm("w1", "ps"),
+            seconds=60,
+            what="the container still runs",
+        )
+        assert_nothing_is_left(cluster)
