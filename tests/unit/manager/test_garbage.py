@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import sys
 import weakref
 
-from manager.process.garbage import BLOCKS_PER_NODE, collect_if_grown
+import pytest
+
+from manager.process.garbage import BLOCKS_PER_NODE, collect_garbage, collect_if_grown
+from manager.store import Store
 
 
 class Cycle:
@@ -27,4 +31,19 @@ def test_only_unexplained_growth_starts_a_full_collection() -> None:
         collect_if_grown(needed, nodes=0)
         assert garbage() is not None
     finally:
+        gc.enable()
+
+
+async def test_the_timer_collects_young_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("manager.process.garbage.FEW_NODES_SECONDS", 0.01)
+    thresholds, collected = gc.get_threshold(), asyncio.Event()
+    gc.disable()
+    weakref.finalize(Cycle(), collected.set)
+    collecting = asyncio.create_task(collect_garbage(Store(clock_ns=lambda: 0)))
+    try:
+        await asyncio.wait_for(collected.wait(), 20)
+    finally:
+        collecting.cancel()
+        await asyncio.wait([collecting])
+        gc.set_threshold(*thresholds)
         gc.enable()

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc.aio
 import pytest
@@ -17,7 +18,14 @@ from support.manager_groups import Group, SwarmMaker, names, status, until
 from manager.clock import Clock
 from manager.process.manager import first_cause
 from manager.process.raft_state import mark_unusable
-from manager.raft import RaftLockedError, RaftThread, StateLostError, StorageError, is_locked
+from manager.raft import (
+    RaftLockedError,
+    RaftThread,
+    RaftTransport,
+    StateLostError,
+    StorageError,
+    is_locked,
+)
 from manager.replication import RemovedError
 from manager.rpc.raft import NEW_MEMBER, RAFT_ID_KEY
 from swarm.api.docker.swarmkit import (
@@ -364,6 +372,41 @@ async def test_only_managers_reach_raft(group: Group, role: str) -> None:
     connection.write(bytes(4) if role == "manager" else b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
     await connection.closed
     assert (connection.received == 0) is (role == "manager")
+
+
+@only_raft
+async def test_a_demoted_manager_does_not_reach_raft(
+    three: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("manager.rpc.access.CLOCK_SKEW", 0)  # its certificate is new
+    leader, node = three.leader(), node_id(three.followers[0])
+    credentials = KeyStore(three.followers[0].state_dir / "certificates").load()
+    dialer = leader.engine("other", ours=True).dialer(credentials)
+
+    async def reaches_raft() -> bool:
+        """Send an empty message, after which Raft closes the connection."""
+        with patch.object(
+            RaftTransport, "receive", autospec=True, side_effect=RaftTransport.receive
+        ) as receive:
+            connection = await dialer.connect(leader.target, RAFT_PROTOCOL)
+            connection.expect_nothing()
+            connection.write(bytes(4))
+            await connection.closed
+        return any(call.args[1].ByteSize() == 0 for call in receive.call_args_list)
+
+    assert await reaches_raft()
+    await set_role(leader, node, NodeRole.WORKER)
+    await until(lambda: leader.view.nodes.require(node).role is NodeRole.WORKER)
+    assert not await reaches_raft()
+
+
+@only_raft
+async def test_raft_falls_back_to_grpc(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Managers of an earlier release do not know the name of Raft's protocol."""
+    monkeypatch.setattr("manager.process.raft_links.RAFT_PROTOCOL", "unknown")
+    await group.add()
+    await group.leader().network("web")
+    assert "web" in await names(group.followers[0])
 
 
 class TestLock:

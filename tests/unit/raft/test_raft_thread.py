@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import subprocess
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -93,3 +95,14 @@ async def test_a_failure_is_raised_even_if_a_caller_notices_it_first(tmp_path: P
         await asyncio.wait([task])
         assert not task.cancelled()
         assert "disk is full" in str(task.exception())
+
+
+async def test_only_the_thread_gets_a_higher_priority(tmp_path: Path) -> None:
+    async def nice_value() -> int:
+        return os.nice(0)
+
+    if await asyncio.to_thread(subprocess.getoutput, "nice -n -1 true"):
+        pytest.skip("this user may not raise priorities")
+    before = await nice_value()
+    async with _running(tmp_path) as (raft, _, _):
+        assert await raft.call(nice_value) < before == await nice_value()
