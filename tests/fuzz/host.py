@@ -22,11 +22,15 @@ from agent.engines import driver
 from agent.engines.cni import requests, server
 from agent.networks import Networks
 from agent.runtime.spec import decode_spec, encode_spec, validate
+from agent.tasks import image_spec
 from fuzz.source import JSON_TEXTS, Source
 from swarm.api import codec
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
 from swarm.diagnose.facts import ConnectionFacts, Question
 from swarm.errors import InvariantError, SwarmError
+from swarm.model import Task, TaskSpec
+from swarm.template import _FUNCTIONS, TemplateError
 from swarm.untrusted import json_untrusted
 
 ENDPOINT: Final = "e" * 64
@@ -107,6 +111,13 @@ _CNI_TEXTS: Final = (
     *("ADD", "DEL", "CHECK", "GC", "STATUS", "1.0.0", "eth0", "IP=10.0.1.9;K8S_POD_NAME=x"),
     *("setup", "teardown", "create"),
 )
+
+_TEMPLATE: Final = (
+    *("{{", "}}", "{{range ", "{{if ", "{{with ", "{{else}}", "{{else if ", "{{end}}", "$a := ", "$a "),
+    *("$.Task ", ".Task.Slot ", ".Service.Labels ", "nil ", "true ", "-1 ", "9" * 18, '"a" ', '"%5.2f%x%q" '),
+    *(f"{name} " for name in _FUNCTIONS),
+)  # fmt: skip
+"""What bytes outside ASCII stand for."""
 
 
 def _with_networks(use: Callable[[Networks], Coroutine[Any, Any, None]]) -> None:
@@ -243,9 +254,18 @@ def membership(data: bytes) -> None:
                 convert.restore_options(source.fill(local_pb2.RestoreRequest()))
 
 
+def template(data: bytes) -> None:
+    """A template in a service, which the agent fills in."""
+    text = "".join(chr(each) if each < 128 else _TEMPLATE[each % len(_TEMPLATE)] for each in data)
+    spec = TaskSpec(container=specs_pb2.ContainerSpec(hostname=text).SerializeToString())
+    with contextlib.suppress(TemplateError):
+        image_spec.container_spec(Task(spec=spec, slot=1), "w1")
+
+
 EXAMPLES: Final = {
+    "template": (b'{{range $a, $b := .Task}}{{printf "%5s" $a | upper}}{{else}}x{{end}}',),
     "docker_plugin": (b"\1\0\2\0\3\0\4\0\5\0\6\0\7",),
     "cni": (b"\0" * 8, b"\1" + b"\0" * 8),
 }
 
-TARGETS: Final = (docker_plugin, cni, question, container, membership)
+TARGETS: Final = (docker_plugin, cni, question, container, membership, template)
