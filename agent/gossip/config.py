@@ -21,7 +21,7 @@ class Timing:
         gossip_interval: pause between two rounds of membership gossip.
         gossip_nodes: members that each round sends to.
         gossip_to_dead: how long dead members still get gossip and stay in the member list.
-        retransmit_mult: a broadcast is sent mult * ceil(log10(n + 1)) times.
+        retransmit_mult: a broadcast is sent mult * ceil(log10(n + 1)) times, or more often in small clusters.
         push_pull_interval: pause between two push/pulls; longer above 32 members.
         stream_timeout: for one stream, from connecting to the end of the reply.
         packet_size: maximum payload of a datagram in bytes.

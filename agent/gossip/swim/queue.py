@@ -5,11 +5,17 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, insort
 from dataclasses import dataclass
+from typing import Final
+
+MIN_TRANSMITS: Final = 12
+"""A node misses a broadcast with probability exp(-transmits), and then waits for the next push/pull. Memberlist's
+formula alone gives only 4 transmits below 10 nodes."""
 
 
 def retransmit_limit(mult: int, nodes: int) -> int:
     """Return how often a broadcast is sent in a cluster of ``nodes``."""
-    return mult * math.ceil(math.log10(nodes + 1))
+    minimum = min(MIN_TRANSMITS, 2 * (nodes - 1))  # two for each peer are enough
+    return max(minimum, mult * math.ceil(math.log10(nodes + 1)))
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ from agent.gossip.swim.queue import TransmitLimitedQueue, retransmit_limit
 
 
 @pytest.mark.parametrize(
-    ("nodes", "transmits"), [(1, 4), (9, 4), (10, 8), (99, 8), (100, 12), (999, 12)]
+    ("nodes", "transmits"), [(1, 4), (3, 4), (4, 6), (7, 12), (999, 12), (1000, 16)]
 )
 def test_retransmit_limit(nodes: int, transmits: int) -> None:
     assert retransmit_limit(4, nodes) == transmits
