@@ -43,6 +43,7 @@ from swarm.errors import InvalidArgumentError
 from swarm.model import (
     ClusterSpec,
     ManagerStatus,
+    Network,
     NetworkSpec,
     Node,
     NodeSpec,
@@ -109,7 +110,8 @@ class Control(FileCalls):
         if spec.ingress:
             node_ids = [node.id for node in view.nodes.all()]
             await transact_in_batches(self._client.store, node_ids, assign_ingress_address)
-        return pb.CreateNetworkResponse(network=codec.encode(view.networks.require(network_id)))
+        network = view.networks.get(network_id) or Network(id=network_id, spec=spec)
+        return pb.CreateNetworkResponse(network=codec.encode(network))
 
     async def RemoveNetwork(
         self, request: pb.RemoveNetworkRequest, caller: Caller
@@ -157,7 +159,8 @@ class Control(FileCalls):
         view = await self._client.write(
             caller, lambda tx: create_service(tx, spec, service_id=service_id)
         )
-        return pb.CreateServiceResponse(service=codec.encode(view.services.require(service_id)))
+        service = view.services.get(service_id) or Service(id=service_id, spec=spec)
+        return pb.CreateServiceResponse(service=codec.encode(service))
 
     async def UpdateService(
         self, request: pb.UpdateServiceRequest, caller: Caller

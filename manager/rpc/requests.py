@@ -46,7 +46,10 @@ class StoreClient:
         return self.store.view
 
     async def write(self, caller: Caller, build: Callable[[Transaction], object]) -> View:
-        """Commit a transaction, unless an earlier attempt of the request did; return the new state."""
+        """Commit a transaction, unless an earlier attempt of the request did; return the new state.
+
+        Another client may already have removed what the transaction created. The request has still succeeded.
+        """
         with contextlib.suppress(RepeatedError):
             await self.transact(caller, build)
         return self.store.view

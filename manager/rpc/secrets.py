@@ -50,7 +50,7 @@ class Files:
         check_file(spec)
         item = self._kind(id=caller.new_id(), spec=spec)
         view = await self._client.write(caller, lambda tx: create_file(tx, item))
-        return self._answer("Create", self._table(view).require(item.id))
+        return self._answer("Create", self._table(view).get(item.id) or item)
 
     async def update(self, request: Any, caller: Caller) -> Any:
         item_id = self._id(request)
