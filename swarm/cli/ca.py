@@ -12,6 +12,7 @@ from typing import Any, Final
 import click
 
 from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.cli.groups import retry_if_changed
 from swarm.cli.options import DURATION, flag, option, pass_client
 from swarm.client import Client
 from swarm.errors import SwarmError
@@ -61,6 +62,7 @@ def _print_root(client: Client) -> None:
     click.echo(client.cluster().root_ca.ca_cert.decode().strip())
 
 
+@retry_if_changed
 def _rotate(client: Client, changes: dict[str, Any]) -> None:
     cluster = client.cluster()
     config: CAConfig = cluster.spec.ca_config

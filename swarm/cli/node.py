@@ -6,7 +6,7 @@ import click
 
 from swarm.cli.api import Api, path
 from swarm.cli.completion import complete_nodes
-from swarm.cli.groups import Group, for_each
+from swarm.cli.groups import Group, for_each, retry_if_changed
 from swarm.cli.options import (
     AVAILABILITY,
     KEY_VALUE,
@@ -71,6 +71,7 @@ def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
 @repeatable("--label-add", "Add or update a node label", type=KEY_VALUE)
 @repeatable("--label-rm", "Remove a node label if exists", "KEY")
 @pass_api
+@retry_if_changed
 def update(
     api: Api,
     name: str,
@@ -102,6 +103,7 @@ def _update(api: Api, node: Row, **changes: str | None) -> None:
 
 
 def _change_role(api: Api, names: tuple[str, ...], role: str, message: str) -> int:
+    @retry_if_changed
     def change(name: str) -> str:
         found = find_node(api, name)
         if found["Spec"]["Role"] == role:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from swarm.cli.api import Api, path
-from swarm.cli.groups import Group, for_each
+from swarm.cli.groups import Group, for_each, retry_if_changed
 from swarm.cli.options import (
     detach_option,
     flag,
@@ -70,6 +70,7 @@ def scale(api: Api, targets: tuple[str, ...]) -> int:
         if not replicas.isascii() or not replicas.isdigit():
             raise click.UsageError(f"{target!r} is not SERVICE=REPLICAS")
 
+    @retry_if_changed
     def scale_one(target: str) -> str:
         name, _, replicas = target.partition("=")
         found = api.get(path("services", name))
@@ -86,6 +87,7 @@ def scale(api: Api, targets: tuple[str, ...]) -> int:
 @detach_option
 @click.argument("name", metavar="SERVICE")
 @pass_api
+@retry_if_changed
 def rollback(api: Api, name: str) -> None:
     """Revert changes to a service's configuration."""
     _update(api, api.get(path("services", name)), rollback="previous")

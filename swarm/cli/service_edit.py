@@ -12,6 +12,7 @@ import click
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.cli.container_flags import container_flags, refuse_image_flags
+from swarm.cli.groups import retry_if_changed
 from swarm.cli.lookup import find_service
 from swarm.cli.options import (
     COUNT,
@@ -105,6 +106,7 @@ def create(client: Client, command: tuple[str, ...], **flags: Any) -> None:
 @flag("--rollback", "Rollback to previous specification")
 @detach_option
 @pass_client
+@retry_if_changed
 def update(client: Client, name: str, **flags: Any) -> None:
     """Update a service."""
     if all(value in (None, "", (), False) for value in flags.values()):

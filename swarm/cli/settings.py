@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from swarm.cli.api import Api, path
+from swarm.cli.groups import retry_if_changed
 from swarm.cli.options import DURATION, add_options, flag, option, pass_api, pass_client
 from swarm.cli.output import spinner
 from swarm.cli.views import find_node
@@ -16,8 +17,6 @@ from swarm.contract import ETCD_CERTIFICATES, SCHEDULER_LABEL
 from swarm.errors import PreconditionError, SwarmError
 
 MOVE_TIMEOUT: Final = 90
-ROTATE_ATTEMPTS: Final = 5
-
 LOG_CERT: Final = option(
     "--log-cert",
     "Directory with ca.pem, cert.pem and key.pem for etcd",
@@ -134,6 +133,7 @@ def update(ctx: click.Context, /, log: str | None, log_cert: str | None, **flags
 
 
 @pass_api
+@retry_if_changed
 def _change(api: Api, flags: dict[str, Any]) -> str:
     """Return the unlock key if managers are now locked after a restart."""
     cluster = api.get("/swarm")
@@ -154,19 +154,10 @@ def _update(api: Api, cluster: dict[str, Any], **rotate: int) -> None:
     api.call("POST", path("swarm", "update", version=version, **rotate), cluster["Spec"])
 
 
+@retry_if_changed
 def _rotate(api: Api, key: str) -> None:
-    """Replace a token or key.
-
-    Managers change the cluster, too, for example after a node was removed. If they just did, this tries again.
-    """
-    for attempt in range(1, ROTATE_ATTEMPTS + 1):
-        try:
-            _update(api, api.get("/swarm"), **{key: 1})
-        except SwarmError as error:
-            if attempt == ROTATE_ATTEMPTS or "update out of sequence" not in str(error):
-                raise
-        else:
-            return
+    """Replace a token or key."""
+    _update(api, api.get("/swarm"), **{key: 1})
 
 
 @pass_client
