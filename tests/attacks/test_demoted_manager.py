@@ -36,7 +36,7 @@ asyncio.run(main())
 
 
 def test_it_gets_neither_join_tokens_nor_the_unlock_key() -> None:
-    with clean_lab("demote") as lab:
+    with clean_lab("demot") as lab:
         lab.up(managers=2, workers=0)
         lab.add_bare("stranger")
         copy = lab.state.run_dir("m1") / "copy"

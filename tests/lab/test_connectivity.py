@@ -49,9 +49,9 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
 def test_all_pairs(eight: Cluster) -> None:
     eight.swarm("m1", "node", "update", "--availability", "pause", "w5")
     result = eight.lab.run("m2", "swarm", "connectivity", "--format", "json", timeout=120)
+    eight.swarm("m1", "node", "update", "--availability", "active", "w5")
     assert result.returncode == 0, result.stdout + result.stderr
     (found,) = json.loads(result.stdout)
-    eight.swarm("m1", "node", "update", "--availability", "active", "w5")
     assert len(found["Nodes"]) == 7
     assert found["Skipped"] == {"w5": "its availability is pause"}
     assert found["Works"]
@@ -92,7 +92,7 @@ def test_an_interrupted_command_cleans_up(eight: Cluster) -> None:
 
 
 def test_a_node_that_dies_meanwhile_does_not_hide_the_results() -> None:
-    with clean_lab("conndie") as lab:
+    with clean_lab("dies") as lab:
         lab.up(managers=1, workers=1)
         assert lab.run("w1", "nft", BLOCK_VXLAN).returncode == 0  # so that the tests take a while
         argv, environment = lab.argv("m1", ("swarm", "connectivity", "--format", "json"))

@@ -260,7 +260,7 @@ def test_a_manager_that_missed_its_demotion_returns_when_promoted(managers: Clus
 
 def test_a_locked_manager_that_missed_its_demotion_needs_no_unlock_key() -> None:
     """Like any promoted worker, it gets the key from the other managers."""
-    with clean_lab("rejoin") as lab:
+    with clean_lab("back") as lab:
         lab.up(managers=3, workers=0)
         cluster, keys = Cluster(lab), KeyStore(lab.state.state_dir("m3") / "certificates")
 
