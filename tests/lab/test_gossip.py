@@ -185,7 +185,12 @@ def test_removed_kernel_entry_is_restored(five: Cluster) -> None:
         what=lambda: "the entry is not restored",
         pause=1.0,
     )
-    assert "dataplane.drifted" in five.lab.state.log("w2").read_text()
+    wait_until(  # a check reports its repairs only at its end
+        lambda: "dataplane.drifted" in five.lab.state.log("w2").read_text(),
+        seconds=45,
+        what="the repair is not logged",
+    )
+    assert neighbour_device(netns, address) == device
 
 
 def test_host_that_leaves_takes_its_names_and_kernel_entries_along() -> None:
