@@ -12,8 +12,8 @@ from typing import Any, Final
 import click
 
 from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.cli.groups import retry_if_changed
 from swarm.cli.options import DURATION, flag, option, pass_client
+from swarm.cli.retry import retry_if_changed
 from swarm.client import Client
 from swarm.errors import SwarmError
 from swarm.identity.certs import issuer_id

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 import importlib
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import click
 
 from swarm.cli.output import print_error
 from swarm.errors import SwarmError
-
-P = ParamSpec("P")
-T = TypeVar("T")
-
-UPDATE_ATTEMPTS: Final = 5
 
 _ALIASES: Final = {"list": "ls", "remove": "rm"}
 
@@ -62,22 +56,3 @@ def for_each(names: Iterable[str], action: Callable[[str], str | None]) -> int:
             if line != "":
                 click.echo(name if line is None else line)
     return status
-
-
-def retry_if_changed(update: Callable[P, T]) -> Callable[P, T]:
-    """Repeat a function that reads and then updates an object, if the object changed in between.
-
-    Managers change objects too, for example their status.
-    """
-
-    @functools.wraps(update)
-    def repeat(*args: P.args, **kwargs: P.kwargs) -> T:
-        for _ in range(UPDATE_ATTEMPTS - 1):
-            try:
-                return update(*args, **kwargs)
-            except SwarmError as error:
-                if "update out of sequence" not in str(error):
-                    raise
-        return update(*args, **kwargs)
-
-    return repeat

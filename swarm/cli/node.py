@@ -6,7 +6,7 @@ import click
 
 from swarm.cli.api import Api, path
 from swarm.cli.completion import complete_nodes
-from swarm.cli.groups import Group, for_each, retry_if_changed
+from swarm.cli.groups import Group, for_each
 from swarm.cli.options import (
     AVAILABILITY,
     KEY_VALUE,
@@ -18,6 +18,7 @@ from swarm.cli.options import (
     repeatable,
 )
 from swarm.cli.output import ListOptions, Row
+from swarm.cli.retry import retry_if_changed
 from swarm.cli.tasks import print_tasks
 from swarm.cli.views import find_node, hostname, list_nodes, show_nodes
 from swarm.errors import NotFoundError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from swarm.cli.api import Api, path
-from swarm.cli.groups import Group, for_each, retry_if_changed
+from swarm.cli.groups import Group, for_each
 from swarm.cli.options import (
     detach_option,
     flag,
@@ -14,6 +14,7 @@ from swarm.cli.options import (
     pass_api,
 )
 from swarm.cli.output import ListOptions, Row
+from swarm.cli.retry import retry_if_changed
 from swarm.cli.views import list_services, list_tasks, show_services
 from swarm.errors import InvalidArgumentError
 

@@ -12,7 +12,6 @@ import click
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.cli.container_flags import container_flags, refuse_image_flags
-from swarm.cli.groups import retry_if_changed
 from swarm.cli.lookup import find_service
 from swarm.cli.options import (
     COUNT,
@@ -24,6 +23,7 @@ from swarm.cli.options import (
     pass_client,
     repeatable,
 )
+from swarm.cli.retry import retry_if_changed
 from swarm.cli.service_spec import new_spec, updated_spec
 from swarm.client import Client
 

@@ -9,9 +9,9 @@ from typing import Any, Final
 import click
 
 from swarm.cli.api import Api, path
-from swarm.cli.groups import retry_if_changed
 from swarm.cli.options import DURATION, add_options, flag, option, pass_api, pass_client
 from swarm.cli.output import spinner
+from swarm.cli.retry import retry_if_changed
 from swarm.cli.views import find_node
 from swarm.contract import ETCD_CERTIFICATES, SCHEDULER_LABEL
 from swarm.errors import PreconditionError, SwarmError

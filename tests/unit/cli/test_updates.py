@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from swarm.cli import node, service
 from swarm.cli.api import Api
-from swarm.cli.groups import UPDATE_ATTEMPTS
+from swarm.cli.retry import UPDATE_ATTEMPTS
 from swarm.errors import SwarmError
 
 
