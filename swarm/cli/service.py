@@ -88,7 +88,6 @@ def scale(api: Api, targets: tuple[str, ...]) -> int:
 @detach_option
 @click.argument("name", metavar="SERVICE")
 @pass_api
-@retry_if_changed
 def rollback(api: Api, name: str) -> None:
     """Revert changes to a service's configuration."""
     _update(api, api.get(path("services", name)), rollback="previous")

@@ -106,11 +106,16 @@ def create(client: Client, command: tuple[str, ...], **flags: Any) -> None:
 @flag("--rollback", "Rollback to previous specification")
 @detach_option
 @pass_client
-@retry_if_changed
 def update(client: Client, name: str, **flags: Any) -> None:
     """Update a service."""
     if all(value in (None, "", (), False) for value in flags.values()):
         raise click.UsageError("nothing to change: use at least one flag")
+    send = _update if flags["rollback"] else retry_if_changed(_update)
+    send(client, name, flags)
+    click.echo(name)
+
+
+def _update(client: Client, name: str, flags: dict[str, Any]) -> None:
     found = find_service(client, name)
     request = control_pb2.UpdateServiceRequest(service_id=found.id)
     request.service_version.index = found.meta.version.index
@@ -119,4 +124,3 @@ def update(client: Client, name: str, **flags: Any) -> None:
     else:
         request.spec.CopyFrom(codec.encode(updated_spec(client, found.spec, flags)))
     client.control.UpdateService(request)
-    click.echo(name)

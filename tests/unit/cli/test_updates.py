@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
-from swarm.cli import node, service
+from swarm.cli import node, service, service_edit
 from swarm.cli.api import Api
 from swarm.cli.retry import UPDATE_ATTEMPTS
 from swarm.errors import SwarmError
+from swarm.model import Service
 
 
 @pytest.mark.parametrize("conflicts", [UPDATE_ATTEMPTS - 1, UPDATE_ATTEMPTS])
@@ -41,3 +44,26 @@ def test_an_update_starts_again_from_the_current_object(
     result = CliRunner().invoke(command, words, standalone_mode=False)
     assert sent[-1].endswith(f"version={UPDATE_ATTEMPTS}")
     assert bool(result.exception or result.return_value) is (conflicts == UPDATE_ATTEMPTS)
+
+
+@pytest.mark.parametrize(
+    ("command", "words", "attempts"),
+    [
+        (service.rollback, [], 1),
+        (service_edit.update, ["--rollback"], 1),
+        (service_edit.update, ["--force"], UPDATE_ATTEMPTS),
+    ],
+)
+def test_only_a_rollback_is_not_repeated(
+    monkeypatch: pytest.MonkeyPatch, command: Any, words: list[str], attempts: int
+) -> None:
+    """The conflict may be another rollback, which a second one would undo."""
+    send = Mock(side_effect=SwarmError("update out of sequence"))
+    client = Mock(control=Mock(UpdateService=send))
+    monkeypatch.setattr("swarm.client.connect", lambda _: nullcontext(client))
+    monkeypatch.setattr(service_edit, "find_service", lambda *_: Service(id="a"))
+    monkeypatch.setattr(Api, "get", lambda *_: {"ID": "a", "Version": {"Index": 1}, "Spec": {}})
+    monkeypatch.setattr(Api, "call", send)
+    result = CliRunner().invoke(command, [*words, "web"], standalone_mode=False)
+    assert "out of sequence" in str(result.exception)
+    assert send.call_count == attempts
