@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -116,7 +115,7 @@ def check_connectivity(
         client: of a manager's daemon.
         outbound: ``host:port`` that containers must reach outside the overlay; by default a manager.
         progress: called with a description before each step.
-        warn: called for each container that could not be removed.
+        warn: called if the trace or the cleanup fails.
     """
     nodes = Nodes(client)
     if not client.info().manager:
@@ -133,7 +132,11 @@ def check_connectivity(
                 broken[nodes.name(node_id)] = reason
         cases = list(_cases(nodes, containers, outbound or _manager(client)))
         results = _run(nodes, cases, progress)
-        cause = _find_cause(client, containers, cases, results, progress)
+        try:
+            cause = _find_cause(client, containers, cases, results, progress)
+        except SwarmError as error:  # one of the nodes may have died
+            warn(f"cannot trace the failed connection: {error}")
+            cause = ()
     return Connectivity(
         nodes=tuple(map(nodes.name, containers.endpoints)),
         skipped=skipped,
@@ -256,7 +259,5 @@ def _find_cause(
         ends = case.result.source, case.result.target
         if ends in broken and case.result.test is Kind.TCP:
             source = containers.endpoints[case.node_id].container
-            with contextlib.suppress(SwarmError):  # one of the nodes may have died
-                return trace(client, source, case.target.host, echo.PORT, progress=progress).hops
-            break
+            return trace(client, source, case.target.host, echo.PORT, progress=progress).hops
     return ()

@@ -77,11 +77,19 @@ def workload(
     warn: Callable[[str], None],
 ) -> Iterator[Workload]:
     """Run a container on each node; remove everything at the end, also after a signal."""
+
+    def remove(name: str) -> None:
+        for node_id in _remove(client, name):
+            warn(
+                f"a test container may still run on {nodes.name(node_id)}; "
+                "the node removes it when it reaches a manager again"
+            )
+
     with _signals_raise():
         for service in client.services():
             if _is_leftover(service):
                 progress(f"Removing {service.spec.annotations.name}, which an earlier command left")
-                _remove(client, service.spec.annotations.name)
+                remove(service.spec.annotations.name)
         name = f"{NAME}-{secrets.token_hex(3)}"
         try:
             progress(f"Starting a container on each of {len(node_ids)} nodes")
@@ -97,11 +105,7 @@ def workload(
         finally:
             with _signals_ignored():
                 progress("Removing the containers")
-                for node_id in _remove(client, name):
-                    warn(
-                        f"a test container may still run on {nodes.name(node_id)}; "
-                        "the node removes it when it reaches a manager again"
-                    )
+                remove(name)
 
 
 def _is_leftover(service: Service) -> bool:
