@@ -50,7 +50,7 @@ from swarm.model import (
     TaskStatus,
     Version,
 )
-from swarm.scheduler.constraints import has_platform, parse, satisfies, spread_keys
+from swarm.scheduler.constraints import MAX_PREFERENCES, has_platform, parse, satisfies, spread_keys
 
 NOW = 1_000 * SECOND
 
@@ -635,3 +635,10 @@ def test_an_invalid_preference_is_ignored_and_the_others_apply(invalid: str) -> 
     spec = TaskSpec(placement=placement.SerializeToString())
     assert spread_keys(spec.placement) == ("node.labels.zone",)
     assert len(Simulation(node("a"), service(2, task=spec)).plan().place) == 2
+
+
+def test_the_limit_on_preferences_also_applies_to_services_of_earlier_releases() -> None:
+    placement = specs_pb2.Placement()
+    for _ in range(MAX_PREFERENCES + 1):
+        placement.preferences.add().spread.spread_descriptor = "node.id"
+    assert len(spread_keys(placement.SerializeToString())) == MAX_PREFERENCES
