@@ -52,7 +52,7 @@ check: $(STAMP)
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/codespell README.md CHANGELOG.md docs proto swarm manager agent deploy tests
+	$(BIN)/codespell README.md CHANGELOG.md docs proto swarm swarmctl manager agent deploy tests
 	@bash deploy/interpreters.sh
 
 ARGS ?=

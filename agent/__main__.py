@@ -2,7 +2,7 @@
 
 import sys
 
-from swarm.resident import prepare
+from swarm.footprint import prepare
 
 if __name__ == "__main__":
     prepare()

@@ -37,12 +37,13 @@ from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
 from swarm.contract import DAEMON_SOCKET, RUN_DIR, SOCKET_GROUP, STATE_DIR
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
-from swarm.identity.sockets import private_directory, split_target
+from swarm.files import private_directory
+from swarm.footprint import imported
 from swarm.linux.descriptors import allow_many
 from swarm.log import LEVELS, configure
+from swarm.net.sockets import split_target
 from swarm.notify import Notifier
 from swarm.release import version
-from swarm.resident import imported
 
 log = structlog.get_logger(component="daemon")
 

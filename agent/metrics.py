@@ -25,7 +25,7 @@ from agent.member.member import Member
 from agent.member.running import RunningMember
 from agent.session.events import SessionPhase
 from swarm.errors import HostError, NotFoundError
-from swarm.identity.sockets import join_address
+from swarm.net.sockets import join_address
 
 SCRAPE_TIMEOUT: Final = 5.0
 _KEY_ROLES: Final = ("previous", "sending", "next")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from swarm.cli.tree import swarm
+from swarmctl.cli.tree import swarm
 
 
 def commands(context: click.Context) -> Iterator[click.Context]:

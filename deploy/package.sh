@@ -36,7 +36,7 @@ ln -s "$home/bin/swarm" "$root/usr/bin/swarm"
 install -Dm644 -t "$root/lib/systemd/system" deploy/systemd/*
 sed -i "s#/usr/local/bin/swarm#/usr/bin/swarm#" "$root/lib/systemd/system/swarm.service"
 install -m644 README.md CHANGELOG.md LICENSE "$root/usr/share/doc/overswarm"
-swarm=("$root$home/bin/python" -P -m swarm.cli.main)
+swarm=("$root$home/bin/python" -P -m swarmctl.cli.main)
 "${swarm[@]}" completion bash > "$root/usr/share/bash-completion/completions/swarm"
 "${swarm[@]}" completion zsh > "$root/usr/share/zsh/vendor-completions/_swarm"
 "${swarm[@]}" completion fish > "$root/usr/share/fish/vendor_completions.d/swarm.fish"

@@ -19,3 +19,5 @@ How ``swarm network create`` reaches the replicated store; read each file once, 
 5. ``raft/node.py``: ``RaftNode.propose`` replicates the entry. Then ``store/machine.py`` applies it on
    every manager, and the handler responds.
 """
+
+import swarm  # noqa: F401  # makes the deprecated import paths of this package work

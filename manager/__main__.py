@@ -4,11 +4,11 @@ import sys
 from argparse import ArgumentParser
 from pathlib import Path
 
-from swarm.resident import imported, prepare
+from swarm.footprint import imported, prepare
 
 if __name__ == "__main__":
     prepare()
-    from swarm.identity.front import Front
+    from manager.process.front import Front
     from swarm.log import LEVELS, configure
 
     parser = ArgumentParser(prog="python -m manager", description="Run a swarm manager.")

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from swarm.contract import MANAGER_CONFIG
 from swarm.errors import HostError, InvalidArgumentError
-from swarm.identity.sockets import split_target
+from swarm.net.sockets import split_target
 
 MAX_FILE: Final = 64 * 1024
 MAX_POOLS: Final = 64

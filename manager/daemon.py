@@ -17,18 +17,18 @@ from typing import Final, NoReturn
 import structlog
 import uvloop
 
-from manager.process.garbage import collect_garbage
+from manager.process.front import Front
+from manager.process.gc_tuning import collect_garbage
+from manager.process.log_migration import LogMovedError
 from manager.process.manager import Manager
-from manager.process.moving import LogMovedError
 from manager.raft import RaftLockedError
 from manager.replication import RemovedError
 from swarm.contract import ManagerExit
 from swarm.errors import SwarmError
-from swarm.identity.front import Front
+from swarm.footprint import imported
 from swarm.identity.keystore import LockedError
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
 from swarm.notify import Notifier
-from swarm.resident import imported
 
 SWITCH_SECONDS: Final = 0.001
 """How long Raft's thread waits for a busy main thread. It does so after every system call."""

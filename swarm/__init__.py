@@ -1,12 +1,19 @@
-"""What the manager, the agent and the command line share.
+"""The library under the manager, the agent and the ``swarm`` command.
 
-- ``swarm.model``: the cluster's objects (nodes, networks, tasks, ...) as dataclasses.
-- ``swarm.api``: code generated from ``proto/``, and the conversion between it and the model.
-- ``swarm.identity``: node ids, join tokens, certificates and TLS connections.
-- ``swarm.linux``: network namespaces, netlink, nftables and the like.
-- ``swarm.scheduler``: clients and library for external schedulers.
-- ``swarm.cli``: the ``swarm`` command.
-- ``swarm.lab``: a cluster on one machine, with a network namespace for each host.
+- ``model``: the cluster's objects (nodes, networks, tasks, ...) as dataclasses; ``errors``; ``contract``: shared constants.
+- ``api``: code generated from ``proto/``, and the conversion between it and the model.
+- ``client``: a gRPC client of the local daemon.
+- ``scheduler``: the library for external schedulers.
+- ``identity``: node ids, join tokens and certificates.
+- ``net``: TLS connections.
+- ``docker``: Docker's JSON, its templates, and a client for container engines.
+- ``linux``: network namespaces, netlink, nftables and the like.
+- ``facts``: what a node reports to the diagnostic commands.
+- ``aliases``: deprecated import paths.
 
-``manager`` and ``agent`` import this package, which imports neither; they never import each other.
+``manager``, ``agent`` and ``swarmctl`` import this package, which imports none of them.
 """
+
+from swarm import aliases
+
+aliases.install()

@@ -1,4 +1,4 @@
-"""Where the daemon of this host listens. Both clients use this: :mod:`swarm.client` and :mod:`swarm.cli.api`."""
+"""Where the daemon of this host listens. Both clients use this: :mod:`swarm.client` and :mod:`swarmctl.cli.api`."""
 
 from __future__ import annotations
 

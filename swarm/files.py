@@ -105,3 +105,21 @@ def from_json(kind: type[T], content: Any) -> T:
 def memory_dir(run_dir: Path) -> Path:
     """Return the daemon's directory for files that must never reach a disk."""
     return Path("/dev/shm") / str(run_dir).strip("/").replace("/", "-")  # noqa: S108  # root creates it
+
+
+def private_directory(path: Path) -> Path:
+    """Create a directory with mode 0700, or set the mode of an existing one.
+
+    Raises:
+        HostError: it cannot be created, or belongs to another user.
+    """
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        status = path.stat(follow_symlinks=False)
+        if status.st_uid != os.geteuid():
+            raise HostError(f"{path} belongs to user {status.st_uid}, not to the user running this")
+        if status.st_mode & 0o777 != 0o700:
+            path.chmod(0o700)
+    except OSError as error:
+        raise HostError(f"cannot prepare the directory {path}: {error.strerror}") from error
+    return path

@@ -12,7 +12,7 @@ import re
 
 from swarm.errors import PreconditionError
 
-VERSION = "0.1.0"
+VERSION = "0.2.0"
 """The package gets its version from here. Reading it from the package would cost every process 1 MiB."""
 
 

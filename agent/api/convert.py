@@ -19,8 +19,8 @@ from agent.runtime.spec import Container, ContainerSpec, State
 from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import InvalidArgumentError
-from swarm.identity.sockets import join_address
 from swarm.model import NodeAvailability
+from swarm.net.sockets import join_address
 
 LIFECYCLES: Final = {
     Lifecycle.INACTIVE: local_pb2.NODE_LIFECYCLE_INACTIVE,

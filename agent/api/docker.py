@@ -1,4 +1,4 @@
-"""The socket ``docker.sock``, and the API process behind it (:mod:`swarm.engineapi`).
+"""The socket ``docker.sock``, and the API process behind it (:mod:`swarmctl.engineapi`).
 
 The process starts when the first client connects, and ends after a while without clients, so that hosts where nobody
 uses ``docker`` do not pay for it. Clients wait in the socket's queue while it starts.
@@ -22,7 +22,7 @@ import structlog
 from agent import processes
 from swarm.contract import DOCKER_SOCKET, SOCKET_GROUP
 from swarm.errors import HostError
-from swarm.identity.sockets import listen_tcp, listen_unix
+from swarm.net.sockets import listen_tcp, listen_unix
 
 GROUP: Final = "docker"
 """Owns the socket. Its members can become root: an engine lets them mount any directory."""
@@ -65,7 +65,7 @@ class DockerSocket:
         self._remote = remote
         self._pid_path = run_dir / "engineapi.pid"
         self._command = [
-            *(sys.executable, "-P", "-m", "swarm.engineapi", "--daemon", str(daemon)),
+            *(sys.executable, "-P", "-m", "swarmctl.engineapi", "--daemon", str(daemon)),
             *(word for path in engines for word in ("--engine", str(path))),
             *(word for name in names for word in ("--name", name)),
             *("--log-level", log_level),

@@ -18,7 +18,7 @@ from agent.api.service import LocalService
 from swarm.api.overswarm.v1 import local_pb2_grpc
 from swarm.contract import MAX_MESSAGE, SOCKET_GROUP
 from swarm.errors import HostError
-from swarm.identity.sockets import check_unix_path
+from swarm.net.sockets import check_unix_path
 
 STOP_GRACE: Final = 0.5
 

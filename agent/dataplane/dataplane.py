@@ -36,8 +36,8 @@ from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.path_probe import PathProber, PathResult
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.runner import CheckResult
-from swarm.diagnose.facts import PathFacts, PeerFacts, ProbeFacts
 from swarm.errors import PreconditionError, SwarmError
+from swarm.facts import PathFacts, PeerFacts, ProbeFacts
 from swarm.linux.nftables import Nftables
 
 P = ParamSpec("P")

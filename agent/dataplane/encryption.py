@@ -34,8 +34,8 @@ from agent.dataplane.objects import (
 )
 from agent.dataplane.planner import plan
 from agent.dataplane.runner import CheckResult, PlanRunner
-from swarm.diagnose.facts import DifferenceFacts, KeyFacts
 from swarm.errors import HostError, SwarmError
+from swarm.facts import DifferenceFacts, KeyFacts
 
 
 class Encryption:

@@ -12,7 +12,7 @@ from agent.dataplane.model import IPAddress
 from agent.dataplane.objects import KernelObject, Operation, Put, ScopeState
 from agent.dataplane.planner import plan
 from agent.dataplane.wanted import WantedNetwork
-from swarm.diagnose.facts import DifferenceFacts, KeyFacts, PathFacts
+from swarm.facts import DifferenceFacts, KeyFacts, PathFacts
 
 _FINGERPRINT: Final = 8
 """Digits of a key's hash that are shown."""

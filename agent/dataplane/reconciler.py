@@ -37,7 +37,6 @@ from agent.dataplane.runner import CheckResult, PlanRunner
 from agent.dataplane.senders import Senders
 from agent.dataplane.underlay import Underlay
 from agent.dataplane.wanted import WantedNetwork, vip_routes
-from swarm.diagnose.facts import PathFacts
 from swarm.errors import (
     ConflictError,
     HostError,
@@ -47,6 +46,7 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
+from swarm.facts import PathFacts
 from swarm.linux.nftables import Nftables
 
 MAX_REFUSED: Final = 16

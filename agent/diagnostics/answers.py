@@ -25,7 +25,8 @@ from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
 from agent.networks.records import SHORT_ID
 from agent.runtime.runtime import Runtime
-from swarm.diagnose.facts import (
+from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
+from swarm.facts import (
     ConnectionFacts,
     ConnectQuestion,
     ContainerFacts,
@@ -39,7 +40,6 @@ from swarm.diagnose.facts import (
     Question,
     StatusFacts,
 )
-from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
 from swarm.identity.certs import certificates_untrusted
 from swarm.release import version
 

@@ -15,8 +15,8 @@ from typing import Final, TypeVar
 
 from agent.dataplane.model import IPAddress
 from agent.dns.redirect import ADDRESS as NAME_SERVER
-from swarm.diagnose.facts import ConnectionFacts, Target
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError, WireError
+from swarm.facts import ConnectionFacts, Target
 from swarm.linux.netns import in_netns
 from swarm.linux.rtnetlink import RouteSocket
 

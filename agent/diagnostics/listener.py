@@ -14,8 +14,8 @@ from agent.session.service import Session, raise_if_cancelled
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1.diagnostics_pb2_grpc import DiagnosticsStub
-from swarm.diagnose.facts import Question
 from swarm.errors import SwarmError, UnimplementedError
+from swarm.facts import Question
 
 MAX_QUESTIONS: Final = 32
 """Questions that are answered at the same time; others wait."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
-from swarm.diagnose.facts import ListenerFacts
+from swarm.facts import ListenerFacts
 from swarm.linux import sockets
 from swarm.linux.netns import in_netns
 

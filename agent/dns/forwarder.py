@@ -22,7 +22,7 @@ from dns.rcode import FORMERR, NOTIMP, REFUSED, SERVFAIL, Rcode
 from agent.dns import redirect
 from agent.dns.messages import MAX_MESSAGE, Query, parse_reply_untrusted
 from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, WireError
-from swarm.identity.sockets import split_target
+from swarm.net.sockets import split_target
 
 MAX_UPSTREAMS: Final = 6
 """Maximum number of servers per container; resolv.conf(5) allows three."""

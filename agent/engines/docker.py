@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from agent.engines.plugin import NAME
 from agent.networks.attachment import MAX_ALIASES, MAX_NAME
 from agent.networks.network import overlay_network
-from swarm.engineapi.client import Engine, EngineError
+from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
 from swarm.model import Network
 

@@ -15,7 +15,7 @@ from agent.engines.docker import Docker, root_of
 from agent.engines.driver import Driver
 from agent.networks import Networks
 from agent.session.service import Session
-from swarm.engineapi.client import EngineError
+from swarm.docker.client import EngineError
 from swarm.errors import SwarmError, UnimplementedError
 from swarm.model import Network
 

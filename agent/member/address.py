@@ -16,8 +16,8 @@ from typing import Final
 from agent.dataplane.names import OUTBOUND_PREFIX
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.identity.sockets import join_address
 from swarm.linux.rtnetlink import RouteSocket
+from swarm.net.sockets import join_address
 
 MAX_TEXT: Final = 280
 

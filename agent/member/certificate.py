@@ -23,9 +23,9 @@ from swarm.contract import VERSION_KEY
 from swarm.errors import DeadlineError, PermissionDeniedError, PreconditionError, WireError
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import Credentials, Role, roots_untrusted
-from swarm.identity.dialer import TlsDialer
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import IssuanceState, NodeAvailability
+from swarm.net.dialer import TlsDialer
 from swarm.release import version
 
 CALL_TIMEOUT: Final = 5.0

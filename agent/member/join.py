@@ -30,10 +30,10 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.identity.certs import ROOT_NAME, Credentials, Identity, verify_chain
-from swarm.identity.dialer import DialError, TlsDialer
-from swarm.identity.sockets import join_address
 from swarm.identity.token import JoinToken, matches_root
 from swarm.model import NodeAvailability
+from swarm.net.dialer import DialError, TlsDialer
+from swarm.net.sockets import join_address
 
 MAX_MANAGERS: Final = 16
 _ATTEMPTS: Final = 5

@@ -26,7 +26,7 @@ from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
 from swarm.contract import ManagerExit
 from swarm.errors import DeadlineError, HostError
-from swarm.identity.sockets import check_unix_path, join_address
+from swarm.net.sockets import check_unix_path, join_address
 
 BACKOFF_BASE: Final = 0.2
 BACKOFF_MAX: Final = 10.0

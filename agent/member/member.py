@@ -43,9 +43,9 @@ from swarm.errors import (
 )
 from swarm.identity.certs import Credentials, Role
 from swarm.identity.keystore import KeyStore
-from swarm.identity.sockets import join_address, split_target
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
 from swarm.model import Peer
+from swarm.net.sockets import join_address, split_target
 
 MANAGER_TIMEOUT: Final = 75.0
 """Seconds a manager has to get ready, on slow machines too; shorter than the time-out of ``swarm init``."""

@@ -31,8 +31,8 @@ from swarm.identity.certs import (
     roots_untrusted,
     verify_chain,
 )
-from swarm.identity.dialer import TlsDialer
 from swarm.model import Peer
+from swarm.net.dialer import TlsDialer
 
 BACKOFF_BASE: Final = 5.0
 BACKOFF_MAX: Final = 3600.0

@@ -46,9 +46,9 @@ from agent.tasks import Images, TaskRunner
 from swarm.contract import GOSSIP_KEYS, GOSSIP_PORT, IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
-from swarm.identity.dialer import TlsDialer
-from swarm.identity.sockets import join_address, split_target
 from swarm.model import NodeRole, Peer
+from swarm.net.dialer import TlsDialer
+from swarm.net.sockets import join_address, split_target
 
 if TYPE_CHECKING:
     from agent.engines.service import EngineService

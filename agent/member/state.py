@@ -35,8 +35,7 @@ from agent.networks.files import NetworkFiles
 from swarm.api import codec
 from swarm.contract import BACKUP, CERTIFICATES, ETCD_STATE, MANAGER_CONFIG, RAFT
 from swarm.errors import HostError, PreconditionError, SwarmError
-from swarm.files import from_json, read_json, replace_file, write_json
-from swarm.identity.sockets import private_directory
+from swarm.files import from_json, private_directory, read_json, replace_file, write_json
 from swarm.model import EncryptionKey, Node, Peer
 
 NODE_FILE: Final = "node.json"

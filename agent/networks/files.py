@@ -25,8 +25,7 @@ import structlog
 from agent.networks.attachment import Attachment, ServiceConfig, Stage
 from swarm.api import codec
 from swarm.errors import SwarmError
-from swarm.files import from_json, read_json, replace_file, write_json
-from swarm.identity.sockets import private_directory
+from swarm.files import from_json, private_directory, read_json, replace_file, write_json
 from swarm.model import Network
 
 COMPACT_FACTOR: Final = 4

@@ -42,7 +42,6 @@ from swarm.api.docker.swarmkit import (
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
 from swarm.errors import SwarmError, UnavailableError, WireError, error_of
 from swarm.identity.certs import MANAGER_NAME
-from swarm.identity.dialer import TlsDialer
 from swarm.model import (
     EncryptionKey,
     Network,
@@ -52,6 +51,7 @@ from swarm.model import (
     Task,
     TaskStatus,
 )
+from swarm.net.dialer import TlsDialer
 
 HEARTBEAT_TIMEOUT: Final = 5.0
 STATUS_TIMEOUT: Final = 20.0

@@ -29,8 +29,8 @@ from agent.tasks.container import LogOptions, Observed
 from agent.tasks.images import Images
 from agent.tasks.secrets import TaskFiles
 from agent.tasks.spec import NODE_LABEL, TASK_LABEL, task_name, workload_id
-from swarm.engineapi.client import Engine, EngineError
-from swarm.engineapi.frames import read_log
+from swarm.docker.client import Engine, EngineError
+from swarm.docker.frames import read_log
 from swarm.errors import HostError, PreconditionError, UnavailableError
 from swarm.linux.netns import NetnsDirectory
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task

@@ -15,10 +15,10 @@ from google.protobuf.message import DecodeError
 from agent.runtime.bundle import hosts_file, resolv_conf
 from agent.tasks.spec import task_labels, task_name, workload_id
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.engineapi.convert import to_json
+from swarm.docker.convert import to_json
+from swarm.docker.template import Budget, render
 from swarm.errors import InvalidArgumentError
 from swarm.model import PortProtocol, PublishMode, Task
-from swarm.template import Budget, render
 
 NETWORK_LABEL: Final = "overswarm.network"
 """Label of the container that holds the network namespace of a task."""

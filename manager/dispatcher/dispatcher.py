@@ -46,7 +46,6 @@ from swarm.errors import (
     StaleError,
     SwarmError,
 )
-from swarm.identity.sockets import split_target
 from swarm.model import (
     Cluster,
     Config,
@@ -63,7 +62,8 @@ from swarm.model import (
     TaskStatus,
     WeightedPeer,
 )
-from swarm.turns import Turns
+from swarm.net.pacer import Pacer
+from swarm.net.sockets import split_target
 
 MANAGER_WEIGHT: Final = 10
 """All managers have the same weight when a node chooses one."""
@@ -153,7 +153,7 @@ class Dispatcher:
         self._admission = Admission(clock.monotonic, rng)
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
-        self.turns = Turns()
+        self.turns = Pacer()
         """Everything that nodes cause waits for its turn, so that it never delays Raft."""
         self._expired: dict[str, Phase] = {}  # nodes whose new phase is not stored yet
         self._engine_keys: dict[str, tuple[EncryptionKey, ...]] = {}  # received by each engine

@@ -21,7 +21,7 @@ from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
 from swarm.errors import HostError, InvalidArgumentError, SwarmError
 from swarm.files import read_json, write_json
 from swarm.identity.keystore import LockedError
-from swarm.identity.sockets import join_address, split_target
+from swarm.net.sockets import join_address, split_target
 
 SCHEME: Final = "etcd://"
 DEFAULT_PREFIX: Final = "overswarm"

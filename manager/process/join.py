@@ -21,7 +21,7 @@ from grpc_health.v1 import health_pb2_grpc as grpc_health_pb2_grpc
 from manager.replication import Log, LogIdentity, LogStatus
 from manager.rpc.access import authorize_by_certificate
 from manager.rpc.health import DockerHealth
-from manager.rpc.raft import NEW_MEMBER, RAFT_ID_KEY
+from manager.rpc.membership import NEW_MEMBER, RAFT_ID_KEY
 from manager.rpc.server import RpcServer, RpcService, serve
 from manager.store import Store
 from swarm.api.docker.swarmkit import (
@@ -42,9 +42,9 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.identity.certs import Credentials, Identity
-from swarm.identity.dialer import TlsDialer
-from swarm.identity.listener import ListenerFactory, Server, server_socket
-from swarm.identity.sockets import split_target
+from swarm.net.dialer import TlsDialer
+from swarm.net.listener import ListenerFactory, Server, server_socket
+from swarm.net.sockets import split_target
 from swarm.release import version
 
 CALL_SECONDS: Final = 15.0

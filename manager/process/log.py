@@ -33,7 +33,7 @@ from manager.raft import (
 from manager.replication import Log, LogIdentity, LogMember, SavedState, StateMachine
 from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
 from swarm.files import read_texts
-from swarm.identity.dialer import TlsDialer
+from swarm.net.dialer import TlsDialer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -27,6 +27,7 @@ from manager.cluster.nodes import check_version, demote_lost_managers
 from manager.config import SECOND, ManagerConfig, Mode
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.process.autolock import Autolock
+from manager.process.from_backup import enter_restored_swarm, read_backup
 from manager.process.join import (
     JoinedGroup,
     check_health,
@@ -38,10 +39,9 @@ from manager.process.join import (
 from manager.process.key_rotation import KeyAge, record_key_age, rotate_keys
 from manager.process.leadership import Duty, run_while_leading, transact_until_successful
 from manager.process.log import LogOpener, OpenedLog
-from manager.process.moving import LogFollower, LogMovedError, prepare_log
+from manager.process.log_migration import LogFollower, LogMovedError, prepare_log
 from manager.process.new_swarm import create_swarm
 from manager.process.raft_state import mark_unusable
-from manager.process.restored import enter_restored_swarm, read_backup
 from manager.process.roles import apply_roles
 from manager.process.task_reaper import TaskReaper
 from manager.raft import StateLostError
@@ -57,13 +57,14 @@ from manager.store import Change, Store
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
 from swarm.contract import BACKUP, CERTIFICATES, MANAGER_SOCKET, RAFT
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
+from swarm.files import private_directory
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Identity, PeerIdentity, Role
-from swarm.identity.dialer import TlsDialer
 from swarm.identity.keystore import KeyStore
-from swarm.identity.listener import Listener, ListenerFactory, Server, TlsListener, server_socket
-from swarm.identity.sockets import check_unix_path, listen_tcp, private_directory
 from swarm.model import Cluster, ManagerStatus, Node, NodeRole, Reachability
+from swarm.net.dialer import TlsDialer
+from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener, server_socket
+from swarm.net.sockets import check_unix_path, listen_tcp
 from swarm.notify import Notifier
 
 KEY_AGE_FILE: Final = "network-keys.json"

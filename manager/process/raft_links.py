@@ -25,9 +25,9 @@ from manager.raft.transport import Write
 from manager.rpc.access import Authorize, Caller, access_of
 from swarm.api.overswarm.v1 import raft_pb2, raft_pb2_grpc
 from swarm.errors import InvariantError, SwarmError, UnavailableError
-from swarm.identity.dialer import TlsDialer
-from swarm.identity.sockets import listen_unix, serve
-from swarm.identity.tls import RAFT_PROTOCOL
+from swarm.net.dialer import TlsDialer
+from swarm.net.sockets import listen_unix, serve
+from swarm.net.tls import RAFT_PROTOCOL
 
 _MESSAGES: Final = raft_pb2.DESCRIPTOR.services_by_name["Raft"].methods_by_name["Messages"]
 

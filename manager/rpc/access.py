@@ -22,8 +22,8 @@ from swarm.contract import REQUEST_ID_KEY, VERSION_KEY
 from swarm.errors import InvariantError, PermissionDeniedError
 from swarm.identity.certs import Identity, PeerIdentity, Role
 from swarm.identity.ids import ID_LENGTH
-from swarm.identity.listener import peer_of
 from swarm.model import NodeRole
+from swarm.net.listener import peer_of
 from swarm.release import require_compatible
 
 FORWARDED: Final = "forwarded_cert"

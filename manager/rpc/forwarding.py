@@ -23,7 +23,7 @@ from manager.rpc.access import Caller, forwarding_metadata
 from manager.rpc.leader import Leader, LeaderTracker
 from swarm.contract import FROM_MANAGER_KEY, REQUEST_ID_KEY
 from swarm.errors import StaleError, SwarmError
-from swarm.identity.dialer import TlsDialer
+from swarm.net.dialer import TlsDialer
 
 MAX_WAIT: Final = 8.0
 """Longest time a call waits for a leader, in seconds."""

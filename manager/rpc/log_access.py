@@ -18,7 +18,7 @@ from swarm.errors import PreconditionError, UnavailableError
 from swarm.model import LogManager, LogMove
 
 PrepareLog: TypeAlias = Callable[[str, Sequence[str], bytes], Awaitable[bytes | None]]
-"""See :func:`manager.process.moving.prepare_log`."""
+"""See :func:`manager.process.log_migration.prepare_log`."""
 
 log = structlog.get_logger(__name__)
 
@@ -42,7 +42,7 @@ class LogService:
         return pb.GetAccessResponse(access=self._replication.access)
 
     async def Move(self, request: pb.MoveLogRequest, caller: Caller) -> pb.MoveLogResponse:
-        """Close this log. All managers then open the next one (``manager.process.moving``)."""
+        """Close this log. All managers then open the next one (``manager.process.log_migration``)."""
         async with self._log_changes:  # nobody joins meanwhile
             return await self._move(request, caller)
 

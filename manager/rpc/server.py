@@ -35,7 +35,7 @@ from swarm.errors import (
     UnimplementedError,
 )
 from swarm.identity.certs import Role
-from swarm.turns import Turns
+from swarm.net.pacer import Pacer
 
 MAX_REQUEST_BYTES: Final = 4 * 1024 * 1024
 """Largest request, as in SwarmKit."""
@@ -62,7 +62,7 @@ class CallLimits:
     """Limits of one server.
 
     There is no limit for all connections together, which one client could use up. Their number is limited
-    where they are accepted (:class:`swarm.identity.listener.ListenerLimits`).
+    where they are accepted (:class:`swarm.net.listener.ListenerLimits`).
     """
 
     calls: int
@@ -100,7 +100,7 @@ class RpcServer:
     on_fatal: Callable[[InvariantError], None]
     forwarder: Forwarder | None = None
     quota: Quota = field(default_factory=Quota)
-    turns: Turns = field(default_factory=Turns)
+    turns: Pacer = field(default_factory=Pacer)
     """Calls of workers and strangers begin one by one, because thousands can arrive at once. Heartbeats do not wait:
     they take little time, and a node that gets no answer gives up its session."""
 

@@ -18,8 +18,8 @@ from manager.rpc.dispatcher import DispatcherService
 from manager.rpc.health import DockerHealth, with_standard_services
 from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
+from manager.rpc.membership import RaftMembership
 from manager.rpc.networks import AttachableNetworks, Networks
-from manager.rpc.raft import RaftMembership
 from manager.rpc.requests import StoreClient
 from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService

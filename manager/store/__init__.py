@@ -30,7 +30,7 @@ from manager.store.addresses import Address, AddressPool, Subnet, parse_address,
 from manager.store.claims import MAX_VNI, MIN_VNI, holds_addresses, vnis_of
 from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
-from manager.store.moving import state_for_next_log
+from manager.store.next_log import state_for_next_log
 from manager.store.store import Store
 from manager.store.tables import StoreObject, Table, TableId, name_of
 from manager.store.transaction import Transaction, View

@@ -1,26 +1,5 @@
-"""Certificates, join tokens, and the TLS connections of port 2377.
+"""Node identities: certificates, join tokens and keys.
 
-- ``certs`` verifies certificates, ``authority`` issues them, ``keystore`` stores a node's own.
-- ``ids``, ``token`` and ``unlock``: random ids, join tokens, unlock keys.
-- ``listener`` is the server side of port 2377 and ``dialer`` the client side. Both relay (``relay``) between TLS and a unix
-  socket that gRPC uses; ``tls`` has the TLS settings, ``sockets`` the rest.
-
-A manager serves gRPC like this::
-
-    listener = TlsListener(upstream=run_dir / "grpc" / "manager.sock", credentials=credentials)
-    listener.bind()
-    server.add_insecure_port(listener.upstream_target)
-    group.create_task(listener.run())
-    ...
-    caller = listener.peer(context.peer())        # in an RPC handler
-
-and an agent calls it like this::
-
-    dialer = TlsDialer(directory=run_dir / "dial", credentials=credentials)
-    group.create_task(dialer.run())
-    channel = dialer.channel("192.0.2.1:2377")
-    ...
-    dialer.last_error("192.0.2.1:2377")           # why a call failed
-
-``reload`` gives both new certificates; existing connections stay.
+- ``certs`` verifies certificates, ``authority`` issues them, and ``keystore`` stores a node's own.
+- ``ids``, ``token`` and ``unlock``: random ids, join tokens and unlock keys.
 """

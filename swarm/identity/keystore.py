@@ -22,9 +22,8 @@ from typing import Final
 from cryptography.hazmat.primitives import serialization
 
 from swarm.errors import HostError, PreconditionError
-from swarm.files import replace_file, sync_directory
+from swarm.files import private_directory, replace_file, sync_directory
 from swarm.identity.certs import CertificateError, Credentials, key_matches, key_pem_of, load_key
-from swarm.identity.sockets import private_directory
 
 ROOT_FILE: Final = "swarm-root-ca.crt"
 CERT_FILE: Final = "swarm-node.crt"

@@ -24,8 +24,8 @@ from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import SchedulerStub
 from swarm.contract import MAX_MESSAGE, REQUEST_ID_KEY
 from swarm.identity.certs import Credentials
-from swarm.identity.dialer import TlsDialer
 from swarm.model import Network, Node, Service, ServiceSpec, TaskState, Version
+from swarm.net.dialer import TlsDialer
 from swarm.scheduler.codec import (
     decode_create_tasks,
     decode_result,

@@ -9,14 +9,14 @@ import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
 
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab]
 
 ATTACK = """
 import asyncio, pathlib, sys
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
-from swarm.identity.dialer import TlsDialer
+from swarm.net.dialer import TlsDialer
 from swarm.identity.keystore import KeyStore
 
 async def main():

@@ -9,7 +9,7 @@ import pytest
 from support.cluster import Cluster
 
 from agent.dataplane.names import TUNNEL_TABLE
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab]
 

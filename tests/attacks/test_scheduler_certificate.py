@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.cluster import Cluster
 
-from swarm.lab.state import LabState
+from swarmctl.lab.state import LabState
 
 pytestmark = [pytest.mark.lab]
 
@@ -18,7 +18,7 @@ import grpc
 from google.protobuf.internal.encoder import _VarintBytes
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
-from swarm.identity.dialer import TlsDialer
+from swarm.net.dialer import TlsDialer
 from swarm.scheduler import load_credentials, load_managers
 
 async def main():

@@ -6,8 +6,8 @@ import pytest
 
 from manager.cluster.annotations import MAX_NAME, check_name
 from manager.cluster.service_spec import MAX_SPEC
+from swarm.docker.template import render
 from swarm.errors import InvalidArgumentError
-from swarm.template import render
 
 
 @pytest.mark.parametrize("end", ".-_")

@@ -10,8 +10,8 @@ from support.cluster import Cluster
 from support.rogue import ingress_network, rogue
 
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
-from swarm.lab.processes import wait_until
 from swarm.model import PortConfig, PortProtocol
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab]
 

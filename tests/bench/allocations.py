@@ -29,8 +29,8 @@ from swarm.api.docker.swarmkit import (
 )
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 from swarm.contract import SCHEDULER_LABEL
-from swarm.identity.dialer import TlsDialer
 from swarm.identity.keystore import KeyStore
+from swarm.net.dialer import TlsDialer
 from swarm.release import version
 
 BATCHES = {1: 200, 100: 30, 1000: 8}

@@ -20,8 +20,8 @@ from support.mixed import engines_in
 
 from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET, SWARM_HOST
-from swarm.lab.engine import missing_programs
-from swarm.lab.processes import find_module, send_signal
+from swarmctl.lab.engine import missing_programs
+from swarmctl.lab.processes import find_module, send_signal
 
 ROUNDS = 25
 COMMANDS = (
@@ -68,8 +68,8 @@ def run() -> Sequence[Row]:
                 times[name].append(_timed(command, environment))
         first = []
         for _ in range(5):
-            send_signal(find_module(state, "m1", "swarm.engineapi"), 15)
-            while find_module(state, "m1", "swarm.engineapi"):
+            send_signal(find_module(state, "m1", "swarmctl.engineapi"), 15)
+            while find_module(state, "m1", "swarmctl.engineapi"):
                 time.sleep(0.05)
             first.append(_timed((swarm, "node", "ls"), ours))
     floor = statistics.median(times["docker node ls, with an engine"])

@@ -27,8 +27,8 @@ from agent.dataplane import IpsecKey
 from bench import traffic
 from bench.table import Row, SkippedError, progress
 from swarm.errors import HostError
-from swarm.lab import processes
-from swarm.lab.engine import IMAGE, DockerEngine, missing_programs
+from swarmctl.lab import processes
+from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
 
 KEYS = [IpsecKey(lamport=number, key=bytes([number]) * 16) for number in (1, 2, 3)]
 AEAD = "'rfc4106(gcm(aes))' 0x000102030405060708090a0b0c0d0e0f10111213 64"

@@ -22,8 +22,8 @@ from support.mixed import engines_in
 from bench.simulated_nodes import Fleet
 from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET, MANAGER_PORT
-from swarm.lab.engine import missing_programs
-from swarm.lab.hosts import run_in_netns
+from swarmctl.lab.engine import missing_programs
+from swarmctl.lab.hosts import run_in_netns
 
 NODES: Final = 100
 SERVICES: Final = 1000

@@ -20,8 +20,8 @@ from support.engines import Engines
 from support.mixed import engine_lab
 
 from bench.table import Row
-from swarm.lab.engine import IMAGE, destroy_engines, start_engines
 from swarm.linux.netns import in_netns
+from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
 
 ROUNDS = 7
 MANY = 500

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.table import Row, progress
-from swarm.lab.cluster import Lab
+from swarmctl.lab.cluster import Lab
 
 SETTLE: Final = 20.0
 """Seconds after which a new cluster is idle."""
@@ -40,7 +40,7 @@ def run() -> Sequence[Row]:
         time.sleep(INTERVAL)
         used = {host: processor_seconds(pid) - before[host] for host, pid in hosts.items()}
         running = {
-            host: [each for each in processes(pid) if "swarm.engineapi" not in _command(each)]
+            host: [each for each in processes(pid) if "swarmctl.engineapi" not in _command(each)]
             for host, pid in hosts.items()
         }
         memory = {host: memory_of(pids) for host, pids in running.items()}

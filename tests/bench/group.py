@@ -26,8 +26,8 @@ from swarm.api.docker.swarmkit import (
 )
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import ROOT_NAME, Credentials
-from swarm.identity.dialer import TlsDialer
 from swarm.identity.keystore import KeyStore
+from swarm.net.dialer import TlsDialer
 
 READY_SECONDS = 60.0
 

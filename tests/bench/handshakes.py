@@ -21,9 +21,9 @@ import uvloop
 from bench.group import Group, managers
 from bench.table import Row, of_times, progress
 from swarm.api.docker.swarmkit import health_pb2, health_pb2_grpc
-from swarm.identity.dialer import TlsDialer
 from swarm.identity.keystore import KeyStore
-from swarm.identity.sockets import split_target
+from swarm.net.dialer import TlsDialer
+from swarm.net.sockets import split_target
 
 SECONDS: Final = 8.0
 PAUSE: Final = 0.02

@@ -21,8 +21,8 @@ from swarm.api.docker.swarmkit import ca_pb2, dispatcher_pb2, types_pb2
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import MANAGER_NAME, ROOT_NAME
-from swarm.identity.sockets import split_target
-from swarm.identity.tls import load_cert_chain
+from swarm.net.sockets import split_target
+from swarm.net.tls import load_cert_chain
 from swarm.release import version
 
 CALL_SECONDS: Final = 60.0

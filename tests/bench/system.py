@@ -26,8 +26,8 @@ from netns.dataplane.conftest import Child
 from bench import traffic
 from bench.table import Row, progress
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.lab.cluster import Lab
-from swarm.lab.engine import IMAGE, DockerEngine, missing_programs
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
 
 TURNS = 30
 ENGINE_TURNS = 10

@@ -13,7 +13,7 @@ from playwright.async_api import Page, async_playwright, expect
 from support.sample_cluster import sample_state
 
 from swarm.errors import NotFoundError
-from swarm.ui.server import UiServer
+from swarmctl.ui.server import UiServer
 
 pytestmark = pytest.mark.long
 

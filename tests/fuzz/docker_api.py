@@ -14,16 +14,16 @@ from fuzz import rpc
 from fuzz.source import JSON_TEXTS, Source
 from manager.rpc.access import Caller
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.engineapi import events, logs
-from swarm.engineapi.connection import Connection
-from swarm.engineapi.daemon import Daemon
-from swarm.engineapi.errors import RefusedError, manager_refusal
-from swarm.engineapi.forms import FORMS
-from swarm.engineapi.host import HostEngine, split
-from swarm.engineapi.request import Call
-from swarm.engineapi.routes import ROUTES, find_handler
+from swarm.docker.json_fields import FORMS
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.certs import Identity, PeerIdentity, Role
+from swarmctl.engineapi import events, logs
+from swarmctl.engineapi.connection import Connection
+from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.errors import RefusedError, manager_refusal
+from swarmctl.engineapi.host import HostEngine, split
+from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.routes import ROUTES, find_handler
 
 KEYS: Final = tuple(
     sorted(

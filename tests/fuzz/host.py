@@ -27,10 +27,10 @@ from fuzz.source import JSON_TEXTS, Source
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
-from swarm.diagnose.facts import ConnectionFacts, Question
+from swarm.docker.template import _FUNCTIONS, TemplateError
 from swarm.errors import InvariantError, SwarmError
+from swarm.facts import ConnectionFacts, Question
 from swarm.model import Task, TaskSpec
-from swarm.template import _FUNCTIONS, TemplateError
 from swarm.untrusted import json_untrusted
 
 ENDPOINT: Final = "e" * 64

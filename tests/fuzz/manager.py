@@ -19,8 +19,8 @@ from swarm.api.overswarm.v1 import networks_pb2, raft_pb2
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.authority import csr_key_untrusted, new_key_and_csr, new_root
 from swarm.identity.certs import Identity, PeerIdentity, Role, certificates_untrusted, identity_of
-from swarm.identity.listener import peer_of, socket_name
 from swarm.identity.token import JoinToken, new_token
+from swarm.net.listener import peer_of, socket_name
 
 
 @contextlib.contextmanager

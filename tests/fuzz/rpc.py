@@ -49,8 +49,7 @@ from swarm.api.docker.swarmkit import (
 )
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.contract import AGENT_VERSION_LABEL, RUNTIME_PLUGIN
-from swarm.engineapi.convert import to_text
-from swarm.engineapi.objects import network_json
+from swarm.docker.convert import to_text
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Identity, PeerIdentity, Role
@@ -68,6 +67,7 @@ from swarm.model import (
     TaskSpec,
 )
 from swarm.release import version
+from swarmctl.engineapi.objects import network_json
 
 NOW: Final = 1_700_000_000_000_000_000
 MANAGER, WORKER, OTHER, NETWORK, SERVICE = (f"{name:0<25}" for name in ("m", "w", "o", "n", "s"))

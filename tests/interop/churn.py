@@ -25,9 +25,9 @@ from support.cluster import Cluster
 from support.mixed import Mixed
 
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.lab.cluster import Lab
-from swarm.lab.engine import DockerEngine, require_engine
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import DockerEngine, require_engine
+from swarmctl.lab.processes import wait_until
 
 HOSTS = ("w1", "w2", "d1", "d2")
 MOST = 10

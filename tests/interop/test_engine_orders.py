@@ -9,8 +9,8 @@ import pytest
 from support.mixed import Mixed
 
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
-from swarm.lab.engine import IMAGE
-from swarm.lab.processes import wait_until
+from swarmctl.lab.engine import IMAGE
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

@@ -16,8 +16,8 @@ from support.services import Service, make, scheduler
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.lab.engine import IMAGE
-from swarm.lab.processes import wait_until
+from swarmctl.lab.engine import IMAGE
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

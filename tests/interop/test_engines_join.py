@@ -10,7 +10,7 @@ import pytest
 from support.cluster import PROGRAM
 from support.mixed import Mixed
 
-from swarm.lab.engine import IMAGE
+from swarmctl.lab.engine import IMAGE
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 
@@ -229,7 +229,7 @@ def test_connect_and_disconnect_while_running(mixed: Mixed, network: str) -> Non
     mixed.eventually_pings("w1", "watcher", "latecomer")
     assert len(mixed.tasks(network)) == 2
     engine.docker("network", "disconnect", network, "late")
-    from swarm.lab.processes import wait_until
+    from swarmctl.lab.processes import wait_until
 
     wait_until(
         lambda: not mixed.resolves("w1", "watcher", "latecomer") and len(mixed.tasks(network)) == 1,

@@ -10,7 +10,7 @@ import pytest
 from support.mixed import Mixed
 
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

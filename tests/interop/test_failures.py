@@ -12,7 +12,7 @@ from support.mixed import Mixed
 from support.renewal import hellos, nearly_expired, stored
 
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

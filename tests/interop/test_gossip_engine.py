@@ -13,8 +13,8 @@ import time
 import pytest
 from support.mixed import Mixed, Row
 
-from swarm.lab.faults import Partition
-from swarm.lab.processes import wait_until
+from swarmctl.lab.faults import Partition
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

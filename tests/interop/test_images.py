@@ -12,8 +12,8 @@ import pytest
 from support.cluster import Cluster
 from support.mixed import engine_lab
 
-from swarm.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
-from swarm.lab.processes import wait_until
+from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

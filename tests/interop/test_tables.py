@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 from support.mixed import Mixed
 
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

@@ -15,7 +15,7 @@ import pytest
 from support.cluster import Cluster
 from support.mixed import Mixed, engine_lab, engines_in
 
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

@@ -11,7 +11,7 @@ from support.mixed import Mixed, engine_lab, engines_in
 
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.errors import SwarmError
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

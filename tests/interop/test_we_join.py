@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.mixed import Mixed
 
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
 

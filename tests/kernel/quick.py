@@ -18,7 +18,7 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
-from swarm.lab import enter, processes
+from swarmctl.lab import enter, processes
 
 MODULES = ("cluster", "container", "gossip", "lab", "network", "node")
 _LENGTH = struct.Struct("!I")
@@ -69,7 +69,7 @@ def _get(stream: Any) -> Any:
 
 def _serve(requests: Any, answers: Any) -> None:
     for name in MODULES:
-        importlib.import_module(f"swarm.cli.{name}")
+        importlib.import_module(f"swarmctl.cli.{name}")
     while True:
         try:
             netns, uts, words, environment, timeout = _get(requests)
@@ -107,7 +107,7 @@ def _become(
         enter.enter(netns, uts)
         os.environ.clear()
         os.environ.update(environment)
-        from swarm.cli.main import invoke
+        from swarmctl.cli.main import invoke
 
         status = invoke(words)
     finally:
@@ -119,8 +119,8 @@ def _become(
 def main() -> int:
     """Run the demo."""
     forks = Forks()
-    from swarm.cli.main import invoke
-    from swarm.lab.cluster import Lab
+    from swarmctl.cli.main import invoke
+    from swarmctl.lab.cluster import Lab
 
     usual = Lab.run
 

@@ -11,9 +11,9 @@ from support import wire
 from agent.dataplane import IpsecKey, WantedState
 from agent.dataplane.ipsec_keys import spi
 from agent.dataplane.names import TUNNEL_TABLE
-from swarm.diagnose.facts import EndpointFacts
-from swarm.diagnose.names import Located
-from swarm.diagnose.path import Path, judge_path
+from swarm.facts import EndpointFacts
+from swarmctl.diagnose.names import Located
+from swarmctl.diagnose.path import Path, judge_path
 
 KEYS = [IpsecKey(lamport=1000 + n, key=bytes([n + 1]) * 16) for n in range(13)]
 SECRET, PLAIN = 0x1010, 0x1020

@@ -24,11 +24,11 @@ from agent.dataplane.path_probe import PROBE_VNI
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.errors import NotFoundError, SwarmError
-from swarm.lab import processes
-from swarm.lab.capture import Capture
-from swarm.lab.cluster import Lab
-from swarm.lab.engine import BUSYBOX, IMAGE, DockerEngine
-from swarm.lab.processes import wait_until
+from swarmctl.lab import processes
+from swarmctl.lab.capture import Capture
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import BUSYBOX, IMAGE, DockerEngine
+from swarmctl.lab.processes import wait_until
 
 pytestmark = pytest.mark.timeout(1200)
 

@@ -15,8 +15,8 @@ from support.services import make, node_id
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.errors import SwarmError
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -11,7 +11,7 @@ import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
 
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.labs import clean_lab
 
-from swarm.lab.cluster import Lab
+from swarmctl.lab.cluster import Lab
 
 pytestmark = pytest.mark.lab
 

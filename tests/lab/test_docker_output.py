@@ -16,8 +16,8 @@ import pytest
 from support.docker_clients import docker_lab
 from support.mixed import engines_in, require_engine
 
-from swarm.lab.cluster import Lab
-from swarm.lab.engine import IMAGE
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import IMAGE
 
 pytestmark = [
     pytest.mark.lab,

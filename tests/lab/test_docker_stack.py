@@ -12,7 +12,7 @@ from docker.types import EndpointSpec
 from support.docker_clients import DockerLab, docker_lab
 
 from swarm.contract import DOCKER_SOCKET
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 

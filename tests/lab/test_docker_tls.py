@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from support.docker_clients import DockerLab, docker_lab
 
-from swarm.lab.processes import API_PORT, wait_until
+from swarmctl.lab.processes import API_PORT, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 

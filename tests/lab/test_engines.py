@@ -15,8 +15,8 @@ from support.engines import Engines, both_orders
 from support.mixed import Mixed
 
 from agent.dataplane.firewalld import INTERFACES
-from swarm.lab.engine import IMAGE
-from swarm.lab.processes import wait_until
+from swarmctl.lab.engine import IMAGE
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop]
 

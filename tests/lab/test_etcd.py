@@ -24,7 +24,7 @@ from swarm.api.docker.swarmkit import control_pb2
 from swarm.client import Client
 from swarm.contract import REQUEST_ID_KEY
 from swarm.errors import NotFoundError, SwarmError
-from swarm.lab.cluster import Lab
+from swarmctl.lab.cluster import Lab
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

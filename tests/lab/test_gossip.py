@@ -30,8 +30,8 @@ from support.probes import (
 )
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.lab.faults import Partition
-from swarm.lab.processes import wait_until
+from swarmctl.lab.faults import Partition
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

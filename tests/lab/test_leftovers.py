@@ -6,7 +6,7 @@ import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
 
-from swarm.lab.leftovers import find_leftovers
+from swarmctl.lab.leftovers import find_leftovers
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.cluster import PROGRAM, Cluster
 
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

@@ -28,10 +28,10 @@ from support.majority import (
 from support.writer import Writer, check
 
 from swarm.identity.keystore import KeyStore, LockedError
-from swarm.lab import processes
-from swarm.lab.cluster import Lab
-from swarm.lab.faults import Partition
-from swarm.lab.processes import wait_until
+from swarmctl.lab import processes
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.faults import Partition
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -26,8 +26,8 @@ from support.majority import (
 )
 from support.writer import Writer, check
 
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
@@ -51,7 +51,7 @@ def test_the_command_line_kills_a_manager_under_a_writer() -> None:
     with clean_lab("mcli") as lab:
 
         def command(*words: str) -> None:
-            argv = [sys.executable, "-m", "swarm.cli.main", "lab", "--name", lab.name, *words]
+            argv = [sys.executable, "-m", "swarmctl.cli.main", "lab", "--name", lab.name, *words]
             done = subprocess.run(argv, capture_output=True, text=True, check=False)
             assert done.returncode == 0, done.stderr
 

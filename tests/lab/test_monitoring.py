@@ -17,9 +17,9 @@ import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
 
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import METRICS_PORT, wait_until
 from swarm.linux.netns import in_netns
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import METRICS_PORT, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -11,9 +11,9 @@ import pytest
 from support.cluster import PROGRAM, Cluster
 from support.labs import clean_lab
 
-from swarm.lab import podman
-from swarm.lab.engine import IMAGE
-from swarm.lab.processes import wait_until
+from swarmctl.lab import podman
+from swarmctl.lab.engine import IMAGE
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

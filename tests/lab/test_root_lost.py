@@ -10,8 +10,8 @@ from support.labs import clean_lab
 from support.majority import MANAGERS, await_managers, leader_of, others
 from support.roots import await_root
 
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -14,8 +14,8 @@ from support.cluster import PROGRAM, Cluster
 from support.labs import clean_lab
 
 from swarm.contract import SCHEDULER_LABEL
-from swarm.lab.faults import Partition
-from swarm.lab.processes import wait_until
+from swarmctl.lab.faults import Partition
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -15,14 +15,14 @@ from support.services import make
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.contract import SCHEDULER_LABEL
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
 DUAL = """
 import http.server, socket
-from swarm.lab.workloads import Page
+from swarmctl.lab.workloads import Page
 class Server(http.server.ThreadingHTTPServer):
     address_family = socket.AF_INET6
 Server(("::", 8080), Page).serve_forever()

@@ -6,7 +6,7 @@ import pytest
 from support.cluster import PROGRAM, Cluster
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -7,8 +7,8 @@ from support import services
 from support.cluster import Cluster
 from support.traces import trace
 
-from swarm.diagnose.trace import trace as follow
-from swarm.lab.processes import wait_until
+from swarmctl.diagnose.trace import trace as follow
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow]
 

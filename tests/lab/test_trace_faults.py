@@ -13,10 +13,10 @@ from support.labs import clean_lab
 from support.traces import trace
 
 from agent.networks.attachment import mac_of
-from swarm.lab.hosts import run_in_netns
-from swarm.lab.processes import wait_until
 from swarm.linux import ethtool
 from swarm.linux.nftables import Nftables
+from swarmctl.lab.hosts import run_in_netns
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

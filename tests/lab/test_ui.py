@@ -9,8 +9,8 @@ import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
 
-from swarm.lab.cluster import Lab
-from swarm.ui.source import Source
+from swarmctl.lab.cluster import Lab
+from swarmctl.ui.source import Source
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

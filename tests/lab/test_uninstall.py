@@ -8,8 +8,8 @@ import pytest
 from support.cluster import PROGRAM, Cluster
 from support.labs import clean_lab
 
-from swarm.lab import processes
-from swarm.lab.cluster import Lab
+from swarmctl.lab import processes
+from swarmctl.lab.cluster import Lab
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -16,11 +16,11 @@ from support.labs import clean_lab
 from support.majority import MANAGERS, await_managers, await_writes, leader_of, others
 from support.writer import Writer, check
 
-from swarm.lab import processes
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import command as run_on_host
-from swarm.lab.processes import wait_until
-from swarm.lab.state import LabState
+from swarmctl.lab import processes
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import command as run_on_host
+from swarmctl.lab.processes import wait_until
+from swarmctl.lab.state import LabState
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 

@@ -7,10 +7,10 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import wait_until
 
-PROGRAM = (sys.executable, "-m", "swarm.lab.workloads")
+PROGRAM = (sys.executable, "-m", "swarmctl.lab.workloads")
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from support.labs import clean_lab
 from support.mixed import require_engine
-from swarm.lab.cluster import Lab
-from swarm.lab.engine import IMAGE, destroy_engines, start_engines
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
+from swarmctl.lab.processes import wait_until
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ from pathlib import Path
 from support import firewalld
 from support.cluster import PROGRAM, Cluster
 from support.mixed import Mixed, engine_lab
-from swarm.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
-from swarm.lab.processes import wait_until
+from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
+from swarmctl.lab.processes import wait_until
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from swarm.lab.cluster import Lab
+from swarmctl.lab.cluster import Lab
 
 START_SECONDS = 30.0
 

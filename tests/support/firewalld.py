@@ -13,8 +13,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import wait_until
 
 BUS: Final = "unix:abstract=system-bus"
 """Abstract sockets belong to a network namespace, so each host has its own."""

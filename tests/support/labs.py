@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from swarm.lab.cluster import Lab
-from swarm.lab.leftovers import find_leftovers
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.leftovers import find_leftovers
 
 
 @contextmanager

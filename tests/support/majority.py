@@ -6,8 +6,8 @@ from support.cluster import Cluster
 from support.writer import Ledger
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.errors import SwarmError
-from swarm.lab.cluster import Lab
-from swarm.lab.processes import wait_until
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import wait_until
 
 MANAGERS = ("m1", "m2", "m3")
 SPARE = ("m4", "m5")

@@ -23,8 +23,8 @@ from swarm.api.networkdb.endpoint_pb2 import EndpointRecord
 from swarm.api.networkdb.peer_pb2 import PeerRecord
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import SwarmError
-from swarm.lab.cluster import Lab
-from swarm.lab.engine import (
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import (
     DIAGNOSTIC_PORT,
     IMAGE,
     DockerEngine,
@@ -32,7 +32,7 @@ from swarm.lab.engine import (
     missing_programs,
     start_engines,
 )
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 GOSSIP_SECONDS = 30
 READY_SECONDS = 40

@@ -13,7 +13,7 @@ from typing import Any
 
 from support.cluster import Cluster
 from support.labs import clean_lab
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 HOSTS = ("m1", "w1", "w2", "w3", "w4")
 NETWORK = "gossip-net"

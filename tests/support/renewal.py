@@ -15,9 +15,9 @@ from manager.raft import RaftStorage
 from manager.raft.messages import EntryKind
 from manager.store import Store
 from swarm.identity.certs import Role
-from swarm.lab.cluster import Lab
-from swarm.lab.hosts import port_name, run_in_netns
 from swarm.model import Cluster, Node
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.hosts import port_name, run_in_netns
 
 ALPN_H2 = bytes.fromhex("0010 0005 0003 02") + b"h2"
 """The extension that offers HTTP/2, in a TLS hello (RFC 7301)."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from support.cluster import Cluster
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 
 def tls(cluster: Cluster, host: str) -> dict[str, str]:

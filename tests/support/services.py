@@ -13,7 +13,7 @@ from support.cluster import PROGRAM, Cluster
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 from swarm.contract import SCHEDULER_LABEL
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 OVER = ("COMPLETE", "SHUTDOWN", "FAILED", "REJECTED", "ORPHANED")
 

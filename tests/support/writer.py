@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from swarm import client
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.errors import NotFoundError, SwarmError
-from swarm.lab.cluster import Lab
+from swarmctl.lab.cluster import Lab
 
 CALL_SECONDS = 20.0
 

@@ -22,9 +22,9 @@ from swarm.errors import (
     SwarmError,
     first_error,
 )
-from swarm.identity.sockets import check_unix_path
 from swarm.linux.netns import in_netns
 from swarm.linux.rtnetlink import RouteSocket
+from swarm.net.sockets import check_unix_path
 
 MAX_CALLS: Final = 256
 """Requests that are answered at the same time; others wait."""

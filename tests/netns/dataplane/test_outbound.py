@@ -8,7 +8,7 @@ import pytest
 
 from agent.dataplane import WantedState
 from swarm.errors import ConflictError
-from swarm.lab.processes import wait_until
+from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 

@@ -7,8 +7,8 @@ import sys
 
 SCRIPT = """
 import subprocess
-from swarm.lab.hosts import create_underlay, remove_underlay
-from swarm.lab.state import LabState
+from swarmctl.lab.hosts import create_underlay, remove_underlay
+from swarmctl.lab.state import LabState
 
 lab = LabState("probe")
 create_underlay(lab)

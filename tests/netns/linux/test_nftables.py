@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from swarm.lab.processes import wait_until
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables, NftablesError
+from swarmctl.lab.processes import wait_until
 
 
 def test_a_transaction_applies_to_the_namespace_only(netns: str) -> None:

@@ -17,8 +17,8 @@ from agent.member.manager_client import ClusterStatus
 from agent.member.member import Lifecycle
 from agent.metrics import Metrics
 from agent.session.events import SessionPhase
-from swarm.diagnose.facts import PeerFacts
 from swarm.errors import HostError
+from swarm.facts import PeerFacts
 
 KEYS = [GossipKey(lamport=tag, key=bytes((tag,)) * 16) for tag in (1, 2, 3)]
 

@@ -17,8 +17,8 @@ from agent.balancer import hostports
 from agent.balancer.backends import PortTarget, PublishedPort
 from agent.balancer.balancer import HOST, Balancer
 from agent.balancer.hostports import HostPort, HostPorts
-from swarm.cli.ports import container_ports, show_container_port
 from swarm.errors import ConflictError, InvalidArgumentError
+from swarmctl.cli.ports import container_ports, show_container_port
 
 parse = HostPort.parse
 ADDRESS = ipaddress.IPv4Address("172.30.0.2")

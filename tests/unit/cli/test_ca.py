@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from swarm.cli.ca import rotation_progress
-from swarm.cli.main import invoke
 from swarm.identity.authority import new_root
 from swarm.identity.certs import issuer_id
 from swarm.model import Cluster, Node, NodeDescription, NodeTLSInfo, RootCA, RootRotation
+from swarmctl.cli.ca import rotation_progress
+from swarmctl.cli.main import invoke
 
 OLD, NEW = (new_root(datetime.now(UTC)) for _ in range(2))
 

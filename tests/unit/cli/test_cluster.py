@@ -10,10 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.cli.api import Api
-from swarm.cli.cluster import join
-from swarm.cli.settings import join_token
 from swarm.errors import SwarmError
+from swarmctl.cli.api import Api
+from swarmctl.cli.cluster import join
+from swarmctl.cli.settings import join_token
 
 
 def test_the_token_need_not_be_in_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.cli import container_flags
-from swarm.cli.mounts import mount, volume
-from swarm.cli.registry import registry_auth, registry_of
+from swarmctl.cli import container_flags
+from swarmctl.cli.mounts import mount, volume
+from swarmctl.cli.registry import registry_auth, registry_of
 
 
 def parse(*words: str) -> dict[str, Any]:

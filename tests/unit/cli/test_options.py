@@ -3,8 +3,8 @@
 import click
 from click.testing import CliRunner
 
-from swarm.cli.options import list_options
-from swarm.cli.output import ListOptions
+from swarmctl.cli.options import list_options
+from swarmctl.cli.output import ListOptions
 
 ROWS = [{"ID": "1", "Name": "web"}, {"ID": "2", "Name": "db"}]
 COLUMNS = {"ID": "ID", "Name": "NAME"}

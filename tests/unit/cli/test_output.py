@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from swarm.cli.output import (
+from swarmctl.cli.output import (
     ago,
     harmless,
     natural,

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.cli.ports import matches_target, service_ports
 from swarm.model import PortConfig, PortProtocol, PublishMode
+from swarmctl.cli.ports import matches_target, service_ports
 
 TCP, UDP, SCTP = PortProtocol.TCP, PortProtocol.UDP, PortProtocol.SCTP
 

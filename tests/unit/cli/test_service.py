@@ -7,9 +7,9 @@ from typing import Any
 import click
 import pytest
 
-from swarm.cli.service_spec import _placement
-from swarm.cli.views import show_source_address, source_address
 from swarm.contract import AGENT_VERSION_LABEL
+from swarmctl.cli.service_spec import _placement
+from swarmctl.cli.views import show_source_address, source_address
 
 
 def node(name: str, *, own: bool) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from swarm.cli.service_logs import _since, _tail
+from swarmctl.cli.service_logs import _since, _tail
 
 
 def test_tail() -> None:

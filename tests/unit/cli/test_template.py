@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.template import TemplateError, fields, render
+from swarm.docker.template import TemplateError, fields, render
 
 VALUE = {
     "Name": "web",

@@ -9,11 +9,11 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from swarm.cli import node, service, service_edit
-from swarm.cli.api import Api
-from swarm.cli.retry import UPDATE_ATTEMPTS
 from swarm.errors import SwarmError
 from swarm.model import Service
+from swarmctl.cli import node, service, service_edit
+from swarmctl.cli.api import Api
+from swarmctl.cli.retry import UPDATE_ATTEMPTS
 
 
 @pytest.mark.parametrize("conflicts", [UPDATE_ATTEMPTS - 1, UPDATE_ATTEMPTS])

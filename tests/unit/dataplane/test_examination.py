@@ -11,11 +11,11 @@ import pytest
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.objects import ContainerInterface, FdbEntry, Neighbour, Table
 from agent.dataplane.reconciler import Reconciler
-from swarm.diagnose.check import Status, first_failure
-from swarm.diagnose.facts import EndpointFacts, PathFacts
-from swarm.diagnose.names import Located
-from swarm.diagnose.path import Path, judge_path
 from swarm.errors import NotFoundError
+from swarm.facts import EndpointFacts, PathFacts
+from swarmctl.diagnose.check import Status, first_failure
+from swarmctl.diagnose.names import Located
+from swarmctl.diagnose.path import Path, judge_path
 
 THERE = ipaddress.ip_address("10.0.1.20")
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.diagnose.bundle import redact
+from swarmctl.diagnose.bundle import redact
 
 
 @pytest.mark.parametrize(

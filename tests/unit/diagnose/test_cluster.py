@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from swarm.diagnose.check import Check, Status
-from swarm.diagnose.cluster import DAY, SECOND, ClusterFacts, Connection, judge_cluster
-from swarm.diagnose.facts import NodeFacts, ProbeFacts
+from swarm.facts import NodeFacts, ProbeFacts
 from swarm.model import ClientCertificate, ManagerStatus, Node, NodeState, NodeStatus, Reachability
+from swarmctl.diagnose.check import Check, Status
+from swarmctl.diagnose.cluster import DAY, SECOND, ClusterFacts, Connection, judge_cluster
 
 NOW = 2_000_000_000 * SECOND
 GIB = 1 << 30

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.diagnose import host
+from swarmctl.diagnose import host
 
 DROPS = """table inet filter {
   chain input {

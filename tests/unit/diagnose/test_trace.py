@@ -7,9 +7,7 @@ from typing import Any
 
 import pytest
 
-from swarm.cli.output import printable
-from swarm.diagnose.check import Status, first_failure
-from swarm.diagnose.facts import (
+from swarm.facts import (
     ConnectionFacts,
     DifferenceFacts,
     EndpointFacts,
@@ -17,8 +15,10 @@ from swarm.diagnose.facts import (
     PathFacts,
     ProbeFacts,
 )
-from swarm.diagnose.names import Located, Names, judge_source, judge_target
-from swarm.diagnose.path import Path, judge_outside, judge_path
+from swarmctl.cli.output import printable
+from swarmctl.diagnose.check import Status, first_failure
+from swarmctl.diagnose.names import Located, Names, judge_source, judge_target
+from swarmctl.diagnose.path import Path, judge_outside, judge_path
 
 LISTENER = ListenerFacts(protocol="tcp", address="0.0.0.0", port=80, process="nginx")
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from swarm.engineapi.access import reading_request
-from swarm.engineapi.errors import RefusedError
-from swarm.engineapi.routes import ROUTES
+from swarmctl.engineapi.access import reading_request
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.routes import ROUTES
 
 ENGINE_ROUTES = [
     tuple(line.split())

@@ -11,7 +11,7 @@ import pytest
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.engineapi.convert import from_json, to_json
+from swarm.docker.convert import from_json, to_json
 from swarm.errors import InvalidArgumentError, UnimplementedError
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from hypothesis import given
 from hypothesis import strategies as st
+from support.certificates import changed_bytes, cross_signed_by_docker, new_certificate
 
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.identity.authority import SigningCA, new_key_and_csr, new_root
@@ -35,7 +36,6 @@ from swarm.identity.certs import (
     tls_info,
     verify_chain,
 )
-from tests.unit.identity.conftest import changed_bytes, cross_signed_by_docker, new_certificate
 
 NOW = datetime(2026, 3, 4, 5, 6, 7, tzinfo=UTC)
 HOUR = timedelta(hours=1)

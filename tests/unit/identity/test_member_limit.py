@@ -7,7 +7,7 @@ import resource
 
 import pytest
 
-from swarm.identity.listener import ListenerLimits
+from swarm.net.listener import ListenerLimits
 
 GIB = 1 << 30
 

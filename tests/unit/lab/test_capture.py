@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections import Counter
 
-from swarm.lab.capture import PacketCounts
+from swarmctl.lab.capture import PacketCounts
 
 ETHERNET = bytes(12)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.lab.processes import belongs_to_lab
+from swarmctl.lab.processes import belongs_to_lab
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import InvalidArgumentError, NotFoundError
-from swarm.lab import state as module
-from swarm.lab.faults import PacketLoss, Partition, nft_commands
-from swarm.lab.state import MAX_HOSTS, Host, LabState, check_host_name, load
+from swarmctl.lab import state as module
+from swarmctl.lab.faults import PacketLoss, Partition, nft_commands
+from swarmctl.lab.state import MAX_HOSTS, Host, LabState, check_host_name, load
 
 
 @pytest.fixture(autouse=True)

@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.ui.patch import merge_patch
+from swarmctl.ui.patch import merge_patch
 
 objects = st.recursive(
     st.integers() | st.text(max_size=3) | st.lists(st.integers(), max_size=2),

@@ -27,10 +27,10 @@ from swarm.model import (
     TaskStatus,
 )
 from swarm.scheduler import ClusterState, WatchChange, WatchUpdate
-from swarm.ui.history import History
-from swarm.ui.problems import find_problems, with_cause
-from swarm.ui.source import Source
-from swarm.ui.state import NodeReport, PeerReport, describe
+from swarmctl.ui.history import History
+from swarmctl.ui.problems import find_problems, with_cause
+from swarmctl.ui.source import Source
+from swarmctl.ui.state import NodeReport, PeerReport, describe
 
 BLUE = Network(id="blue", spec=NetworkSpec(annotations=Annotations(name="blue")))
 GREEN = Network(id="green", spec=NetworkSpec(annotations=Annotations(name="green")))

@@ -1,0 +1,190 @@
+"""Moves all managers to another log, from embedded Raft to etcd or back, without losing a write.
+
+1. The leader checks the next log and then stores in the cluster object that the managers move
+   (``manager.rpc.log_access``). This is the last change in the old log: the store rejects all later ones.
+2. Every manager then has the same state, with which the next log begins. For etcd, the leader writes it there.
+   For Raft, every manager writes it to its own disk.
+3. Every manager opens the next log. Whoever was down finds it when it starts.
+
+If etcd fails for good after step 1, ``swarm init --force-new-cluster`` continues with embedded Raft.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from manager.cluster.changes import ChangeFeed
+from manager.etcd import (
+    EtcdAccess,
+    EtcdAddress,
+    EtcdState,
+    check_etcd,
+    create_log,
+    log_exists,
+)
+from manager.process.join import get_access
+from manager.process.raft_state import restore_raft_state
+from manager.raft import RaftMembership
+from manager.replication import Log, LogIdentity, LogMember, SavedState
+from manager.store import Store, state_for_next_log
+from swarm.contract import ETCD_STATE
+from swarm.errors import InvariantError, SwarmError
+from swarm.files import sync_directory
+from swarm.model import Cluster, LogMove
+from swarm.net.dialer import TlsDialer
+
+RAFT: Final = "raft"
+"""Name of the embedded log in ``swarm update --log``."""
+
+LINGER_SECONDS: Final = 0.5
+"""How long a manager stays in the old log, so that the others also receive its last entry."""
+
+RETRY_SECONDS: Final = 0.2
+LOST_SECONDS: Final = 5.0
+"""Without a leader for so long, a manager asks the others whether they have moved."""
+
+log = structlog.get_logger(__name__)
+
+
+class LogMovedError(SwarmError):
+    """The managers use another log now, and this one must be started again.
+
+    Attributes:
+        replace_files: to be called when the old log is closed. If a crash prevents it, the manager opens the
+            old log again and comes here once more.
+        unlock_key: for the new files.
+    """
+
+    def __init__(self, replace_files: Callable[[], None], unlock_key: bytes | None) -> None:
+        super().__init__("The managers use another log now.")
+        self.replace_files = replace_files
+        self.unlock_key = unlock_key
+
+
+async def prepare_log(address: str, certificates: Sequence[str], current: bytes) -> bytes | None:
+    """Return the access to a new log at an address; None if ``current`` is already there.
+
+    Other certificates also need a new log, because every manager must receive them.
+
+    Raises:
+        SwarmError: the address is invalid, or no log can be created there.
+    """
+    if address == RAFT:
+        return b"" if current else None
+    target = str(EtcdAddress.parse(address))
+    access = EtcdAccess.create(target, certificates)
+    if current:
+        known = EtcdAccess.decode(current)
+        same = replace(access, log_key=known.log_key) == known
+        if same or (not certificates and known.address == target):
+            return None
+    await check_etcd(access)
+    return access.encode()
+
+
+class LogFollower:
+    """Follows the managers to their next log; then both methods raise LogMovedError.
+
+    If this manager continues ``alone``, that is always embedded Raft.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        store: Store,
+        replication: Log,
+        identity: LogIdentity,
+        unlock_key: Callable[[], bytes | None],
+        *,
+        alone: bool,
+    ) -> None:
+        self._alone = alone
+        self._directory = directory
+        self._store = store
+        self._replication = replication
+        self._identity = identity
+        self._unlock_key = unlock_key
+
+    async def follow(self) -> None:
+        """Wait until this log is closed."""
+        changes = ChangeFeed(self._store, Cluster)
+        while True:
+            await changes.next()
+            for cluster in self._store.view.clusters.all():
+                if cluster.log_move is not None:
+                    replace_files = await self._enter(cluster.log_move)
+                    log.info("log.moved")
+                    await asyncio.sleep(LINGER_SECONDS)
+                    raise LogMovedError(replace_files, self._unlock_key())
+
+    async def _enter(self, move: LogMove) -> Callable[[], None]:
+        """Wait until this manager can use the next log; return how to replace its files."""
+        state = state_for_next_log(self._store)
+        members = {
+            each.raft_id: LogMember(raft_id=each.raft_id, node_id=each.node_id, addr=each.addr)
+            for each in move.managers
+        }
+        if self._alone or not move.access:
+            membership = RaftMembership(members=members)
+            if self._alone:
+                # The others may move as well. They must not take part here.
+                membership = membership.reduced_to(members[self._identity.raft_id])
+            return partial(self._enter_raft, membership, state, self._unlock_key())
+        etcd = EtcdState(identity=self._identity, access=EtcdAccess.decode(move.access))
+        await self._await_etcd(etcd, tuple(members.values()), state)
+        return partial(etcd.save, self._directory, self._unlock_key())
+
+    async def _await_etcd(
+        self, etcd: EtcdState, members: Sequence[LogMember], state: SavedState
+    ) -> None:
+        """Wait until the log exists; the leader creates it."""
+        while True:
+            try:
+                if await log_exists(etcd):
+                    return None
+                status = self._replication.status
+                if status.leader_id == status.id:
+                    return await create_log(etcd, members, state)
+            except InvariantError:
+                raise
+            except SwarmError as error:
+                log.warning("log.move_delayed", detail=str(error))
+            await asyncio.sleep(RETRY_SECONDS)
+
+    def _enter_raft(
+        self, membership: RaftMembership, state: SavedState, unlock_key: bytes | None
+    ) -> None:
+        restore_raft_state(self._directory, self._identity, state, membership, unlock_key).close()
+        # While this file exists, a restarted manager uses etcd and comes here again.
+        (self._directory / ETCD_STATE).unlink(missing_ok=True)
+        sync_directory(self._directory)
+
+    async def search(self, dialer: TlsDialer) -> None:
+        """Ask the other managers for their log if this one has no leader.
+
+        They may have moved from Raft while this manager was down. A log in etcd tells this itself.
+        """
+        while not self._replication.access:
+            await asyncio.sleep(LOST_SECONDS)
+            status = self._replication.status
+            for member in status.members.values() if status.leader_id is None else ():
+                if member.raft_id != status.id and (access := await _ask(dialer, member.addr)):
+                    etcd = EtcdState(identity=self._identity, access=EtcdAccess.decode(access))
+                    log.info("log.found", manager=member.addr)
+                    key = self._unlock_key()
+                    raise LogMovedError(partial(etcd.save, self._directory, key), key)
+
+
+async def _ask(dialer: TlsDialer, addr: str) -> bytes:
+    """Return another manager's access to the log; empty if it has none or does not answer."""
+    try:
+        return await get_access(dialer, addr)
+    except SwarmError:
+        return b""

@@ -1,0 +1,417 @@
+"""SwarmKit's messages as JSON objects of Docker's API, and back.
+
+:mod:`swarm.docker.json_fields` lists the fields. What a client reads and sends back unchanged must become the same
+message again: any difference in a task's spec would restart the task.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import json
+import re
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from typing import Any, Final, TypeVar
+
+from google.protobuf import message_factory
+from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
+from google.protobuf.message import Message
+
+from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
+from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.contract import PROCESS_KIND
+from swarm.docker.json_fields import FORMS
+from swarm.errors import InvalidArgumentError, UnimplementedError
+
+Json = dict[str, Any]
+M = TypeVar("M", bound=Message)
+
+NO_TIME: Final = "0001-01-01T00:00:00Z"
+MAX_SHOWN: Final = 256
+"""Characters of an invalid value in an error."""
+
+_SECOND: Final = 1_000_000_000
+_DASHED: Final = frozenset({"RestartCondition", "UpdateOrder"})
+"""Enumerations whose values have dashes in Docker's API; others have underscores, or one word."""
+
+_WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+"""Between two words, as in ``StopGracePeriod`` and ``ExternalCAProtocol``."""
+
+_Writer = Callable[[Any, Json], None]
+_Reader = Callable[[Any, Any, str], None]
+
+
+def to_json(message: Message) -> Json:
+    """Return the JSON form of a message."""
+    return _form(message.DESCRIPTOR.name).write(message)
+
+
+def to_text(message: Message) -> str:
+    """Return the JSON form of a message as text.
+
+    Clients ask for the same lists again and again, so the texts of objects are remembered.
+    """
+    return _text(message.DESCRIPTOR.name, message.SerializeToString())
+
+
+@functools.lru_cache(maxsize=8192)
+def _text(name: str, data: bytes) -> str:
+    message = _message_class(_find(name))()
+    message.ParseFromString(data)
+    return json.dumps(_form(name).write(message), separators=(",", ":"))
+
+
+def from_json(kind: type[M], data: object) -> M:
+    """Return the message that a client describes; names of fields match in any case.
+
+    Raises:
+        InvalidArgumentError: a value is invalid; the text names it.
+    """
+    message = kind()
+    _form(kind.DESCRIPTOR.name).read(message, data, "")
+    return message
+
+
+def fields(data: object, name: str = "the body") -> Json:
+    """Return the values of a JSON object by their names in lower case; null has none.
+
+    Raises:
+        InvalidArgumentError: ``data`` is something else.
+    """
+    if data is None:
+        return {}
+    if not isinstance(data, Mapping):
+        raise InvalidArgumentError(f"{name} is not a JSON object")
+    return {str(key).lower(): value for key, value in data.items()}
+
+
+def rfc3339(time: Any) -> str:
+    """Return a ``Timestamp`` as Docker writes it: in UTC, without trailing zeros."""
+    if not time.seconds and not time.nanos:
+        return NO_TIME
+    text = datetime.fromtimestamp(time.seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+    return f"{text}.{time.nanos:09d}".rstrip("0").rstrip(".") + "Z"
+
+
+def _seconds(text: str) -> dict[str, int]:
+    """Parse what :func:`rfc3339` writes."""
+    whole, _, fraction = text.removesuffix("Z").partition(".")
+    time = datetime.fromisoformat(whole).replace(tzinfo=UTC)
+    if time.year == 1:
+        return {}
+    return {"seconds": int(time.timestamp()), "nanos": int(fraction.ljust(9, "0") or 0)}
+
+
+class _Form:
+    """How to convert one type of message."""
+
+    def __init__(self, name: str) -> None:
+        self.writers: list[_Writer] = []
+        self.readers: dict[str, _Reader] = {}
+        """By the key in lower case."""
+        self._complete = _COMPLETE.get(name)
+        self._parse = _PARSE.get(name)
+
+    def write(self, message: Any) -> Json:
+        result: Json = {}
+        for write in self.writers:
+            write(message, result)
+        if self._complete is not None:
+            self._complete(message, result)
+        return result
+
+    def read(self, message: Any, data: object, path: str) -> None:
+        values = fields(data, path or "the body")
+        for key, value in values.items():
+            reader = self.readers.get(key)
+            if reader is None or value is None:
+                continue
+            try:
+                reader(message, value, f"{path}.{key}" if path else key)
+            except (TypeError, ValueError) as error:
+                shown = json.dumps(value)[:MAX_SHOWN]
+                raise InvalidArgumentError(f"invalid {key}: {shown}") from error
+        if self._parse is not None:
+            self._parse(message, values)
+
+
+@functools.cache
+def _form(name: str, message_name: str = "") -> _Form:
+    """Return a form, which is that of the message with the same name unless another is given."""
+    form, descriptor = _Form(name), _find(message_name or name)
+    for text in FORMS[name].split():
+        entry = text.rstrip("!~")
+        key, _, field_name = entry.partition("=")
+        if ":" in key:
+            key, _, inner = key.partition(":")
+            _add_group(form, key, _form(inner, descriptor.name))
+        elif key.startswith("*"):
+            _add_flat(form, key[1:], descriptor)
+        else:
+            field_name = field_name or _WORDS.sub("_", key).lower()
+            field = descriptor.fields_by_name[field_name]
+            write, read = _field(key, field, always="!" in text, is_text="~" in text)
+            form.writers.append(write)
+            form.readers[key.lower()] = read
+    return form
+
+
+def _find(name: str) -> Descriptor:
+    return objects_pb2.DESCRIPTOR.pool.FindMessageTypeByName(f"docker.swarmkit.v1.{name}")
+
+
+def _add_group(form: _Form, key: str, inner: _Form) -> None:
+    """Add an object with fields of the same message."""
+
+    def write(message: Any, result: Json) -> None:
+        result[key] = inner.write(message)
+
+    form.writers.append(write)
+    form.readers[key.lower()] = inner.read
+
+
+def _add_flat(form: _Form, field_name: str, descriptor: Descriptor) -> None:
+    """Add the keys of a nested message."""
+    message_type = descriptor.fields_by_name[field_name].message_type
+    assert message_type is not None  # noqa: S101  # by the definition of forms
+    inner = _form(message_type.name)
+    form.writers.append(
+        lambda message, result: result.update(inner.write(getattr(message, field_name)))
+    )
+
+    def nested(read: _Reader) -> _Reader:
+        return lambda message, value, path: read(getattr(message, field_name), value, path)
+
+    form.readers.update({key: nested(read) for key, read in inner.readers.items()})
+
+
+def _field(
+    key: str, field: FieldDescriptor, *, always: bool, is_text: bool
+) -> tuple[_Writer, _Reader]:
+    name, kind = field.name, field.message_type
+    is_map = kind is not None and kind.GetOptions().map_entry
+    to_value, from_value = (dict, _strings) if is_map else _element(field, is_text=is_text)
+
+    def write(message: Any, result: Json) -> None:
+        value = getattr(message, name)
+        if value or always:
+            result[key] = to_value(value)
+
+    def write_list(message: Any, result: Json) -> None:
+        values = getattr(message, name)
+        if values or always:
+            result[key] = [to_value(value) for value in values]
+
+    def write_message(message: Any, result: Json) -> None:
+        if message.HasField(name):
+            result[key] = to_value(getattr(message, name))
+        elif always:
+            result[key] = NO_TIME if to_value is rfc3339 else {}
+
+    def read(message: Any, value: Any, path: str) -> None:
+        if value or field.containing_oneof is None:  # else it would replace the one that is set
+            setattr(message, name, from_value(value, path))
+
+    def read_map(message: Any, value: Any, path: str) -> None:
+        getattr(message, name).update(from_value(value, path))
+
+    def read_list(message: Any, values: Any, path: str) -> None:
+        if not isinstance(values, list):
+            raise TypeError
+        getattr(message, name).extend([from_value(value, path) for value in values])
+
+    def read_message(message: Any, value: Any, path: str) -> None:
+        if value != {} or not always:  # else this stands for an absent one
+            getattr(message, name).CopyFrom(from_value(value, path))
+
+    if is_map:
+        return write, read_map
+    if field.is_repeated:
+        return write_list, read_list
+    if kind is not None:
+        return write_message, read_message
+    always = always or field.enum_type is not None
+    return write, read
+
+
+def _element(
+    field: FieldDescriptor, *, is_text: bool
+) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]]:
+    """Return how to write and read one value of a field."""
+    kind = field.message_type
+    if kind is not None:
+        return _special(kind) or _nested(kind)
+    if field.enum_type is not None:
+        return _enumeration(field.enum_type)
+    if field.type == field.TYPE_BYTES:
+        if is_text:
+            return bytes.decode, lambda value, _: str.encode(value)
+        return (
+            lambda value: base64.b64encode(value).decode(),
+            lambda value, _: base64.b64decode(value, validate=True),
+        )
+    return _unchanged, lambda value, _: value
+
+
+def _nested(kind: Descriptor) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]]:
+    form = _form(kind.name)
+
+    def read(value: Any, path: str) -> Any:
+        message = _message_class(kind)()
+        form.read(message, value, path)
+        return message
+
+    return form.write, read
+
+
+def _special(
+    kind: Descriptor,
+) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]] | None:
+    """Return the conversion of a well-known type, which is a plain value in JSON."""
+    create = _message_class(kind)
+    match kind.full_name:
+        case "google.protobuf.Timestamp":
+            return rfc3339, lambda value, _: create(**_seconds(value))
+        case "google.protobuf.Duration":
+            return (
+                lambda value: value.seconds * _SECOND + value.nanos,
+                lambda value, _: create(seconds=value // _SECOND, nanos=value % _SECOND),
+            )
+        case "google.protobuf.BoolValue" | "google.protobuf.Int64Value":
+            return lambda message: message.value, lambda value, _: create(value=value)
+    return None
+
+
+def _enumeration(kind: EnumDescriptor) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]]:
+    prefix = f"{_WORDS.sub('_', kind.name).upper()}_"
+    separator = "-" if kind.name in _DASHED else "_"
+    texts = {
+        value.number: value.name.removeprefix(prefix).lower().replace("_", separator)
+        for value in kind.values
+    }
+    numbers = {"": 0, **{text: number for number, text in texts.items()}}
+
+    def read(value: Any, _: str) -> int:
+        if value not in numbers:
+            raise ValueError(value)
+        return numbers[value]
+
+    return lambda number: texts.get(number, str(number)), read
+
+
+def _message_class(kind: Descriptor) -> Any:
+    return message_factory.GetMessageClass(kind)
+
+
+def _unchanged(value: Any) -> Any:
+    return value
+
+
+def _strings(value: Any, _: str) -> Any:
+    return dict(value)
+
+
+# What is arranged differently in the two forms
+
+
+def _complete_service_spec(message: specs_pb2.ServiceSpec, result: Json) -> None:
+    template = result["TaskTemplate"]
+    template["Runtime"] = "container"
+    if message.networks and not message.task.networks:
+        form = _form("NetworkAttachmentConfig")
+        template["Networks"] = [form.write(each) for each in message.networks]
+
+
+def _parse_service_spec(message: specs_pb2.ServiceSpec, values: Json) -> None:
+    if not message.task.HasField("container"):
+        raise InvalidArgumentError("mismatched Runtime and *Spec fields")
+    modes = [value for value in fields(values.get("mode")).values() if value is not None]
+    if len(modes) > 1:
+        raise InvalidArgumentError("must specify only one service mode")
+    if not modes:
+        message.replicated.replicas = 1
+    if (
+        not message.task.networks
+    ):  # where clients gave them before API 1.25, and docker-py still does
+        _form("TaskSpec").readers["networks"](
+            message.task, values.get("networks") or [], "Networks"
+        )
+
+
+def _parse_replicated(message: specs_pb2.ReplicatedService, values: Json) -> None:
+    if values.get("replicas") is None:
+        message.replicas = 1
+
+
+def _complete_task(message: objects_pb2.Task, result: Json) -> None:
+    if message.HasField("job_iteration") and message.slot:
+        result["Slot"] = message.slot - 1  # clients count the tasks of a job from 0
+
+
+def _complete_task_spec(message: specs_pb2.TaskSpec, result: Json) -> None:
+    if message.container.pids_limit:
+        limits = result.setdefault("Resources", {}).setdefault("Limits", {})
+        limits["Pids"] = message.container.pids_limit
+    if message.generic.kind == PROCESS_KIND:  # clients expect an image
+        process = scheduler_pb2.Process()
+        message.generic.payload.Unpack(process)
+        container = specs_pb2.ContainerSpec(
+            image=process.argv[0],
+            args=process.argv[1:],
+            env=process.env,
+            dir=process.cwd,
+            hostname=process.hostname,
+        )
+        result["ContainerSpec"] = _form("ContainerSpec").write(container)
+
+
+def _parse_task_spec(message: specs_pb2.TaskSpec, values: Json) -> None:
+    limits = fields(fields(values.get("resources")).get("limits"))
+    if limits.get("pids"):
+        message.container.pids_limit = int(limits["pids"])
+    runtime = values.get("runtime")
+    if runtime not in {None, "", "container"}:
+        raise UnimplementedError(f"services of the runtime {runtime!r} are not supported")
+
+
+def _parse_restart_policy(message: specs_pb2.RestartPolicy, values: Json) -> None:
+    if not values.get("condition"):
+        message.condition = specs_pb2.RESTART_CONDITION_ANY
+
+
+def _parse_node_spec(_: Message, values: Json) -> None:
+    for name in ("role", "availability"):
+        if not values.get(name):  # zero would demote a manager
+            raise InvalidArgumentError(f'invalid {name.title()}: ""')
+
+
+def _complete_network_spec(_: Message, result: Json) -> None:
+    result["Scope"] = "swarm"
+
+
+def _complete_tmpfs(message: specs_pb2.TmpfsOptions, result: Json) -> None:
+    if message.options:
+        result["Options"] = json.loads(message.options)
+
+
+def _parse_tmpfs(message: specs_pb2.TmpfsOptions, values: Json) -> None:
+    if values.get("options"):
+        message.options = json.dumps(values["options"], separators=(",", ":"))
+
+
+_COMPLETE: Final[dict[str, Callable[[Any, Json], None]]] = {
+    "NetworkSpec": _complete_network_spec,
+    "ServiceSpec": _complete_service_spec,
+    "Task": _complete_task,
+    "TaskSpec": _complete_task_spec,
+    "TmpfsOptions": _complete_tmpfs,
+}
+_PARSE: Final[dict[str, Callable[[Any, Json], None]]] = {
+    "NodeSpec": _parse_node_spec,
+    "ReplicatedService": _parse_replicated,
+    "RestartPolicy": _parse_restart_policy,
+    "ServiceSpec": _parse_service_spec,
+    "TaskSpec": _parse_task_spec,
+    "TmpfsOptions": _parse_tmpfs,
+}

@@ -1,0 +1,182 @@
+"""Questions to a node about its part of the network, and its answers; ``diagnostics.proto`` documents them.
+
+Facts come from other nodes. Whoever prints them passes them through :func:`swarmctl.cli.output.printable`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+# Questions
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FindQuestion:
+    references: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PathQuestion:
+    endpoint_id: str = ""
+    address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbeQuestion:
+    vteps: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Target:
+    protocol: str = ""
+    host: str = ""
+    port: int = 0
+    full_size: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConnectQuestion:
+    endpoint_id: str = ""
+    targets: tuple[Target, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeQuestion:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusQuestion:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Question:
+    find: FindQuestion | None = None
+    path: PathQuestion | None = None
+    probe: ProbeQuestion | None = None
+    connect: ConnectQuestion | None = None
+    node: NodeQuestion | None = None
+    status: StatusQuestion | None = None
+
+
+# Answers
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListenerFacts:
+    protocol: str = ""
+    address: str = ""
+    port: int = 0
+    process: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndpointFacts:
+    reference: str = ""
+    endpoint_id: str = ""
+    container_id: str = ""
+    container: str = ""
+    state: str = ""
+    network_id: str = ""
+    network: str = ""
+    addresses: tuple[str, ...] = ()
+    mac: str = ""
+    vtep: str = ""
+    service: str = ""
+    virtual_ips: tuple[str, ...] = ()
+    remote: bool = False
+    interface: str = ""
+    listeners: tuple[ListenerFacts, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DifferenceFacts:
+    kind: str = ""
+    text: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyFacts:
+    spi: int = 0
+    outbound: bool = False
+    fingerprint: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PathFacts:
+    mtu: int = 0
+    vtep: str = ""
+    mac: str = ""
+    encrypted: bool = False
+    differences: tuple[DifferenceFacts, ...] = ()
+    keys: tuple[KeyFacts, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbeFacts:
+    vtep: str = ""
+    answered: bool = False
+    mtu: int = 0
+    checksum_offload: bool = False
+    changed: bool = False
+    device_mtu: int = 0
+    heard: bool = False
+    drops: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConnectionFacts:
+    error: str = ""
+    milliseconds: float = 0.0
+    addresses: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeFacts:
+    hostname: str = ""
+    version: str = ""
+    kernel: str = ""
+    time: int | None = None
+    error: str = ""
+    advertise_addr: str = ""
+    data_path_addr: str = ""
+    certificate_expiry: int | None = None
+    disk_free: int = 0
+    disk_size: int = 0
+    warnings: tuple[str, ...] = ()
+    gossip_health: int = 0
+    gossip_keys: tuple[str, ...] = ()
+    gossip_missing: tuple[str, ...] = ()
+    path_mtu: int = 0
+    software_checksums: bool = False
+    drift: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerFacts:
+    id: str = ""
+    name: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerFacts:
+    vtep: str = ""
+    silent: bool = False
+    received_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusFacts:
+    containers: tuple[ContainerFacts, ...] = ()
+    peers: tuple[PeerFacts, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    endpoints: tuple[EndpointFacts, ...] = ()
+    path: PathFacts | None = None
+    probes: tuple[ProbeFacts, ...] = ()
+    connections: tuple[ConnectionFacts, ...] = ()
+    node: NodeFacts | None = None
+    status: StatusFacts | None = None

@@ -1,0 +1,358 @@
+"""The client side of port 2377: TLS connections to managers for gRPC channels.
+
+gRPC's own TLS rejects servers that do not select ALPN, which Docker engines stop doing after they renew their
+certificate. It also says little about why a handshake failed, and cannot skip the verification for the first contact with
+a cluster. So for each manager the dialer listens on a unix socket in a private directory, and relays each connection that
+gRPC makes to it over TLS. gRPC only sees a closed socket when TLS fails; :meth:`TlsDialer.last_error` has the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import functools
+import itertools
+import socket
+import ssl
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final, TypeAlias
+
+import grpc.aio
+import structlog
+
+from swarm.errors import ExhaustedError, PreconditionError, UnavailableError
+from swarm.files import private_directory
+from swarm.identity.certs import MANAGER_NAME, CertificateError, Credentials
+from swarm.net.relay import RelayConnection, TlsConnection, relay
+from swarm.net.sockets import listen_unix, serve, split_target
+from swarm.net.tls import (
+    TlsFault,
+    check_server,
+    classify,
+    client_context,
+    explain,
+    is_self_signed,
+    unverified_context,
+)
+
+MAX_ROUTES: Final = 256
+"""Managers at the same time; the least recently used one without connections makes room for a new one."""
+
+MAX_CONNECTIONS: Final = 64
+"""TLS connections to one manager; gRPC makes one per channel."""
+
+CONNECT_TIMEOUT: Final = 5.0
+"""Seconds for each address of a host name."""
+
+HANDSHAKE_TIMEOUT: Final = 10.0
+
+CHANNEL_OPTIONS: Final[dict[str, int | str]] = {
+    # Channels must not share connections, because callers open a new channel to use new credentials.
+    "grpc.use_local_subchannel_pool": 1,
+    # Callers have their own backoff; without these settings, gRPC would add up to two minutes.
+    "grpc.initial_reconnect_backoff_ms": 200,
+    "grpc.min_reconnect_backoff_ms": 20_000,
+    "grpc.max_reconnect_backoff_ms": 4_000,
+    "grpc.max_receive_message_length": (1 << 31) - 1,
+}
+
+_NO_ROOT: Final = "no root CA is known yet to verify a manager with"
+_DIAL_ERRORS: Final = (OSError, ValueError, CertificateError)  # ValueError: IDNA rejects the name
+
+log = structlog.get_logger(__name__)
+
+ChannelOption: TypeAlias = tuple[str, int | str]
+
+
+class DialError(UnavailableError):
+    """A connection to a manager failed, or the manager closed it right after the handshake."""
+
+    def __init__(self, fault: TlsFault, text: str) -> None:
+        super().__init__(text)
+        self.fault = fault
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class _Route:
+    """A manager and the unix socket that leads to it; without a server name it is not verified."""
+
+    target: str
+    server_name: str | None
+    path: Path
+    listener: socket.socket
+    last_used: int = 0
+    connections: int = 0
+    server: asyncio.Task[None] | None = None
+
+
+class TlsDialer:
+    """Run :meth:`run` as a task. Channels opened before it runs wait for it.
+
+    Args:
+        directory: for the sockets; no other dialer may use it.
+        credentials: roots, and the node's certificate if it has one; None before the first root is known.
+
+    Raises:
+        HostError: the credentials cannot be loaded.
+    """
+
+    def __init__(self, *, directory: Path, credentials: Credentials | None = None) -> None:
+        self.directory = directory
+        self._credentials = credentials
+        self._context = None if credentials is None else client_context(credentials)
+        self._routes: dict[tuple[str, str | None], _Route] = {}
+        self._errors: dict[str, DialError] = {}
+        self._group: asyncio.TaskGroup | None = None
+        self._stopped = False
+        self._counter = itertools.count(1)
+
+    def reload(self, credentials: Credentials) -> None:
+        """Use new credentials for new connections. Open a new channel to present the new certificate.
+
+        Raises:
+            HostError: they cannot be loaded; the old ones stay in use.
+        """
+        self._context = client_context(credentials)
+        self._credentials = credentials
+
+    def last_error(self, target: str) -> DialError | None:
+        """Return why the last connection to ``host:port`` failed; None if the manager has answered since."""
+        return self._errors.get(target)
+
+    def channel(
+        self, target: str, *, server_name: str = MANAGER_NAME, options: Sequence[ChannelOption] = ()
+    ) -> grpc.aio.Channel:
+        """Open a channel to the manager at ``host:port``, whose certificate must contain ``server_name``.
+
+        Raises:
+            UnavailableError: :meth:`run` has ended.
+            InvalidArgumentError: the target is not ``host:port``.
+            PreconditionError: there are no roots to verify a manager with.
+            ExhaustedError: too many managers are in use.
+            HostError: the socket cannot be created.
+        """
+        return _channel(self.route(target, server_name=server_name), server_name, options)
+
+    def unverified_channel(self, target: str) -> grpc.aio.Channel:
+        """Open a channel to any server, without verifying it or sending a certificate.
+
+        Only for fetching the root CA, whose digest the caller must compare with the join token. Raises as
+        :meth:`channel`.
+        """
+        return _channel(self.route(target, server_name=None), target, ())
+
+    def route(self, target: str, *, server_name: str | None = MANAGER_NAME) -> str:
+        """Return the gRPC target of the unix socket that leads to a manager. Raises as :meth:`channel`."""
+        if self._stopped:
+            raise UnavailableError(f"not connecting to {target}: this process is stopping")
+        if server_name is not None and self._context is None:
+            raise PreconditionError(_NO_ROOT)
+        split_target(target)
+        route = self._routes.get((target, server_name))
+        if route is None:
+            self._make_room()
+            path = private_directory(self.directory) / f"{next(self._counter)}.sock"
+            route = _Route(
+                target=target, server_name=server_name, path=path, listener=listen_unix(path)
+            )
+            self._routes[target, server_name] = route
+            if self._group is not None:
+                self._start(self._group, route)
+        route.last_used = next(self._counter)
+        return f"unix:{route.path}"
+
+    async def connect(self, target: str, protocol: str) -> TlsConnection:
+        """Connect to a manager without gRPC, and offer it an ALPN protocol. Any thread may call this.
+
+        Raises:
+            DialError: the connection failed.
+            PreconditionError: there are no roots to verify a manager with.
+        """
+        try:
+            return await self._connect(target, MANAGER_NAME, protocol)
+        except _DIAL_ERRORS as error:
+            fault = classify(error)
+            raise DialError(fault, explain(fault, target, MANAGER_NAME, error)) from error
+
+    def forget(self, target: str) -> None:
+        """Close all connections to a manager, and the sockets that lead to it."""
+        self._errors.pop(target, None)
+        for key in [key for key in self._routes if key[0] == target]:
+            self._close(self._routes.pop(key))
+
+    async def run(self) -> None:
+        """Serve channels until cancelled, then close all connections and sockets."""
+        if self._group is not None:
+            raise PreconditionError("this dialer is already running")
+        try:
+            async with asyncio.TaskGroup() as group:
+                self._group = group
+                for route in self._routes.values():
+                    self._start(group, route)
+                await asyncio.get_running_loop().create_future()
+        finally:
+            self._group = None
+            self._stopped = True
+            self.close()
+
+    def close(self) -> None:
+        """Close all connections and sockets; :meth:`run` also does this when it ends."""
+        for route in self._routes.values():
+            self._close(route)
+        self._routes.clear()
+
+    def _make_room(self) -> None:
+        if len(self._routes) < MAX_ROUTES:
+            return
+        idle = [key for key, route in self._routes.items() if not route.connections]
+        if not idle:
+            raise ExhaustedError(f"there are connections to {MAX_ROUTES} managers already")
+        self._close(self._routes.pop(min(idle, key=lambda key: self._routes[key].last_used)))
+
+    def _start(self, group: asyncio.TaskGroup, route: _Route) -> None:
+        handle = functools.partial(self._serve, route)
+        failed = functools.partial(self._failed, route)
+        route.server = group.create_task(serve(route.listener, handle, failed))
+        route.server.add_done_callback(lambda _: route.listener.close())
+
+    @staticmethod
+    def _close(route: _Route) -> None:
+        if route.server is None:
+            route.listener.close()
+        else:
+            route.server.cancel()
+        with contextlib.suppress(OSError):
+            route.path.unlink()
+
+    async def _serve(self, route: _Route, sock: socket.socket, _: object) -> None:
+        """Relay one gRPC connection."""
+        if route.connections >= MAX_CONNECTIONS:
+            return
+        route.connections += 1
+        local = RelayConnection()
+        remote = None
+        try:
+            await local.adopt(sock)
+            remote = await self._dial(route)
+            if remote is None:
+                return
+            remote.first_byte.add_done_callback(lambda _: self._errors.pop(route.target, None))
+            remote.on_closed = functools.partial(self._check_rejected, route, remote, local)
+            await relay(remote, local)
+        except Exception as error:  # a bug in one connection must not end the others
+            log.exception("dialer.connection.failed", target=route.target)
+            self._failed(route, error)
+        finally:
+            route.connections -= 1
+            local.abort()
+            if remote is not None:
+                remote.abort()
+
+    def _check_rejected(self, route: _Route, remote: TlsConnection, local: RelayConnection) -> None:
+        """Record that the server closed the connection before it sent anything.
+
+        In TLS 1.3 a server rejects a client certificate only after the client's handshake is done. This runs before
+        gRPC notices the closed connection, so that its caller finds the reason.
+        """
+        if remote.received == 0 and not local.closed.done():
+            self._failed(route, remote.error or ConnectionResetError(errno.ECONNRESET, "closed"))
+
+    async def _dial(self, route: _Route) -> TlsConnection | None:
+        """Connect to a manager; on failure record the error and return None."""
+        try:
+            return await self._connect(route.target, route.server_name)
+        except _DIAL_ERRORS as error:
+            self._failed(route, error)
+            return None
+
+    async def _connect(
+        self, target: str, server_name: str | None, *protocols: str
+    ) -> TlsConnection:
+        credentials, context = self._credentials, self._context
+        if server_name is None:
+            return await _connect_tls(target, None, unverified_context())
+        if credentials is None or context is None:
+            raise PreconditionError(_NO_ROOT)
+        if protocols:
+            context = client_context(credentials, *protocols)
+        try:
+            return await _connect_tls(target, server_name, context)
+        except ssl.SSLCertVerificationError as error:
+            if not is_self_signed(error):
+                raise
+        # During a root rotation OpenSSL mistakes the manager's intermediate certificate for a self-signed one, so
+        # verify the chain ourselves.
+        remote = await _connect_tls(
+            target, server_name, unverified_context(credentials, *protocols)
+        )
+        try:
+            check_server(remote.session, credentials, server_name, datetime.now(UTC))
+        except BaseException:
+            remote.abort()
+            raise
+        return remote
+
+    def _failed(self, route: _Route, error: Exception) -> None:
+        fault = classify(error)
+        failure = DialError(fault, explain(fault, route.target, route.server_name, error))
+        failure.__cause__ = error
+        previous = self._errors.pop(route.target, None)
+        self._errors[route.target] = failure
+        while len(self._errors) > MAX_ROUTES:
+            del self._errors[next(iter(self._errors))]
+        if previous is None or previous.fault is not fault:
+            log.warning("dialer.connection.refused", target=route.target, reason=fault.value)
+
+
+def _channel(
+    unix_target: str, authority: str, options: Sequence[ChannelOption]
+) -> grpc.aio.Channel:
+    merged = {**CHANNEL_OPTIONS, "grpc.default_authority": authority, **dict(options)}
+    return grpc.aio.insecure_channel(unix_target, options=list(merged.items()))
+
+
+async def _connect_tls(
+    target: str, server_name: str | None, context: ssl.SSLContext
+) -> TlsConnection:
+    host, port = split_target(target)
+    remote = TlsConnection(context, server_side=False, server_name=server_name or host)
+    try:
+        await remote.adopt(await _connect_tcp(host, port))
+        await remote.handshake(HANDSHAKE_TIMEOUT)
+    except ssl.SSLError:
+        await remote.abort_after_alert()
+        raise
+    except BaseException:
+        remote.abort()
+        raise
+    return remote
+
+
+async def _connect_tcp(host: str, port: int) -> socket.socket:
+    """Connect to the first address of a host that answers.
+
+    Raises:
+        OSError: the error of the last address, or ``socket.gaierror`` if the name cannot be resolved.
+    """
+    loop = asyncio.get_running_loop()
+    last: OSError = ConnectionRefusedError(errno.ECONNREFUSED, "no address")
+    for family, kind, protocol, _, address in await loop.getaddrinfo(
+        host, port, type=socket.SOCK_STREAM
+    ):
+        sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT):
+                await loop.sock_connect(sock, address)
+        except OSError as error:  # including TimeoutError
+            sock.close()
+            last = error
+        except BaseException:
+            sock.close()
+            raise
+        else:
+            return sock
+    raise last

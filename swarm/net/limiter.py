@@ -1,0 +1,97 @@
+"""Limits connections per address and subnet."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import Counter
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import Final, Generic, TypeAlias, TypeVar
+
+_SUBNET_BITS: Final = {4: 24, 6: 48}
+"""Prefix length of a subnet by IP version. Anybody can have all addresses of one."""
+
+_Address: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+T = TypeVar("T", bound=Hashable)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConnectionLimits:
+    """How many places there are, and how many of them one address and one subnet can have."""
+
+    total: int
+    address: int
+    subnet: int
+
+
+class ConnectionLimiter(Generic[T]):
+    """Gives every new client a place. Another one loses its own if there are too many.
+
+    That is the client that has been idle longest: of the same address if that has too many, else of the
+    same subnet, else of the subnet that has most. This host's own processes only count in total.
+    """
+
+    def __init__(self, limits: ConnectionLimits) -> None:
+        self._limits = limits
+        self._clients: dict[T, tuple[float, tuple[Hashable, Hashable]]] = {}
+        """When each client was active, with its address and subnet; the one that has been idle longest comes first."""
+        self._counts: Counter[Hashable] = Counter()
+        """Clients of each address and each subnet."""
+
+    def __len__(self) -> int:
+        return len(self._clients)
+
+    @property
+    def full(self) -> bool:
+        return len(self._clients) >= self._limits.total
+
+    def is_free(self, now: float, patience: float) -> bool:
+        """Return whether there is a place, or one whose client has been idle for longer than ``patience``."""
+        if not self.full:
+            return True
+        active, _ = next(iter(self._clients.values()))
+        return now - active > patience
+
+    def enter(self, client: T, host: str, now: float = 0.0) -> T | None:
+        """Give a client a place; return the one that loses its own."""
+        address, subnet = keys = _keys(host)
+        loser = None
+        if address is not None and self._counts[address] >= self._limits.address:
+            loser = self._first(address)
+        elif subnet is not None and self._counts[subnet] >= self._limits.subnet:
+            loser = self._first(subnet)
+        elif self.full:
+            subnets = Counter(subnet for _, (_, subnet) in self._clients.values())
+            loser = self._first(subnets.most_common(1)[0][0])
+        if loser is not None:
+            self.leave(loser)
+        self._clients[client] = now, keys
+        self._counts.update(keys)
+        return loser
+
+    def _first(self, key: Hashable) -> T:
+        """Return the client of an address or subnet that has been idle longest."""
+        return next(client for client, (_, keys) in self._clients.items() if key in keys)
+
+    def touch(self, client: T, now: float = 0.0) -> None:
+        """Note that a client is active."""
+        if (place := self._clients.pop(client, None)) is not None:
+            self._clients[client] = now, place[1]
+
+    def leave(self, client: T) -> None:
+        """Free the place of a client, if it has one."""
+        _, keys = self._clients.pop(client, (0.0, None))
+        for key in keys or ():
+            self._counts[key] -= 1
+            if not self._counts[key]:
+                del self._counts[key]
+
+
+def _keys(host: str) -> tuple[Hashable, Hashable]:
+    """Return what identifies the address and the subnet of a client."""
+    address: _Address = ipaddress.ip_address(host.partition("%")[0])
+    if address.is_loopback:
+        return None, None
+    subnet = int(address) >> (address.max_prefixlen - _SUBNET_BITS[address.version])
+    return address, (address.version, subnet)

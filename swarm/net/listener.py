@@ -1,0 +1,470 @@
+"""The server side of port 2377: terminates TLS and relays each connection to a gRPC server of the manager.
+
+gRPC's own TLS cannot accept clients with and without a certificate on one port, and it insists on ALPN, which Docker
+engines stop offering after they renew their certificate.
+
+There are three gRPC servers (:class:`Server`), so that strangers and nodes cannot use up what others need. Each
+listens on a unix socket in a private directory. The listener connects to it from an abstract address that names the
+client; RPC handlers find the name in ``context.peer()``, and :func:`peer_of` reads it.
+
+Anybody can connect to this port, so :class:`ListenerLimits` bounds the resources used. The manager runs the listener in
+a process of its own (:mod:`manager.process.front`), because handshakes would delay Raft.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import functools
+import ipaddress
+import os
+import re
+import resource
+import secrets
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+import structlog
+from cryptography import x509
+
+from swarm.contract import MANAGER_PORT
+from swarm.errors import HostError, UnavailableError
+from swarm.files import private_directory
+from swarm.identity.authority import NODE_BACKDATE
+from swarm.identity.certs import (
+    CertificateError,
+    Credentials,
+    Identity,
+    PeerIdentity,
+    Role,
+    identity_of,
+)
+from swarm.net.limiter import ConnectionLimiter, ConnectionLimits
+from swarm.net.pacer import Pacer
+from swarm.net.relay import RelayConnection, TlsConnection, relay
+from swarm.net.sockets import (
+    check_unix_path,
+    connect_unix,
+    has_hung_up,
+    join_address,
+    listen_tcp,
+    serve,
+    split_target,
+)
+from swarm.net.tls import RAFT_PROTOCOL, TlsFault, classify, server_context
+
+LOG_INTERVAL: Final = 10.0
+"""Seconds between two warnings with the same reason; rejections in between are only counted."""
+
+LEAST_MEMBERS: Final = 512
+"""Connections of members that even the smallest machine accepts."""
+
+_HANDSHAKES: Final = ConnectionLimits(total=512, address=32, subnet=256)
+_STRANGERS: Final = ConnectionLimits(total=512, address=16, subnet=128)
+
+log = structlog.get_logger(__name__)
+
+
+class Server(StrEnum):
+    """The servers of a manager, by who is connected to them."""
+
+    PUBLIC = "public"
+    """Strangers: clients without a certificate, and removed nodes."""
+    MEMBERS = "members"
+    MANAGERS = "managers"
+    RAFT = "raft"
+    """Not gRPC: managers that ask for Raft's own protocol."""
+
+
+class CloseReason(StrEnum):
+    """Why the listener closed a connection, apart from a failed handshake (:class:`TlsFault`)."""
+
+    FULL = "full"
+    EVICTED = "evicted"
+    SUBJECT = "certificate_subject"
+    TIMEOUT = "silent"
+    UPSTREAM = "upstream"
+
+
+def most_members() -> int:
+    """Return how many connections of members this machine can serve.
+
+    Each can take half a MiB for buffers, and half of the memory is for them. It also takes four descriptors.
+    """
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(LEAST_MEMBERS, min(memory >> 20, files // 4))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListenerLimits:
+    handshake: float = 10.0
+    """Seconds for a TLS handshake."""
+    first_byte: float = 15.0
+    """Seconds after the handshake within which the client must send something."""
+    stranger: float = 60.0
+    """Seconds that a stranger may stay connected; joining takes less than one."""
+    handshakes: ConnectionLimits = _HANDSHAKES
+    """Handshakes in progress."""
+    strangers: ConnectionLimits = _STRANGERS
+    """Established connections of strangers."""
+    delay: float = 0.3
+    """Seconds that a step of a handshake may wait for the CPU. If it is more, connections wait in the backlog, so that an
+    overloaded manager finishes what it has begun."""
+    patience: float = 1.0
+    """Seconds for which nobody loses the place of a handshake because all are taken. Connections wait in the backlog
+    meanwhile. Otherwise thousands of nodes that return at once would replace each other for ever."""
+    members: int = field(default_factory=most_members)
+    """Established connections of members."""
+    member: int = 32
+    """Established connections of one member."""
+
+
+class Listener(Protocol):
+    """What the manager needs of :class:`TlsListener`, wherever that runs."""
+
+    on_busy: Callable[[], None]
+
+    def bind(self) -> None: ...
+    def reload(self, credentials: Credentials) -> None: ...
+    def refuse(self, members: Iterable[str]) -> None: ...
+    def disconnect(self, members: Sequence[str]) -> None: ...
+    async def run(self) -> None: ...
+
+
+class ListenerFactory(Protocol):
+    """Creates a listener; see :class:`TlsListener` for the arguments."""
+
+    def __call__(
+        self, *, directory: Path, credentials: Credentials, listen: Sequence[tuple[str, int]]
+    ) -> Listener: ...
+
+
+class TlsListener:
+    """Call :meth:`bind`, then run :meth:`run` as a task; cancel it to stop.
+
+    Args:
+        directory: for the sockets of the gRPC servers; see :func:`server_socket`.
+        credentials: certificate, key and roots.
+        listen: (address, port) pairs; an empty address stands for 0.0.0.0 and [::].
+        sockets: the bound sockets, if another process has bound them.
+        limits: the defaults if None.
+
+    Attributes:
+        on_busy: called again and again while connections have to wait, because there are too many handshakes.
+
+    Raises:
+        HostError: the credentials cannot be loaded.
+    """
+
+    def __init__(
+        self,
+        *,
+        directory: Path,
+        credentials: Credentials,
+        listen: Sequence[tuple[str, int]] = (("", MANAGER_PORT),),
+        sockets: Iterable[socket.socket] = (),
+        limits: ListenerLimits | None = None,
+    ) -> None:
+        self.limits = limits or ListenerLimits()
+        self.on_busy: Callable[[], None] = lambda: None
+        self._directory = directory
+        self._listen = tuple(listen)
+        self._context = server_context(credentials)
+        self._sockets = list(sockets)
+        self._refused: set[str] = set()
+        self._turns = Pacer()
+        self._handshakes: ConnectionLimiter[asyncio.Task[None]] = ConnectionLimiter(
+            self.limits.handshakes
+        )
+        self._strangers: ConnectionLimiter[RelayConnection] = ConnectionLimiter(
+            self.limits.strangers
+        )
+        self._members: dict[RelayConnection, str] = {}
+        self._rejected: Counter[str] = Counter()
+        self._logged: dict[str, float] = {}
+
+    @property
+    def addresses(self) -> tuple[tuple[str, int], ...]:
+        """The bound (address, port) pairs, after :meth:`bind`."""
+        return tuple(sock.getsockname()[:2] for sock in self._sockets)
+
+    @property
+    def rejected(self) -> Mapping[str, int]:
+        """Number of rejected connections by :class:`CloseReason` or :class:`TlsFault`."""
+        return self._rejected
+
+    @property
+    def connections(self) -> int:
+        """Number of established connections."""
+        return len(self._members) + len(self._strangers)
+
+    def bind(self) -> None:
+        """Bind every address; connections wait in the backlog until :meth:`run`.
+
+        Raises:
+            HostError: an address is in use.
+        """
+        if not self._sockets:
+            self._sockets = bind(self._listen)
+
+    def close(self) -> None:
+        """Release the addresses; :meth:`run` also does this when it ends."""
+        for sock in self._sockets:
+            sock.close()
+        self._sockets = []
+
+    def reload(self, credentials: Credentials) -> None:
+        """Use new credentials for new connections.
+
+        Raises:
+            HostError: they cannot be loaded; the old ones stay in use.
+        """
+        self._context = server_context(credentials)
+
+    def refuse(self, members: Iterable[str]) -> None:
+        """Treat removed nodes and revoked clients, by common name, as strangers; close their connections."""
+        self._refused.update(members)
+        self.disconnect(self._refused)
+
+    def disconnect(self, members: Container[str]) -> None:
+        """Close the connections of members, whose rights may have changed."""
+        for connection in [each for each, name in self._members.items() if name in members]:
+            connection.abort()
+
+    async def run(self) -> None:
+        """Serve until cancelled, then close all connections and release the addresses.
+
+        Raises:
+            HostError: as :meth:`bind`.
+        """
+        self.bind()
+        loop = asyncio.get_running_loop()
+        log.info("listener.started", addresses=[join_address(*pair) for pair in self.addresses])
+        try:
+            async with asyncio.TaskGroup() as group:
+                full = functools.partial(self._reject, CloseReason.FULL, "")
+
+                def is_ready() -> bool:
+                    free = self._handshakes.is_free(loop.time(), self.limits.patience)
+                    if free and self._turns.delay < self.limits.delay:
+                        return True
+                    self.on_busy()
+                    return False
+
+                for sock in self._sockets:
+                    group.create_task(serve(sock, self._serve, full, is_ready))
+        finally:
+            self.close()
+            log.info("listener.stopped")
+
+    async def _serve(self, sock: socket.socket, peer: Any) -> None:
+        if has_hung_up(sock):  # it has waited in the backlog for too long
+            return
+        address = join_address(peer[0], peer[1])
+        client = TlsConnection(self._context, server_side=True, turns=self._turns)
+        try:
+            if await self._handshake(client, sock, address):
+                await self._established(client, address)
+        except Exception:  # a bug in one connection must not end the others
+            log.exception("listener.connection.failed", peer=address)
+        finally:
+            client.abort()
+
+    async def _handshake(self, client: TlsConnection, sock: socket.socket, address: str) -> bool:
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101  # a coroutine runs in a task
+        now = asyncio.get_running_loop().time()
+        evicted = self._handshakes.enter(task, split_target(address)[0], now)
+        if evicted is not None:
+            evicted.cancel()
+            self._reject(CloseReason.EVICTED, address)
+        try:
+            await client.adopt(sock)
+            await client.handshake(self.limits.handshake)
+        except (OSError, ValueError) as error:
+            self._reject(classify(error), address, error)
+            if isinstance(error, ssl.SSLError):
+                await client.abort_after_alert()
+            return False
+        finally:
+            self._handshakes.leave(task)
+        return True
+
+    async def _established(self, client: TlsConnection, address: str) -> None:
+        try:
+            peer = _peer(client, address)
+            name = socket_name(peer)
+        except (CertificateError, ValueError) as error:
+            self._reject(CloseReason.SUBJECT, address, error)
+            return
+        if peer.identity is None or peer.identity.node_id in self._refused:
+            await self._serve_stranger(client, name, peer)
+            return
+        member = peer.identity.node_id
+        connections = sum(each == member for each in self._members.values())
+        if len(self._members) >= self.limits.members or connections >= self.limits.member:
+            self._reject(CloseReason.FULL, address)
+            return
+        self._members[client] = member
+        server = Server.MEMBERS
+        if peer.identity.role is Role.MANAGER:
+            is_raft = client.session.selected_alpn_protocol() == RAFT_PROTOCOL
+            server = Server.RAFT if is_raft else Server.MANAGERS
+        try:
+            await self._relay(client, name, peer, server)
+        finally:
+            del self._members[client]
+
+    async def _serve_stranger(self, client: TlsConnection, name: str, peer: PeerIdentity) -> None:
+        evicted = self._strangers.enter(client, split_target(peer.address)[0])
+        if evicted is not None:
+            evicted.abort()
+            self._reject(CloseReason.EVICTED, peer.address)
+        client.on_data = functools.partial(self._strangers.touch, client)
+        try:
+            await self._relay(client, name, peer, Server.PUBLIC, lifetime=self.limits.stranger)
+        finally:
+            self._strangers.leave(client)
+
+    async def _relay(
+        self,
+        client: TlsConnection,
+        name: str,
+        peer: PeerIdentity,
+        server: Server,
+        *,
+        lifetime: float | None = None,
+    ) -> None:
+        upstream = RelayConnection()
+        try:
+            path = server_socket(self._directory, server)
+            await upstream.adopt(await connect_unix(path, name=name))
+        except OSError as error:
+            if server is Server.RAFT:  # normal while this manager joins
+                log.debug("listener.raft.unavailable", peer=peer.address, detail=str(error))
+            else:
+                self._reject(CloseReason.UPSTREAM, peer.address, error)
+            return
+        if await relay(client, upstream, first_byte=self.limits.first_byte, lifetime=lifetime):
+            self._reject(CloseReason.TIMEOUT, peer.address)
+        log.debug(
+            "listener.connection.closed",
+            peer=peer.address,
+            node=peer.identity.node_id if peer.identity else None,
+            received=client.received,
+            sent=upstream.received,
+        )
+
+    def _reject(
+        self, reason: TlsFault | CloseReason, address: str, error: Exception | None = None
+    ) -> None:
+        self._rejected[reason] += 1
+        now = asyncio.get_running_loop().time()
+        if now - self._logged.get(reason, -LOG_INTERVAL) < LOG_INTERVAL:
+            return
+        self._logged[reason] = now
+        log.warning(
+            "listener.connection.rejected",
+            reason=reason.value,
+            peer=address,
+            detail=str(error) if error else None,
+            count=self._rejected[reason],
+        )
+
+
+def bind(addresses: Iterable[tuple[str, int]]) -> list[socket.socket]:
+    """Listen on all of several (address, port) pairs, or raise a HostError."""
+    bound: list[socket.socket] = []
+    try:
+        for host, port in addresses:
+            bound += listen_tcp(host, port)
+    except HostError:
+        for sock in bound:
+            sock.close()
+        raise
+    return bound
+
+
+def server_socket(directory: Path, server: Server) -> Path:
+    """Return the path of a gRPC server's socket, in a directory that only this user can open.
+
+    Raises:
+        HostError: the path is too long, or the directory cannot be created.
+    """
+    path = check_unix_path(directory / f"{server}.sock")
+    private_directory(directory)
+    return path
+
+
+def _peer(client: TlsConnection, address: str) -> PeerIdentity:
+    """Return who a client is, according to its verified certificate if it sent one."""
+    der = client.session.getpeercert(binary_form=True)
+    if der is None:
+        return PeerIdentity(address=address)
+    cert = x509.load_der_x509_certificate(der)
+    issued = cert.not_valid_before_utc + NODE_BACKDATE
+    return PeerIdentity(address=address, identity=identity_of(cert), issued=int(issued.timestamp()))
+
+
+# Names of clients
+
+_PREFIX: Final = "swarm"
+_ROLES: Final = {
+    "w": Role.WORKER,
+    "m": Role.MANAGER,
+    "s": Role.SCHEDULER,
+    "d": Role.DEPLOYER,
+    "r": Role.READER,
+    "a": Role.ADMINISTRATOR,
+    "p": Role.API,
+}
+_LETTERS: Final = {role: letter for letter, role in _ROLES.items()}
+_ID: Final = re.compile(r"[0-9a-z]{1,25}")
+
+
+def socket_name(peer: PeerIdentity) -> str:
+    """Return the abstract socket address that names a client: at most 107 characters, different every time.
+
+    Raises:
+        ValueError: an id in the certificate is not one of a node or cluster.
+    """
+    host, port = split_target(peer.address)
+    packed = port.to_bytes(2) + ipaddress.ip_address(host.partition("%")[0]).packed
+    name = f"{_PREFIX}.{secrets.token_hex(4)}.{base64.urlsafe_b64encode(packed).decode()}"
+    identity = peer.identity
+    if identity is None:
+        return name
+    if not _ID.fullmatch(identity.node_id) or not _ID.fullmatch(identity.cluster_id):
+        raise ValueError("the certificate does not name a node and a cluster")
+    ids = f"{identity.node_id}.{identity.cluster_id}"
+    return f"{name}.{_LETTERS[identity.role]}.{ids}.{peer.issued}"
+
+
+@functools.lru_cache(maxsize=8192)  # all calls on a connection have the same name
+def peer_of(grpc_peer: str) -> PeerIdentity:
+    """Return the client that ``context.peer()`` of an RPC refers to.
+
+    Raises:
+        UnavailableError: its connection did not come through the listener.
+    """
+    try:
+        prefix, _, packed, *identity = grpc_peer.removeprefix("unix-abstract:").split(".")
+        if prefix != _PREFIX:
+            raise ValueError(prefix)  # noqa: TRY301
+        packed_address = base64.b64decode(packed, altchars=b"-_", validate=True)
+        port, host = packed_address[:2], ipaddress.ip_address(packed_address[2:])
+        address = join_address(str(host), int.from_bytes(port))
+        if not identity:
+            return PeerIdentity(address=address)
+        role, node_id, cluster_id, issued = identity
+        named = Identity(node_id=node_id, cluster_id=cluster_id, role=_ROLES[role])
+        return PeerIdentity(address=address, identity=named, issued=int(issued))
+    except (ValueError, KeyError) as error:
+        raise UnavailableError("the call did not come through port 2377") from error

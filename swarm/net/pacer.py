@@ -1,0 +1,42 @@
+"""Runs one expensive step per event loop iteration."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+
+class Pacer:
+    """Runs expensive steps one by one, and everything else that is ready in between."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[tuple[float, Callable[[], None]]] = deque()
+
+    @property
+    def delay(self) -> float:
+        """For how many seconds the next step has been waiting."""
+        return asyncio.get_running_loop().time() - self._waiting[0][0] if self._waiting else 0.0
+
+    async def next(self) -> None:
+        """Wait for a turn; what follows, until the caller waits for something else, is one step."""
+        turn = asyncio.Event()
+        self.add(turn.set)
+        await turn.wait()
+
+    def add(self, callback: Callable[[], None]) -> None:
+        """Run ``callback`` as a step."""
+        self._waiting.append((asyncio.get_running_loop().time(), callback))
+        if len(self._waiting) == 1:
+            self._schedule()
+
+    def _schedule(self) -> None:
+        asyncio.get_running_loop().call_soon(self._next)
+
+    def _next(self) -> None:
+        try:
+            self._waiting[0][1]()
+        finally:
+            self._waiting.popleft()
+            if self._waiting:
+                self._schedule()

@@ -1,0 +1,375 @@
+"""Relays bytes between two connections, of which one speaks TLS.
+
+gRPC itself listens and connects on unix sockets only; :mod:`swarm.net.listener` and
+:mod:`swarm.net.dialer` relay those connections to TLS connections.
+
+While one connection cannot take more data, the other stops reading, so memory use stays bounded. When one
+closes, the other is closed after it has sent its remaining data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Final, cast
+
+from swarm.net.pacer import Pacer
+from swarm.net.sockets import tune
+
+WRITE_HIGH: Final = 128 * 1024
+"""Bytes in a connection's write buffer above which the other connection stops reading."""
+
+CLOSE_TIMEOUT: Final = 5.0
+"""Seconds the second connection has to send its remaining data after the first was closed."""
+
+ALERT_TIMEOUT: Final = 1.0
+"""Seconds the peer has to read the alert after a failed handshake."""
+
+_READ_SIZE: Final = 256 * 1024
+
+
+class RelayConnection(asyncio.Protocol):
+    """A plain connection. It reads nothing until it is connected to another one.
+
+    Attributes:
+        closed: resolved when the connection is closed.
+        first_byte: resolved when the first data arrives.
+        on_data: called when data arrives.
+        on_closed: called when the connection is closed, before the other one is.
+        error: why the connection was closed, if not normally.
+        received: bytes read so far, without the TLS overhead.
+        half_open: go on sending after the peer has ended its side of a TLS connection.
+    """
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.closed: asyncio.Future[None] = loop.create_future()
+        self.first_byte: asyncio.Future[None] = loop.create_future()
+        self.on_data: Callable[[], None] | None = None
+        self.on_closed: Callable[[], None] | None = None
+        self.error: Exception | None = None
+        self.received = 0
+        self.half_open = False
+        self._transport: asyncio.Transport | None = None
+        self._other: RelayConnection | None = None
+        self._unsent: list[bytes] = []
+        self._aborted = False
+        self._drained: asyncio.Event | None = None
+        """Exists while the write buffer is full."""
+
+    async def adopt(self, sock: socket.socket) -> None:
+        """Take over a connected socket.
+
+        Accepted and outgoing sockets both use this call, because uvloop's alternatives can leave a descriptor
+        with two owners when they are cancelled.
+
+        Raises:
+            OSError: the connection is closed already.
+        """
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: self, sock)
+
+    @property
+    def transport(self) -> asyncio.Transport:
+        if self._transport is None:
+            raise RuntimeError("not connected yet")
+        return self._transport
+
+    def connect_to(self, other: RelayConnection) -> None:
+        """Send everything that arrives here to ``other``."""
+        self._other = other
+        unsent, self._unsent = self._unsent, []
+        for data in unsent:
+            other.write(data)
+        if self.closed.done():
+            other.close()
+        elif (
+            not self.transport.is_closing()  # otherwise connection_lost follows, and closes the other
+            and other.transport.get_write_buffer_size() <= WRITE_HIGH
+        ):
+            self.transport.resume_reading()
+
+    def write(self, data: bytes) -> None:
+        """Send data, unless the connection is closing."""
+        if not self.transport.is_closing():
+            self.transport.write(data)
+
+    def expect_nothing(self) -> None:
+        """Use the connection only for :meth:`send`. It ends when the peer closes it or sends anything."""
+        self.on_data = self.abort
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
+
+    async def send(self, data: bytes) -> None:
+        """Wait for room in the write buffer, and send data.
+
+        Raises:
+            ConnectionResetError: the connection is closed.
+        """
+        if self._drained is not None:
+            await self._drained.wait()
+        if self.transport.is_closing():
+            raise ConnectionResetError(errno.ECONNRESET, "the connection is closed")
+        self.write(data)
+
+    def close(self) -> None:
+        """Close the connection after its write buffer has been sent."""
+        self.transport.close()
+
+    def abort(self) -> None:
+        """Close the connection at once, even if it is only being established."""
+        self._aborted = True
+        if self._transport is not None:
+            self._transport.abort()
+
+    # asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._set_transport(transport)
+        if not self.transport.is_closing():
+            self.transport.pause_reading()
+
+    def data_received(self, data: bytes) -> None:
+        self._forward(data)
+
+    def pause_writing(self) -> None:
+        self._drained = asyncio.Event()
+        if self._other is not None and not self._other.transport.is_closing():
+            self._other.transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        self._wake_sender()
+        if self._other is not None and not self._other.transport.is_closing():
+            self._other.transport.resume_reading()
+
+    def eof_received(self) -> None:
+        """Close the connection: HTTP/2 does not use half-closed ones."""
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.error = self.error or exc
+        self._wake_sender()
+        if not self.closed.done():
+            self.closed.set_result(None)
+        if self.on_closed is not None:
+            self.on_closed()
+        if self._other is not None:
+            self._other.close()
+        # Without these cycles, the memory is freed at once.
+        self._other = self.on_data = self.on_closed = None
+
+    def _wake_sender(self) -> None:
+        if self._drained is not None:
+            self._drained.set()
+            self._drained = None
+
+    def _set_transport(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's does not inherit from it
+        self._transport.set_write_buffer_limits(high=WRITE_HIGH)
+        if self._aborted:
+            self._transport.abort()
+
+    def _forward(self, data: bytes) -> None:
+        self.received += len(data)
+        if not self.first_byte.done():
+            self.first_byte.set_result(None)
+        if self.on_data is not None:
+            self.on_data()
+        if self._other is None:
+            self._unsent.append(data)  # at most one read, because reading is paused
+        else:
+            self._other.write(data)
+
+
+class TlsConnection(RelayConnection):
+    """A TLS connection over TCP, as client or server.
+
+    OpenSSL runs on memory buffers here instead of asyncio's own TLS, because both event loops lose alerts: the one
+    that OpenSSL writes when a handshake fails, so that the peer reads "connection reset" instead of "unknown CA",
+    and one that arrives while reading is paused, which is how a TLS 1.3 client learns that its certificate was
+    rejected.
+    """
+
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        *,
+        server_side: bool,
+        server_name: str | None = None,
+        turns: Pacer | None = None,
+    ) -> None:
+        """Prepare the TLS session; clients pass the server name to verify, and to send as SNI.
+
+        With ``turns``, the steps of the handshake wait for their turn. Each takes up to a millisecond.
+
+        Raises:
+            ValueError: the server name is malformed.
+        """
+        super().__init__()
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.session = context.wrap_bio(
+            self._incoming, self._outgoing, server_side=server_side, server_hostname=server_name
+        )
+        self._handshake_done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._failed = False
+        self._turns = turns
+
+    async def adopt(self, sock: socket.socket) -> None:
+        try:
+            tune(sock)
+        except OSError:
+            sock.close()
+            raise
+        await super().adopt(sock)
+
+    async def handshake(self, timeout: float) -> None:  # noqa: ASYNC109  # a TimeoutError is one of the results
+        """Wait until the handshake is done.
+
+        Raises:
+            OSError: it failed (``ssl.SSLError``), the peer closed the connection, or it took too long. After an
+                ``SSLError``, call :meth:`abort_after_alert`.
+        """
+        async with asyncio.timeout(timeout):
+            await self._handshake_done
+
+    async def abort_after_alert(self) -> None:
+        """Give the peer time to read the alert, then close the connection.
+
+        If we closed at once, the kernel would answer data that is still arriving with a reset, which overtakes the
+        alert.
+        """
+        try:
+            if not self.closed.done():
+                with contextlib.suppress(OSError, RuntimeError):
+                    self.transport.write_eof()
+                await asyncio.wait({self.closed}, timeout=ALERT_TIMEOUT)
+        finally:
+            self.abort()
+
+    def write(self, data: bytes) -> None:
+        if self._failed or self.transport.is_closing():
+            return
+        rest = memoryview(data)
+        try:
+            while rest:  # OpenSSL takes one record of 16 KiB at a time
+                rest = rest[self.session.write(rest) :]
+        except ssl.SSLError as error:
+            self._fail(error)
+        self._flush()
+
+    def close(self) -> None:
+        if self._handshake_done.done() and not self._failed and not self.transport.is_closing():
+            with contextlib.suppress(ssl.SSLError):  # it would wait for the peer's close_notify
+                self.session.unwrap()
+            self._flush()
+        super().close()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._set_transport(transport)
+        if not self.transport.is_closing():
+            self._continue_handshake()
+
+    def data_received(self, data: bytes) -> None:
+        if self._failed:
+            return
+        self._incoming.write(data)
+        if self._handshake_done.done():
+            self._decrypt()
+        elif self._turns is None:
+            self._continue_handshake()
+        else:
+            self.transport.pause_reading()
+            self._turns.add(self._take_turn)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._handshake_done.done():
+            self._fail(exc or ConnectionResetError(errno.ECONNRESET, "the peer hung up"))
+        super().connection_lost(exc)
+
+    def _take_turn(self) -> None:
+        if not self._failed and not self.transport.is_closing():
+            self.transport.resume_reading()
+            self._continue_handshake()
+
+    def _continue_handshake(self) -> None:
+        try:
+            self.session.do_handshake()
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            self._flush()
+            return
+        except (ssl.SSLError, ValueError) as error:
+            self._fail(error)
+            self._flush()
+            return
+        self._flush()
+        self.transport.pause_reading()
+        if not self._handshake_done.done():
+            self._handshake_done.set_result(None)
+        self._decrypt()
+
+    def _decrypt(self) -> None:
+        try:
+            while data := self.session.read(_READ_SIZE):
+                self._forward(data)
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            self._flush()  # the reply to a key update
+            return
+        except ssl.SSLError as error:
+            if not isinstance(error, ssl.SSLZeroReturnError):
+                self._fail(error)
+        self._flush()
+        if self.half_open and not self._failed and self._other is not None:
+            self._other.transport.write_eof()
+            return
+        self.transport.close()  # close_notify, or an error
+
+    def _flush(self) -> None:
+        if self._outgoing.pending and not self.transport.is_closing():
+            self.transport.write(self._outgoing.read())
+
+    def _fail(self, error: Exception) -> None:
+        self._failed = True
+        self.error = error
+        if not self._handshake_done.done():
+            self._handshake_done.set_exception(error)
+            self._handshake_done.exception()  # nobody may be waiting for it
+
+
+async def relay(
+    outer: RelayConnection,
+    inner: RelayConnection,
+    *,
+    first_byte: float | None = None,
+    lifetime: float | None = None,
+) -> bool:
+    """Relay data in both directions until one connection is closed; then close both.
+
+    Args:
+        outer: the connection to the network.
+        inner: the connection to gRPC on this host.
+        first_byte: seconds ``outer`` has to send its first byte; None for no limit.
+        lifetime: seconds after its first byte when the connections are closed; None for no limit.
+
+    Returns:
+        Whether the connections were closed because of one of the two limits.
+    """
+    try:
+        outer.connect_to(inner)
+        inner.connect_to(outer)
+        either = {outer.closed, inner.closed}
+        done, _ = await asyncio.wait(
+            either | {outer.first_byte}, timeout=first_byte, return_when=asyncio.FIRST_COMPLETED
+        )
+        if done and not done & either:
+            done, _ = await asyncio.wait(
+                either, timeout=lifetime, return_when=asyncio.FIRST_COMPLETED
+            )
+        timed_out = not done
+        if not timed_out:
+            await asyncio.wait({outer.closed, inner.closed}, timeout=CLOSE_TIMEOUT)
+        return timed_out
+    finally:
+        outer.abort()
+        inner.abort()

@@ -1,0 +1,254 @@
+"""TCP and unix sockets, and addresses as text."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ipaddress
+import os
+import socket
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any, Final
+
+from swarm.errors import HostError, InvalidArgumentError
+from swarm.files import private_directory as private_directory  # noqa: PLC0414  # was public here
+
+BACKLOG: Final = 512
+MAX_UNIX_PATH: Final = 107
+"""Longest path of a unix socket: the size of ``sun_path`` without its final zero."""
+
+ACCEPT_PAUSE: Final = 0.2
+"""Seconds without accepting after the process has run out of descriptors or memory."""
+
+READY_PAUSE: Final = 0.02
+"""Seconds after which a server that was not ready for more connections looks again."""
+
+CONNECT_TRIES: Final = 100
+CONNECT_PAUSE: Final = 0.02
+
+_ACCEPT_BATCH: Final = 16
+_OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+_ESTABLISHED: Final = 1
+"""``TCP_ESTABLISHED`` in the kernel's ``tcp_states.h``."""
+
+_NO_IPV6: Final = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPROTONOSUPPORT})
+
+
+# Addresses
+
+
+def split_target(target: str) -> tuple[str, int]:
+    """Split ``host:port`` or ``[ipv6]:port``.
+
+    Raises:
+        InvalidArgumentError: it is neither.
+    """
+    host, colon, port = target.rpartition(":")
+    bracketed = host.startswith("[") and host.endswith("]")
+    if bracketed:
+        host = host[1:-1]
+    if not colon or not host or not (port.isascii() and port.isdigit() and len(port) <= 5):
+        raise InvalidArgumentError(f"{target[:256]!r} is not host:port")
+    if not 1 <= int(port) <= 65535:
+        raise InvalidArgumentError(f"port {port} is not between 1 and 65535")
+    if ":" in host and not bracketed:
+        raise InvalidArgumentError(f"write the IPv6 address in brackets: [{host[:256]}]:{port}")
+    return host, int(port)
+
+
+def join_address(host: str, port: int) -> str:
+    """Return ``ip:port``, with IPv6 in brackets and IPv4-mapped addresses as IPv4."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return f"{host}:{port}"
+    if isinstance(address, ipaddress.IPv6Address):
+        mapped = address.ipv4_mapped
+        return f"{mapped}:{port}" if mapped is not None else f"[{host}]:{port}"
+    return f"{host}:{port}"
+
+
+# Servers
+
+
+def listen_tcp(host: str, port: int) -> list[socket.socket]:
+    """Listen on an address, or with an empty host on all addresses of both IP versions.
+
+    Port 0 lets the kernel choose a port, the same one for both versions.
+
+    Raises:
+        HostError: an address cannot be bound.
+    """
+    if host:
+        return [_listen_tcp(host, port)]
+    first = _listen_tcp("0.0.0.0", port)
+    try:
+        return [first, _listen_tcp("::", first.getsockname()[1])]
+    except HostError as error:
+        cause = error.__cause__
+        if isinstance(cause, OSError) and cause.errno in _NO_IPV6:
+            return [first]
+        first.close()
+        raise
+
+
+def _listen_tcp(host: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener: socket.socket | None = None
+    try:
+        listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        listener.bind((host, port))
+        listener.listen(BACKLOG)
+    except OSError as error:
+        if listener is not None:
+            listener.close()
+        reason = os.strerror(error.errno).lower() if error.errno else str(error)
+        raise HostError(f"cannot listen on {join_address(host, port)}: {reason}") from error
+    return listener
+
+
+def listen_unix(path: Path) -> socket.socket:
+    """Listen on a unix socket in a private directory; replaces the socket of an earlier process.
+
+    Raises:
+        HostError: it cannot be bound.
+    """
+    check_unix_path(path)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        path.unlink(missing_ok=True)
+        listener.bind(os.fspath(path))
+        listener.listen(BACKLOG)
+    except OSError as error:
+        listener.close()
+        raise HostError(f"cannot listen on {path}: {error.strerror}") from error
+    return listener
+
+
+async def serve(
+    listener: socket.socket,
+    handle: Callable[[socket.socket, Any], Coroutine[Any, Any, None]],
+    on_error: Callable[[OSError], None],
+    is_ready: Callable[[], bool] = lambda: True,
+) -> None:
+    """Accept connections and handle each in a task, until cancelled; the listener stays open.
+
+    uvloop closes its own servers for good when accepting fails for lack of descriptors or memory.
+
+    Args:
+        listener: non-blocking.
+        handle: called with each connection, which it owns, and the peer's address. It must not raise exceptions.
+        on_error: called when the process has run out of descriptors or memory. Accepting then pauses, because the
+            waiting connection would keep the event loop busy.
+        is_ready: while it returns False, connections wait in the backlog.
+    """
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle | None = None
+
+    def start(sock: socket.socket, address: Any) -> None:
+        task = group.create_task(handle(sock, address))
+        task.add_done_callback(lambda _: sock.close())  # in case it is cancelled before it begins
+
+    def pause(seconds: float) -> None:
+        nonlocal timer
+        loop.remove_reader(listener.fileno())
+        timer = loop.call_later(seconds, resume)
+
+    def resume() -> None:
+        loop.add_reader(listener.fileno(), accept)
+
+    def accept() -> None:
+        for _ in range(_ACCEPT_BATCH):
+            if not is_ready():
+                pause(READY_PAUSE)
+                return
+            try:
+                sock, address = listener.accept()
+            except BlockingIOError:
+                return
+            except OSError as error:
+                if error.errno not in _OUT_OF_RESOURCES:
+                    continue  # the client has closed the connection already
+                pause(ACCEPT_PAUSE)
+                on_error(error)
+                return
+            sock.setblocking(False)
+            start(sock, address)
+
+    async with asyncio.TaskGroup() as group:
+        resume()
+        try:
+            await loop.create_future()
+        finally:
+            if timer is not None:
+                timer.cancel()
+            loop.remove_reader(listener.fileno())
+
+
+# Clients
+
+
+async def connect_unix(path: Path, *, name: str | None = None) -> socket.socket:
+    """Connect to a unix socket; with ``name``, from that abstract address.
+
+    If the backlog is full, a non-blocking connect on a unix socket fails with EAGAIN. Event loops mistake that for a
+    connection in progress, as it would be with TCP, so this function retries by itself.
+
+    Raises:
+        OSError: nobody listens there, or the backlog stays full for two seconds.
+    """
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        if name is not None:
+            sock.bind(b"\0" + name.encode("ascii"))
+        tries = 1
+        while (code := sock.connect_ex(os.fspath(path))) == errno.EAGAIN and tries < CONNECT_TRIES:
+            tries += 1
+            await asyncio.sleep(CONNECT_PAUSE)
+    except BaseException:
+        sock.close()
+        raise
+    if code:
+        sock.close()
+        raise OSError(code, os.strerror(code), os.fspath(path))
+    return sock
+
+
+def has_hung_up(sock: socket.socket) -> bool:
+    """Return whether the peer has closed a TCP connection, even if there is unread data."""
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] != _ESTABLISHED
+
+
+def tune(sock: socket.socket) -> None:
+    """Send small frames at once, and detect a peer that has vanished after about a minute."""
+    for level, option, value in (
+        (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
+        (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+        (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30),
+        (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
+        (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+        (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 60_000),
+    ):
+        sock.setsockopt(level, option, value)
+
+
+# Files
+
+
+def check_unix_path(path: Path) -> Path:
+    """Return the path of a unix socket if the kernel accepts its length.
+
+    Raises:
+        HostError: it is too long.
+    """
+    length = len(os.fsencode(path))
+    if length > MAX_UNIX_PATH:
+        raise HostError(
+            f"the socket path {path} has {length} bytes, the kernel allows {MAX_UNIX_PATH}: "
+            "choose a shorter run directory"
+        )
+    return path

@@ -1,0 +1,117 @@
+"""``swarm backup`` and ``swarm restore``."""
+
+from __future__ import annotations
+
+import warnings
+from getpass import GetPassWarning
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.contract import MAX_MESSAGE
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.files import replace_file
+from swarmctl.cli.cluster import (
+    JOIN_TIMEOUT,
+    LOG_OPTIONS,
+    NODE_OPTIONS,
+    availability_value,
+)
+from swarmctl.cli.options import add_options, option, pass_client
+from swarmctl.cli.output import spinner
+from swarmctl.cli.settings import check_log_options
+
+BACKUP_TIMEOUT: Final = 120
+
+_FILE: Final = click.Path(dir_okay=False, path_type=Path)
+_PASSPHRASE_FILE: Final = option(
+    "--passphrase-file",
+    "File with the passphrase, for scripts (default: ask for it)",
+    type=click.File(),
+    default=None,
+    show_default=False,
+)
+
+
+@click.command()
+@click.argument("file", type=_FILE)
+@_PASSPHRASE_FILE
+@pass_client
+def backup(client: Client, file: Path, passphrase_file: Any) -> None:
+    """Write the state of the swarm to FILE, encrypted with a passphrase.
+
+    It contains networks, services, addresses, tokens, keys and the root CA. Everything keeps running. Run this on a
+    manager, and 'swarm restore' on a new host if all managers are lost.
+    """
+    passphrase = _passphrase(passphrase_file, confirm=True)
+    with spinner("Backing up the swarm"):
+        answer = client.local.Backup(
+            local_pb2.BackupRequest(passphrase=passphrase), timeout=BACKUP_TIMEOUT
+        )
+        replace_file(file, answer.backup, durable=True)
+    click.echo(
+        f"Wrote {len(answer.backup) / 1000:.0f} kB to {file}. Keep the passphrase elsewhere."
+    )
+
+
+@click.command()
+@click.argument("file", type=_FILE)
+@add_options(NODE_OPTIONS)
+@add_options(LOG_OPTIONS)
+@_PASSPHRASE_FILE
+@pass_client
+def restore(
+    client: Client, file: Path, passphrase_file: Any, availability: str, **flags: str
+) -> None:
+    """Continue the swarm of a backup, with this host as its only manager.
+
+    Do this only if all managers are lost. The other nodes reconnect on their own, and former managers become workers.
+    """
+    check_log_options(flags["log"], flags["log_cert"])
+    data = _read(file)
+    request = local_pb2.RestoreRequest(
+        backup=data,
+        passphrase=_passphrase(passphrase_file, confirm=False),
+        availability=availability_value(availability),
+        **flags,
+    )
+    with spinner("Restoring the swarm"):
+        answer = client.local.Restore(request, timeout=JOIN_TIMEOUT)
+        networks, services, nodes = client.networks(), client.services(), client.nodes()
+    click.echo(
+        f"Swarm restored: current node ({answer.node_id}) is now its manager.\n\n"
+        f"It has {len(networks)} networks, {len(services)} services and {len(nodes)} nodes. The nodes reconnect within "
+        "a minute: see 'swarm node ls'.\nTo add a manager, run 'swarm node promote NODE'."
+    )
+
+
+def _read(file: Path) -> bytes:
+    try:
+        with file.open("rb") as opened:
+            data = opened.read(MAX_MESSAGE)
+    except OSError as error:
+        raise HostError(f"cannot read {file}: {error.strerror}") from error
+    if len(data) == MAX_MESSAGE:
+        raise InvalidArgumentError(f"{file} is too large for a backup")
+    return data
+
+
+def _passphrase(file: Any, *, confirm: bool) -> str:
+    if file is not None:
+        try:
+            return str(file.readline().rstrip("\n"))
+        except UnicodeDecodeError as error:
+            raise InvalidArgumentError(f"{file.name} has no passphrase: it is not text") from error
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", GetPassWarning)  # it would show the passphrase
+            return str(
+                click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True)
+            )
+    except GetPassWarning as warning:
+        raise PreconditionError(
+            "there is no terminal to ask for the passphrase: use --passphrase-file"
+        ) from warning

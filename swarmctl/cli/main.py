@@ -1,0 +1,63 @@
+"""Runs a command, and turns errors into messages and exit codes."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+
+from swarm.errors import SwarmError
+from swarmctl.cli.api import Api
+from swarmctl.cli.output import print_error
+from swarmctl.cli.views import VIEWS, VIEWS_OF
+
+
+def main() -> None:
+    status = invoke(sys.argv[1:])
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        with suppress(OSError):
+            stream.flush()
+    # A normal exit can hang: it stops gRPC's threads, and then runs finalizers that need their locks.
+    os._exit(status)
+
+
+def invoke(arguments: list[str]) -> int:
+    """Run a command and return its exit code; errors are printed as one line on standard error."""
+    try:
+        status = 0 if _show(*arguments) else _call(arguments)
+        print(end="", flush=True)  # a closed pipe is noticed here, and not at exit
+    except KeyboardInterrupt:
+        return 130
+    except BrokenPipeError:
+        # A reader such as head has closed the pipe. Python would fail again when it flushes at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 0
+    except SwarmError as error:
+        print_error(str(error))
+        return getattr(error, "exit_code", 1)
+    except OSError as error:
+        print_error(str(error))
+        return 1
+    return status
+
+
+def _show(*words: str) -> bool:
+    """Run a command that only shows something, unless it has options; return whether it was one."""
+    command, names = words[:2], words[2:]
+    if names and command in VIEWS_OF and not any(name.startswith("-") for name in names):
+        VIEWS_OF[command](Api(), names)
+        return True
+    if not names and command in VIEWS:
+        VIEWS[command](Api())
+        return True
+    return False
+
+
+def _call(arguments: list[str]) -> int:
+    from swarmctl.cli.tree import call  # imports click
+
+    return call(arguments)
+
+
+if __name__ == "__main__":
+    main()

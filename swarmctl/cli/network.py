@@ -1,0 +1,251 @@
+"""``swarm network``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import click
+
+from swarm.errors import NotFoundError, PreconditionError, SwarmError
+from swarmctl.cli.api import SWARM_INFO, Api, path
+from swarmctl.cli.completion import complete_networks
+from swarmctl.cli.groups import Group, for_each
+from swarmctl.cli.options import (
+    DURATION,
+    KEY_VALUE,
+    flag,
+    format_option,
+    list_options,
+    option,
+    parse_filters,
+    pass_api,
+    repeatable,
+)
+from swarmctl.cli.output import ListOptions, has_label, timestamp
+from swarmctl.cli.views import list_networks, show_networks, swarm_networks
+
+_DSR_NOTE: Final = (
+    "Note: in this swarm, services always see their clients' own addresses and answer them directly."
+    " The dsr option only affects Docker engines on the network."
+)
+
+_networks_argument = click.argument(
+    "names", metavar="NETWORK...", nargs=-1, required=True, shell_complete=complete_networks
+)
+
+
+@click.group(
+    cls=Group,
+    lazy={
+        "connect": "swarmctl.cli.endpoint:connect_network",
+        "disconnect": "swarmctl.cli.endpoint:disconnect_network",
+        "update": "swarmctl.cli.endpoint:update_network",
+    },
+)
+def network() -> None:
+    """Manage networks."""
+
+
+@network.command()
+@click.argument("name", metavar="NETWORK")
+@option("-d, --driver", "Driver to manage the Network", default="overlay")
+@repeatable("-o, --opt", "Set driver specific options", type=KEY_VALUE)
+@repeatable("--label", "Set metadata on a network", type=KEY_VALUE)
+@flag("--internal", "Restrict external access to the network")
+@flag("--attachable", "Enable manual container attachment")
+@flag("--ingress", "Create swarm routing-mesh network")
+@flag("--ipv6", "Enable IPv6 address assignment")
+@option("--ipam-driver", "IP Address Management Driver", default="default")
+@repeatable("--ipam-opt", "Set IPAM driver specific options", type=KEY_VALUE)
+@repeatable("--subnet", "Subnet in CIDR format that represents a network segment", "CIDR")
+@repeatable("--ip-range", "Allocate container ip from a sub-range", "CIDR")
+@repeatable("--gateway", "IPv4 or IPv6 Gateway for the master subnet", "ADDRESS")
+@repeatable("--aux-address", "IPv4 or IPv6 addresses that containers never get", type=KEY_VALUE)
+@pass_api
+def create(api: Api, name: str, **flags: Any) -> None:
+    """Create a network."""
+    options = dict(flags["opt"])
+    spec = {
+        "Name": name,
+        "Labels": dict(flags["label"]),
+        "Driver": flags["driver"],
+        "Options": options,
+        "Scope": "swarm",
+        "EnableIPv6": flags["ipv6"],
+        "Internal": flags["internal"],
+        "Attachable": flags["attachable"],
+        "Ingress": flags["ingress"],
+        "IPAM": {
+            "Driver": flags["ipam_driver"],
+            "Options": dict(flags["ipam_opt"]),
+            "Config": ipam_configs(
+                flags["subnet"], flags["ip_range"], flags["gateway"], flags["aux_address"]
+            ),
+        },
+    }
+    answer = api.call("POST", "/networks/create", spec)
+    if "dsr" in options:
+        click.echo(_DSR_NOTE, err=True)
+    click.echo(answer["Id"])
+
+
+def ipam_configs(
+    subnets: Sequence[str],
+    ranges: Sequence[str],
+    gateways: Sequence[str],
+    aux_addresses: Sequence[tuple[str, str]],
+) -> list[dict[str, Any]]:
+    """Assign ranges, gateways and auxiliary addresses to the subnets that contain them."""
+    import ipaddress
+
+    configs: dict[Any, dict[str, Any]] = {}
+    for text in subnets:
+        subnet = _parse_address(ipaddress.ip_network, text, "--subnet")
+        for other in configs:
+            if other.version == subnet.version and other.overlaps(subnet):
+                raise click.BadParameter(f"{subnet} overlaps {other}", param_hint="--subnet")
+        configs[subnet] = {"Subnet": str(subnet)}
+
+    def config_of(address: Any, option: str) -> dict[str, Any]:
+        for subnet, config in configs.items():
+            if subnet.version == address.version and address in subnet:
+                return config
+        raise click.BadParameter(f"{address} is not in any --subnet", param_hint=option)
+
+    for text in ranges:
+        ip_range = _parse_address(ipaddress.ip_network, text, "--ip-range")
+        config = config_of(ip_range.network_address, "--ip-range")
+        if "IPRange" in config:
+            raise click.BadParameter(
+                f"two ranges in subnet {config['Subnet']}", param_hint="--ip-range"
+            )
+        config["IPRange"] = str(ip_range)
+    for text in gateways:
+        config = config_of(_parse_address(ipaddress.ip_address, text, "--gateway"), "--gateway")
+        if "Gateway" in config:
+            raise click.BadParameter(
+                f"two gateways in subnet {config['Subnet']}", param_hint="--gateway"
+            )
+        config["Gateway"] = text
+    for name, text in aux_addresses:
+        address = _parse_address(ipaddress.ip_address, text, "--aux-address")
+        config_of(address, "--aux-address").setdefault("AuxiliaryAddresses", {})[name] = text
+    return list(configs.values())
+
+
+def _parse_address(kind: Any, text: str, option: str) -> Any:
+    try:
+        return kind(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=option) from error
+
+
+@network.command()
+@list_options(
+    *("dangling", "driver", "id", "label", "name", "scope", "type"),
+    no_trunc=True,
+    quiet="Only display network IDs",
+)
+@pass_api
+def ls(api: Api, options: ListOptions) -> None:
+    """List networks."""
+    list_networks(api, options)
+
+
+@network.command()
+@_networks_argument
+@format_option
+@flag("-v, --verbose", "Show the endpoints on other hosts, too")
+@pass_api
+def inspect(api: Api, names: tuple[str, ...], form: str, verbose: bool) -> None:
+    """Display detailed information on one or more networks."""
+    show_networks(api, names, form=form, verbose=verbose)
+
+
+@network.command()
+@_networks_argument
+@flag("-f, --force", "Do not error if the network does not exist")
+@pass_api
+def rm(api: Api, names: tuple[str, ...], force: bool) -> int:
+    """Remove one or more networks."""
+
+    def remove(name: str) -> str:
+        _require_manager(api)
+        try:
+            _remove(api, name)
+        except NotFoundError:
+            if force:
+                return ""
+            raise
+        return name
+
+    return for_each(names, remove)
+
+
+def _remove(api: Api, name: str) -> None:
+    api.call("DELETE", path("networks", name, scope="swarm"))
+
+
+def _require_manager(api: Api) -> None:
+    if not api.get(SWARM_INFO)["Swarm"]["ControlAvailable"]:
+        raise PreconditionError("this node is not a manager: change networks on a manager node")
+
+
+@network.command()
+@repeatable("--filter, filters", "Provide filter values (e.g. 'until=<timestamp>')", "NAME=VALUE")
+@flag("-f, --force", "Do not prompt for confirmation")
+@pass_api
+def prune(api: Api, filters: tuple[str, ...], force: bool) -> None:
+    """Remove all unused networks."""
+    chosen = parse_filters(filters, known=("until", "label", "label!"))
+    until = _parse_time(chosen.get("until", []))
+    if not force:
+        click.echo(
+            "WARNING! This will remove all custom networks not used by at least one container."
+        )
+        if not click.confirm("Are you sure you want to continue?", default=False):
+            return
+    _require_manager(api)
+    removed = []
+    for each in swarm_networks(api, {}):
+        has = has_label(each["Labels"])
+        if (
+            not each["Ingress"]
+            and (until is None or timestamp(each["Created"]) < until)
+            and all(map(has, chosen.get("label", ())))
+            and not any(map(has, chosen.get("label!", ())))
+            and _remove_unused(api, each["Id"])
+        ):
+            removed.append(each["Name"])
+    if removed:
+        click.echo("\n".join(("Deleted Networks:", *removed, "")))
+
+
+def _remove_unused(api: Api, network_id: str) -> bool:
+    """Remove a network and return True, unless it is in use."""
+    try:
+        _remove(api, network_id)
+    except SwarmError as error:
+        if f"network {network_id} is in use" in str(error):  # docker tells it by this text, too
+            return False
+        raise
+    return True
+
+
+def _parse_time(texts: list[str]) -> int | None:
+    """Return the time in ``until``, a timestamp or a duration before now, in nanoseconds."""
+    if not texts:
+        return None
+    if len(texts) > 1:
+        raise click.BadParameter("until is given twice", param_hint="--filter")
+    (text,) = texts
+    if text.isascii() and text.isdigit():
+        return int(text) * 10**9
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        return time.time_ns() - DURATION.convert(text, None, None)
+    return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()) * 10**9

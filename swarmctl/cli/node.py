@@ -1,0 +1,145 @@
+"""``swarm node``."""
+
+from __future__ import annotations
+
+import click
+
+from swarm.errors import NotFoundError
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.completion import complete_nodes
+from swarmctl.cli.groups import Group, for_each
+from swarmctl.cli.options import (
+    AVAILABILITY,
+    KEY_VALUE,
+    flag,
+    format_option,
+    list_options,
+    option,
+    pass_api,
+    repeatable,
+)
+from swarmctl.cli.output import ListOptions, Row
+from swarmctl.cli.retry import retry_if_changed
+from swarmctl.cli.tasks import print_tasks
+from swarmctl.cli.views import find_node, hostname, list_nodes, show_nodes
+
+_nodes_argument = click.argument(
+    "names", metavar="self|NODE...", nargs=-1, required=True, shell_complete=complete_nodes
+)
+
+
+@click.group(cls=Group)
+def node() -> None:
+    """Manage Swarm nodes."""
+
+
+@node.command()
+@list_options("id", "label", "node.label", "membership", "name", "role")
+@pass_api
+def ls(api: Api, options: ListOptions) -> None:
+    """List nodes in the swarm."""
+    list_nodes(api, options)
+
+
+@node.command()
+@click.argument("names", metavar="[NODE...]", nargs=-1, shell_complete=complete_nodes)
+@list_options("id", "label", "name", "desired-state", no_trunc=True, quiet="Only display task IDs")
+@flag("--no-resolve", "Do not map IDs to Names")
+@pass_api
+def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool) -> None:
+    """List tasks running on one or more nodes, defaults to current node."""
+    ids = [find_node(api, name)["ID"] for name in names or ("self",)]
+    tasks, nodes = api.get(path("tasks", filters={"node": ids}), "/nodes")
+    print_tasks(
+        tasks, {} if no_resolve else {each["ID"]: hostname(each) for each in nodes}, options
+    )
+
+
+@node.command()
+@_nodes_argument
+@format_option
+@flag("--pretty", "Print the information in a human friendly format")
+@pass_api
+def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
+    """Display detailed information on one or more nodes."""
+    show_nodes(api, names, form=form, pretty=pretty)
+
+
+@node.command()
+@click.argument("name", metavar="NODE", shell_complete=complete_nodes)
+@option("--availability", "Availability of the node", type=AVAILABILITY)
+@option("--role", "Role of the node", type=click.Choice(["worker", "manager"]))
+@repeatable("--label-add", "Add or update a node label", type=KEY_VALUE)
+@repeatable("--label-rm", "Remove a node label if exists", "KEY")
+@pass_api
+@retry_if_changed
+def update(
+    api: Api,
+    name: str,
+    availability: str | None,
+    role: str | None,
+    label_add: tuple[tuple[str, str], ...],
+    label_rm: tuple[str, ...],
+) -> None:
+    """Update a node."""
+    if not (availability or role or label_add or label_rm):
+        raise click.UsageError(
+            "nothing to change: use --availability, --role, --label-add or --label-rm"
+        )
+    found = find_node(api, name)
+    labels = found["Spec"]["Labels"]
+    for key in label_rm:
+        if key not in labels:
+            raise NotFoundError(f"key {key} doesn't exist in node's labels")
+        del labels[key]
+    labels.update(label_add)
+    _update(api, found, Role=role, Availability=availability)
+    click.echo(name)
+
+
+def _update(api: Api, node: Row, **changes: str | None) -> None:
+    """Send a node's spec back with changes; None keeps a value."""
+    spec = {**node["Spec"], **{key: value for key, value in changes.items() if value is not None}}
+    api.call("POST", path("nodes", node["ID"], "update", version=node["Version"]["Index"]), spec)
+
+
+def _change_role(api: Api, names: tuple[str, ...], role: str, message: str) -> int:
+    @retry_if_changed
+    def change(name: str) -> str:
+        found = find_node(api, name)
+        if found["Spec"]["Role"] == role:
+            return f"Node {name} is already a {role}."
+        _update(api, found, Role=role)
+        return f"Node {name} {message} in the swarm."
+
+    return for_each(names, change)
+
+
+@node.command()
+@_nodes_argument
+@pass_api
+def promote(api: Api, names: tuple[str, ...]) -> int:
+    """Promote one or more nodes to manager in the swarm."""
+    return _change_role(api, names, "manager", "promoted to a manager")
+
+
+@node.command()
+@_nodes_argument
+@pass_api
+def demote(api: Api, names: tuple[str, ...]) -> int:
+    """Demote one or more nodes from manager in the swarm."""
+    return _change_role(api, names, "worker", "demoted to a worker")
+
+
+@node.command()
+@_nodes_argument
+@flag("-f, --force", "Force remove a node from the swarm")
+@pass_api
+def rm(api: Api, names: tuple[str, ...], force: bool) -> int:
+    """Remove one or more nodes from the swarm."""
+    return for_each(
+        names,
+        lambda name: api.call(
+            "DELETE", path("nodes", find_node(api, name)["ID"], force=int(force))
+        ),
+    )

@@ -1,0 +1,296 @@
+"""Prints lists and objects as tables, JSON or with a template, as docker does."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple, Self
+
+Row = Mapping[str, Any]
+FilterTest = Callable[[str], bool]
+
+ID_LENGTH: Final = 12
+_COLUMN_GAP: Final = 3
+_NANOSECONDS: Final = 1_000_000_000
+_PROTOCOLS: Final = ("tcp", "udp", "sctp")
+
+_CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
+"""Control characters in UTF-8, except for tabs, line breaks and the beginning of a colour."""
+
+
+def columns(*names: str, **headings: str) -> dict[str, str]:
+    """Return headings for the fields of a table: those given, or the name as words in capitals."""
+    return {name: headings.get(name, _heading(name)) for name in names}
+
+
+def print_list(
+    rows: Sequence[Row], columns: Mapping[str, str], *, form: str, quiet: str = ""
+) -> None:
+    """Print a list.
+
+    Args:
+        rows: mappings of field names to values.
+        columns: field names and headings of the default table.
+        form: ``table``, ``json``, ``table TEMPLATE`` or a template.
+        quiet: in the default format, print only this field.
+    """
+    if quiet and form in {"", "table"}:
+        for row in rows:
+            print(row[quiet])
+    elif form == "json":
+        for row in rows:
+            print(json.dumps(row, separators=(",", ":"), sort_keys=True))
+    elif form in {"", "table"}:
+        _print_table(
+            [list(columns.values()), *[[_cell(row[name]) for name in columns] for row in rows]]
+        )
+    elif form.startswith("table "):
+        from swarm.docker import template  # only here, because it takes long to load
+
+        pattern = form.removeprefix("table ").replace("\\t", "\t")
+        heading = {name: columns.get(name, _heading(name)) for name in template.fields(pattern)}
+        lines = [
+            template.render(pattern, heading),
+            *(template.render(pattern, row) for row in rows),
+        ]
+        _print_table([line.split("\t") for line in lines])
+    else:
+        from swarm.docker import template
+
+        pattern = form.replace("\\t", "\t").replace("\\n", "\n")
+        for row in rows:
+            _echo(template.render(pattern, row))
+
+
+def print_objects(objects: Sequence[Row], *, form: str) -> None:
+    """Print objects as a JSON array, or each of them with a template."""
+    if form in {"", "json"}:
+        print(json.dumps(list(objects), indent=None if form else 4))
+        return
+    from swarm.docker import template
+
+    for each in objects:
+        _echo(template.render(form, each))
+
+
+def print_properties(properties: Iterable[tuple[str, str]]) -> None:
+    """Print names and values below each other, without those that are empty."""
+    shown = [(f"{name}:", value) for name, value in properties if value]
+    width = max(len(name) for name, _ in shown) + 1
+    for name, value in shown:
+        text = "\n".join(map(printable, value.split("\n")))
+        print(f"{name:<{width}}{text}")
+
+
+def printable(text: str) -> str:
+    """Return a text of another node without control characters, which could change the terminal."""
+    return "".join(each if each.isprintable() else "?" for each in text)
+
+
+def harmless(data: bytes) -> bytes:
+    """Return output of a container or another node in which colours are the only commands to the terminal."""
+    return re.sub(_CONTROL, b"?", data)
+
+
+def print_error(text: str) -> None:
+    """Print an error, perhaps with the words of another node."""
+    print(harmless(f"Error: {text}".encode()).decode(), file=sys.stderr)
+
+
+def _echo(text: str) -> None:
+    """Print a text as it is, unless it could change the terminal."""
+    print(harmless(text.encode()).decode() if sys.stdout.isatty() else text)
+
+
+def _cell(value: object) -> str:
+    return ("true" if value else "false") if isinstance(value, bool) else str(value)
+
+
+def _heading(name: str) -> str:
+    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).upper()
+
+
+def _print_table(rows: Iterable[Iterable[str]]) -> None:
+    lines = [list(map(printable, row)) for row in rows]
+    count = max(len(line) for line in lines)
+    widths = [
+        max((len(line[i]) for line in lines if i < len(line)), default=0) for i in range(count)
+    ]
+    for line in lines:
+        cells = [text.ljust(widths[i] + _COLUMN_GAP) for i, text in enumerate(line[:-1])]
+        print("".join([*cells, line[-1]]).rstrip())
+
+
+def natural(text: str) -> list[tuple[int, int | str]]:
+    """Return a sort key that puts ``w2`` before ``w10``."""
+    return [
+        (0, int(part)) if part.isdigit() else (1, part.lower())
+        for part in re.split(r"(\d+)", text)
+        if part
+    ]
+
+
+def rfc3339(nanoseconds: int | None) -> str:
+    """Return a time as docker's JSON shows it."""
+    from datetime import UTC, datetime
+
+    if nanoseconds is None:
+        return "0001-01-01T00:00:00Z"
+    seconds, rest = divmod(nanoseconds, _NANOSECONDS)
+    text = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+    return f"{text}.{rest:09d}".rstrip("0").rstrip(".") + "Z"
+
+
+def timestamp(text: str) -> int:
+    """Parse what :func:`rfc3339` returns, up to microseconds; times before 1970 are negative."""
+    from datetime import UTC, datetime, timedelta
+
+    since_epoch = datetime.fromisoformat(text) - datetime.fromtimestamp(0, UTC)
+    return since_epoch // timedelta(microseconds=1) * 1000
+
+
+def ago(seconds: float) -> str:
+    """Return a duration as docker does: ``About a minute``, ``3 hours``."""
+    for limit, text in (
+        (1, "Less than a second"),
+        (2, "1 second"),
+        (60, f"{int(seconds)} seconds"),
+    ):
+        if seconds < limit:
+            return text
+    minutes = int(seconds // 60)
+    if minutes < 2:
+        return "About a minute"
+    if minutes < 60:
+        return f"{minutes} minutes"
+    hours = round(seconds / 3600)
+    if hours < 2:
+        return "About an hour"
+    if hours < 48:
+        return f"{hours} hours"
+    days = hours // 24
+    if days < 14:
+        return f"{days} days"
+    if days < 60:
+        return f"{days // 7} weeks"
+    return f"{days // 30} months" if days < 730 else f"{days // 365} years"
+
+
+def since(nanoseconds: int) -> str:
+    """Return the time since then, as docker does."""
+    return ago(max(0.0, time.time() - nanoseconds / _NANOSECONDS))
+
+
+def show_ports(ports: Iterable[Row], mode: str) -> str:
+    """Return the ports that are published in a mode (``ingress`` or ``host``), in docker's form ``*:8080->80/tcp``.
+
+    Consecutive ports are shown as ranges.
+    """
+    ranges: list[tuple[str, int, int, int]] = []
+    for protocol, published, target in sorted(
+        (
+            (_PROTOCOLS.index(port["Protocol"]), port.get("PublishedPort", 0), port["TargetPort"])
+            for port in ports
+            if port["PublishMode"] == mode
+        ),
+    ):
+        name = _PROTOCOLS[protocol]
+        if ranges:
+            last, first_published, first_target, length = ranges[-1]
+            if (last, first_published + length, first_target + length) == (name, published, target):
+                ranges[-1] = (name, first_published, first_target, length + 1)
+                continue
+        ranges.append((name, published, target, 1))
+    return ",".join(
+        f"*:{_range(published, length)}->{_range(target, length)}/{protocol}"
+        for protocol, published, target, length in ranges
+    )
+
+
+def _range(first: int, length: int) -> str:
+    return f"{first}" if length == 1 else f"{first}-{first + length - 1}"
+
+
+class ProgressLine:
+    """Shows the current step of a long operation on standard error: with a spinner on a terminal, otherwise as a line."""
+
+    def __init__(self) -> None:
+        from rich.console import Console
+
+        console = Console(stderr=True, highlight=False)
+        self._spinner = console.status("") if console.is_terminal else None
+
+    def step(self, text: str) -> None:
+        if self._spinner is None:
+            print(f"==> {text}", file=sys.stderr)
+        else:
+            self._spinner.update(text)
+
+    def warn(self, text: str) -> None:
+        print(f"Warning: {printable(text)}", file=sys.stderr)
+
+    def __enter__(self) -> Self:
+        if self._spinner is not None:
+            self._spinner.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._spinner is not None:
+            self._spinner.stop()
+
+
+@contextmanager
+def spinner(text: str) -> Iterator[None]:
+    """Show a spinner while the block runs, if standard error is a terminal."""
+    if not sys.stderr.isatty():
+        yield
+        return
+    with ProgressLine() as progress:
+        progress.step(text)
+        yield
+
+
+def matches(filters: Mapping[str, Sequence[str]], tests: Mapping[str, FilterTest]) -> bool:
+    """Return whether an object passes the filters, each of which has a test.
+
+    Of several values for one filter, one must pass the test; for labels, all of them.
+    """
+    return all(
+        (all if "label" in name else any)(map(tests[name], values))
+        for name, values in filters.items()
+    )
+
+
+def has_label(labels: Mapping[str, str]) -> FilterTest:
+    """Return a test for ``KEY`` or ``KEY=VALUE``."""
+
+    def test(text: str) -> bool:
+        key, separator, value = text.partition("=")
+        return key in labels and (not separator or labels[key] == value)
+
+    return test
+
+
+class ListOptions(NamedTuple):  # dataclasses take long to import
+    """The options of a command that prints a list."""
+
+    filters: Mapping[str, list[str]] = {}
+    form: str = "table"
+    no_trunc: bool = False
+    quiet: bool = False
+
+    @property
+    def is_table(self) -> bool:
+        return self.form == "table" and not self.quiet
+
+    def id(self, text: str) -> str:
+        """Return an id, shortened unless ``--no-trunc`` was given."""
+        return text if self.no_trunc else text[:ID_LENGTH]
+
+    def print(self, rows: Sequence[Row], columns: Mapping[str, str], *, key: str = "ID") -> None:
+        """Print the rows; with ``--quiet`` only the field ``key``."""
+        print_list(rows, columns, form=self.form, quiet=key if self.quiet else "")

@@ -1,0 +1,125 @@
+"""The command tree. click parses the command line, prints help, and completes words in the shell."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+from swarmctl.cli.groups import Group
+from swarmctl.cli.options import flag, option
+from swarmctl.cli.output import print_error
+
+_COMMANDS: Final = {
+    "attach": "swarmctl.cli.endpoint:attach",
+    "backup": "swarmctl.cli.backup:backup",
+    "ca": "swarmctl.cli.ca:ca",
+    "client-cert": "swarmctl.cli.client_cert:client_cert",
+    "completion": "swarmctl.cli.tree:completion",
+    "connectivity": "swarmctl.cli.diagnose:connectivity",
+    "daemon": "swarmctl.cli.daemon:daemon",
+    "detach": "swarmctl.cli.endpoint:detach",
+    "doctor": "swarmctl.cli.diagnose:doctor",
+    "endpoints": "swarmctl.cli.endpoint:endpoints",
+    "exec": "swarmctl.cli.container:exec_",
+    "gossip": "swarmctl.cli.gossip:gossip",
+    "info": "swarmctl.cli.cluster:info",
+    "init": "swarmctl.cli.cluster:init",
+    "join": "swarmctl.cli.cluster:join",
+    "join-token": "swarmctl.cli.settings:join_token",
+    "lab": "swarmctl.cli.lab:lab",
+    "leave": "swarmctl.cli.cluster:leave",
+    "logs": "swarmctl.cli.container:logs",
+    "network": "swarmctl.cli.network:network",
+    "node": "swarmctl.cli.node:node",
+    "ps": "swarmctl.cli.container:ps",
+    "restore": "swarmctl.cli.backup:restore",
+    "rm": "swarmctl.cli.container:rm",
+    "rotate-keys": "swarmctl.cli.gossip:rotate_keys",
+    "run": "swarmctl.cli.container:run",
+    "service": "swarmctl.cli.service:service",
+    "stop": "swarmctl.cli.container:stop",
+    "trace": "swarmctl.cli.diagnose:trace",
+    "ui": "swarmctl.cli.ui:ui",
+    "unlock": "swarmctl.cli.cluster:unlock",
+    "unlock-key": "swarmctl.cli.settings:unlock_key",
+    "update": "swarmctl.cli.settings:update",
+}
+
+_CONTEXT_SETTINGS: Final = {
+    "help_option_names": ["-h", "--help"],
+    "show_default": True,
+    "max_content_width": 120,
+}
+INVALID_FLAG: Final = 125
+
+
+def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
+    if value and not ctx.resilient_parsing:
+        from importlib.metadata import version
+
+        click.echo(f"swarm version {version('overswarm')}")
+        ctx.exit()
+
+
+@click.command(cls=Group, lazy=_COMMANDS, context_settings=_CONTEXT_SETTINGS)
+@option(
+    "--host",
+    "Daemon socket to connect to (default: $SWARM_HOST)",
+    metavar="unix:///PATH",
+    envvar="SWARM_HOST",
+)
+@flag(
+    "--version",
+    "Print version information and quit",
+    callback=_print_version,
+    expose_value=False,
+    is_eager=True,
+)
+@click.pass_context
+def swarm(ctx: click.Context, host: str | None) -> None:
+    """Connect containers on several hosts through private networks.
+
+    To get started, run 'swarm daemon' on every host, 'swarm init' on the first one, and the 'swarm join'
+    command that it prints on the others. Then create a network with 'swarm network create --attachable NAME'
+    and run containers on any host with 'swarm run --network NAME -- COMMAND'.
+
+    To try it on one machine, run 'swarm lab up'.
+    """
+    ctx.obj = host
+
+
+@click.command()
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+@click.pass_context
+def completion(ctx: click.Context, shell: str) -> None:
+    """Generate the completion script for SHELL.
+
+    To load it in bash: source <(swarm completion bash)
+    """
+    from click.shell_completion import get_completion_class
+
+    kind = get_completion_class(shell)
+    assert kind is not None  # noqa: S101  # click knows all three shells
+    click.echo(kind(ctx.find_root().command, {}, "swarm", "_SWARM_COMPLETE").source())
+
+
+def call(arguments: list[str]) -> int:
+    """Run a command and return its exit code. Errors other than click's are left to the caller."""
+    try:
+        result: Any = swarm.main(args=arguments, prog_name="swarm", standalone_mode=False)
+    except click.exceptions.Exit as stop:
+        return stop.exit_code
+    except click.UsageError as error:
+        hint = f" See '{error.ctx.command_path} --help'." if error.ctx is not None else ""
+        print_error(error.format_message().rstrip(".") + "." + hint)
+        invalid_flag = isinstance(
+            error, click.NoSuchOption | click.BadOptionUsage | click.BadParameter
+        ) and not isinstance(error, click.MissingParameter)
+        return INVALID_FLAG if invalid_flag else 1
+    except click.ClickException as error:
+        print_error(error.format_message())
+        return error.exit_code
+    except click.Abort:
+        return 130
+    return result if isinstance(result, int) else 0

@@ -1,0 +1,289 @@
+"""What ``ls``, ``ps`` and ``inspect`` show of nodes, networks and services.
+
+People type these commands often. Without options, ``main`` runs them without click, which takes longer to import than they
+take otherwise. So this module does not import it either.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from swarm.contract import AGENT_VERSION_LABEL
+from swarmctl.cli.api import SWARM_INFO, Api, path
+from swarmctl.cli.output import (
+    ListOptions,
+    Row,
+    columns,
+    natural,
+    print_objects,
+    print_properties,
+    show_ports,
+)
+from swarmctl.cli.tasks import ENDED, print_tasks
+
+_NODE_COLUMNS: Final = columns(
+    "ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"
+)
+_NETWORK_COLUMNS: Final = columns("ID", "Name", "Driver", "Scope", ID="NETWORK ID")
+_SERVICE_COLUMNS: Final = columns("ID", "Name", "Mode", "Replicas", "Image", "Ports")
+_ISSUER: Final = ("CertIssuerSubject", "CertIssuerPublicKey")
+_DEFAULT: Final = ListOptions()
+
+
+# Nodes
+
+
+def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
+    nodes, about = api.get(path("nodes", filters=options.filters), SWARM_INFO)
+    own_id, cluster = about["Swarm"]["NodeID"], about["Swarm"].get("Cluster", {})
+    rows = [
+        {
+            "ID": f"{each['ID']} *" if each["ID"] == own_id and options.is_table else each["ID"],
+            "Self": each["ID"] == own_id,
+            "Hostname": hostname(each),
+            "Status": each["Status"]["State"].capitalize(),
+            "Availability": each["Spec"]["Availability"].capitalize(),
+            "ManagerStatus": _manager_status(each),
+            "TLSStatus": _tls_status(each, cluster),
+            "EngineVersion": _engine_version(each),
+        }
+        for each in sorted(nodes, key=lambda each: natural(hostname(each)))
+    ]
+    options.print(rows, _NODE_COLUMNS)
+
+
+def show_nodes(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
+    if not pretty:
+        print_objects([find_node(api, name) for name in names], form=form)
+        return
+    for each in [find_node(api, name, networks=1) for name in names]:
+        print_properties(
+            [
+                ("ID", each["ID"]),
+                ("Hostname", hostname(each)),
+                ("Joined at", each["CreatedAt"]),
+                ("State", each["Status"]["State"].capitalize()),
+                ("Availability", each["Spec"]["Availability"].capitalize()),
+                ("Address", each["Status"].get("Addr", "")),
+                ("Role", each["Spec"]["Role"]),
+                ("Manager status", _manager_status(each)),
+                ("Engine version", _engine_version(each)),
+                *(("Label", f"{key}={value}") for key, value in each["Spec"]["Labels"].items()),
+                *(
+                    (f"Address on {name}", ", ".join(addresses))
+                    for name, addresses in each["NetworkAddresses"].items()
+                ),
+            ]
+        )
+
+
+def hostname(node: Row) -> str:
+    """Return the node's host name, which is empty before its first session."""
+    name: str = node["Description"].get("Hostname", "")
+    return name
+
+
+def find_node(api: Api, name: str, **query: object) -> Any:
+    """Return a node; ``self`` is the node of this host."""
+    if name == "self":
+        name = api.get(SWARM_INFO)["Swarm"]["NodeID"]
+    return api.get(path("nodes", name, **query))
+
+
+def _manager_status(node: Row) -> str:
+    status = node.get("ManagerStatus")
+    if status is None:
+        return ""
+    return "Leader" if status.get("Leader") else status["Reachability"].capitalize()
+
+
+def _engine_version(node: Row) -> str:
+    version: str = node["Description"].get("Engine", {}).get("EngineVersion", "")
+    return version
+
+
+def _tls_status(node: Row, cluster: Row) -> str:
+    """Return whether a node has followed the last rotation of the root CA."""
+    info, expected = node["Description"].get("TLSInfo", {}), cluster.get("TLSInfo", {})
+    if not info.get("TrustRoot"):
+        return "Unknown"
+    compared = _ISSUER if cluster.get("RootRotationInProgress") else (*_ISSUER, "TrustRoot")
+    is_ready = all(info.get(name) == expected.get(name) for name in compared)
+    return "Ready" if is_ready else "Needs Rotation"
+
+
+# Networks
+
+
+def list_networks(api: Api, options: ListOptions = _DEFAULT) -> None:
+    rows = [
+        {
+            "ID": options.id(each["Id"]),
+            "Name": each["Name"],
+            "Driver": each["Driver"],
+            "Scope": "swarm",
+            "IPv4": "true",
+            "IPv6": str(each["EnableIPv6"]).lower(),
+            "Internal": str(each["Internal"]).lower(),
+            "Labels": ",".join(f"{k}={v}" for k, v in sorted(each["Labels"].items())),
+            "CreatedAt": each["Created"],
+        }
+        for each in swarm_networks(api, options.filters)
+    ]
+    options.print(rows, _NETWORK_COLUMNS)
+
+
+def show_networks(api: Api, names: Sequence[str], *, form: str = "", verbose: bool = False) -> None:
+    query = {"scope": "swarm", "verbose": int(verbose)}
+    print_objects([api.get(path("networks", name, **query)) for name in names], form=form)
+
+
+def swarm_networks(api: Api, filters: Mapping[str, Sequence[str]]) -> list[Row]:
+    """Return the networks of the swarm, without those of this host's engine; on a worker, those in use there."""
+    found = api.get(path("networks", filters={"scope": ["swarm"], **filters}))
+    ours = (each for each in found if each["Scope"] == "swarm")
+    return sorted(ours, key=lambda each: natural(each["Name"]))
+
+
+# Services
+
+
+def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
+    services = api.get(path("services", status=1, filters=options.filters))
+    rows = [
+        {
+            "ID": options.id(each["ID"]),
+            "Name": each["Spec"]["Name"],
+            "Mode": _mode(each),
+            "Replicas": _replicas(each),
+            "Image": _image(each),
+            "Ports": show_ports(each["Endpoint"].get("Ports", ()), "ingress"),
+        }
+        for each in sorted(services, key=lambda each: natural(each["Spec"]["Name"]))
+    ]
+    options.print(rows, _SERVICE_COLUMNS)
+
+
+def list_tasks(api: Api, names: Sequence[str], options: ListOptions = _DEFAULT) -> None:
+    """Print the tasks of services."""
+    tasks, nodes = api.get(path("tasks", filters={"service": names}), "/nodes")
+    print_tasks(tasks, {each["ID"]: hostname(each) for each in nodes}, options)
+
+
+def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
+    services = [api.get(path("services", name)) for name in names]
+    ids = [each["ID"] for each in services]
+    tasks, nodes = api.get(path("tasks", filters={"service": ids}), "/nodes")
+    for each in services:
+        own_tasks = [task for task in tasks if task["ServiceID"] == each["ID"]]
+        each["Endpoint"]["SourceAddress"] = source_address(each, own_tasks, nodes)  # ours
+    if not pretty:
+        print_objects(services, form=form)
+        return
+    for each in services:
+        _print_pretty(each)
+
+
+def _replicas(service: Row) -> str:
+    status, mode = service["ServiceStatus"], service["Spec"]["Mode"]
+    text = f"{status['RunningTasks']}/{status['DesiredTasks']}"
+    if not _mode(service).endswith("-job"):
+        return text
+    total = mode.get("ReplicatedJob", {}).get("TotalCompletions", status["DesiredTasks"])
+    return f"{text} ({status['CompletedTasks']}/{total} completed)"
+
+
+def _mode(service: Row) -> str:
+    """Return the mode as docker names it, such as ``replicated-job``; empty if there is none."""
+    name = next(iter(service["Spec"]["Mode"]), "")
+    return re.sub("(?<=[a-z])(?=[A-Z])", "-", name).lower()
+
+
+def _image(service: Row) -> str:
+    """Return the image, or the program of a service without an image."""
+    image: str = service["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", "")
+    return image
+
+
+def _print_pretty(service: Row) -> None:
+    spec, endpoint = service["Spec"], service["Endpoint"]
+    ports = endpoint.get("Ports", ())
+    print_properties(
+        [
+            ("ID", service["ID"]),
+            ("Name", spec["Name"]),
+            *(("Label", f"{key}={value}") for key, value in spec["Labels"].items()),
+            ("Service mode", _mode(service)),
+            ("Replicas", str(spec["Mode"].get("Replicated", {}).get("Replicas", ""))),
+            ("Runs", _image(service)),
+            (
+                "Networks",
+                ", ".join(each["Target"] for each in spec["TaskTemplate"].get("Networks", ())),
+            ),
+            ("Endpoint mode", spec.get("EndpointSpec", {}).get("Mode", "vip")),
+            *(
+                ("Virtual address", f"{each['Addr']} on {each['NetworkID']}")
+                for each in endpoint.get("VirtualIPs", ())
+            ),
+            ("Published", show_ports(ports, "ingress")),
+            ("Client address", show_source_address(endpoint["SourceAddress"])),
+            ("Published on hosts", show_ports(ports, "host")),
+        ]
+    )
+
+
+def source_address(service: Row, tasks: Iterable[Row], nodes: Iterable[Row]) -> dict[str, Any]:
+    """Return whether tasks see the addresses of clients that use a port of the routing mesh.
+
+    Docker engines replace the client's address with their own, both when a client connects to them and when the task
+    runs on them.
+
+    Returns:
+        ``Client`` is ``kept``, or ``partly`` together with the names of the engines. Empty if the service has no port
+        in the routing mesh.
+    """
+    ports = service["Endpoint"].get("Ports", ())
+    if not any(port["PublishMode"] == "ingress" for port in ports):
+        return {}
+    engines = {each["ID"]: hostname(each) or each["ID"] for each in nodes if _is_engine(each)}
+    if not engines:
+        return {"Client": "kept"}
+    task_nodes = {each.get("NodeID") for each in tasks if each["DesiredState"] not in ENDED}
+    return {
+        "Client": "partly",
+        "TasksOnEngines": sorted(engines[node_id] for node_id in task_nodes & engines.keys()),
+        "EntriesByEngines": sorted(engines.values()),
+    }
+
+
+def show_source_address(address: Row) -> str:
+    if not address or address["Client"] == "kept":
+        return str(address.get("Client", ""))
+    engines = ", ".join(address["EntriesByEngines"])
+    text = f"kept, except for clients that connect to the Docker engines {engines}"
+    tasks = ", ".join(address["TasksOnEngines"])
+    return f"{text}, and for tasks on {tasks}" if tasks else text
+
+
+def _is_engine(node: Row) -> bool:
+    """Return whether a node is a Docker engine."""
+    engine = node["Description"].get("Engine", {})
+    return bool(engine) and AGENT_VERSION_LABEL not in engine.get("Labels", {})
+
+
+VIEWS: Final[Mapping[tuple[str, ...], Callable[[Api], None]]] = {
+    ("node", "ls"): list_nodes,
+    ("network", "ls"): list_networks,
+    ("service", "ls"): list_services,
+}
+"""Commands without arguments."""
+
+VIEWS_OF: Final[Mapping[tuple[str, ...], Callable[[Api, Sequence[str]], None]]] = {
+    ("node", "inspect"): show_nodes,
+    ("network", "inspect"): show_networks,
+    ("service", "inspect"): show_services,
+    ("service", "ps"): list_tasks,
+}
+"""Commands with the names of objects as arguments."""

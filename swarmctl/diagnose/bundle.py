@@ -1,0 +1,205 @@
+"""Writes the archive for a bug report: the state of host and cluster, and the daemon's log, without secrets.
+
+Nothing is included that has keys, tokens, or the environment and arguments of containers. As a second line of
+defence, everything passes through :func:`redact`.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import subprocess
+import tarfile
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from google.protobuf.json_format import MessageToDict
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.errors import SwarmError
+from swarm.files import replace_file
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
+from swarmctl.diagnose.check import Check
+from swarmctl.diagnose.output import as_json
+
+MAX_TEXT: Final = 4 << 20
+"""Characters of each file; of a longer text, the end is kept."""
+
+COMMAND_TIMEOUT: Final = 10.0
+
+HOST_COMMANDS: Final = {
+    "system": "uname -a; cat /etc/os-release; uptime; free -m; df -h",
+    "links": "ip -d -s link",
+    "addresses": "ip addr",
+    "routes": "ip rule; ip route show table all",
+    "sockets": "ss -lntup",
+    "ipsec-policies": "ip xfrm policy",  # the list of associations would show their keys
+}
+ROUTER_COMMAND: Final = "ip -d -s link; ip addr; ip route; ip neigh; bridge fdb"
+LOG_COMMAND: Final = "journalctl --unit swarm --lines 10000 --no-pager --output cat"
+
+_SECRETS: Final = re.compile(
+    r"SWM(?:TKN|KEY)-[\w+/=-]+"
+    r"|-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)"
+    r"|(?<=password=)\S+|(?<=token=)\S+|(?<=secret=)\S+",
+    re.DOTALL | re.IGNORECASE,
+)
+
+
+def redact(text: str) -> str:
+    """Replace join tokens, unlock keys, private keys and passwords."""
+    return _SECRETS.sub("[removed]", text)
+
+
+def write_bundle(path: Path, client: Client, checks: Iterable[Check], run_dir: Path) -> None:
+    """Write the archive.
+
+    Args:
+        path: of the archive, a compressed tar file that only its owner may read.
+        client: of the daemon, which may not run.
+        checks: results of ``swarm doctor``.
+        run_dir: of the daemon.
+
+    Raises:
+        HostError: the file cannot be written.
+    """
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        for name, text in _contents(client, checks, run_dir):
+            data = redact(text)[-MAX_TEXT:].encode(errors="replace")
+            entry = tarfile.TarInfo(f"swarm/{name}")
+            entry.size, entry.mtime = len(data), int(time.time())
+            archive.addfile(entry, io.BytesIO(data))
+    replace_file(path, buffer.getvalue())
+
+
+def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each file."""
+    yield "doctor.json", _json(list(map(as_json, checks)))
+    for name, question in _QUESTIONS.items():
+        try:
+            yield f"{name}.json", _json(question(client))
+        except SwarmError as error:
+            yield f"{name}.error", str(error)
+    for name, command in HOST_COMMANDS.items():
+        yield f"host/{name}.txt", _run(command)
+    yield "host/firewall.txt", _rules(Path("/proc/self/ns/net"))
+    routers = run_dir / "netns"
+    for router in sorted(routers.iterdir()) if routers.is_dir() else ():
+        state = _run(ROUTER_COMMAND, "nsenter", f"--net={router}")
+        yield f"routers/{router.name}.txt", f"{state}\n{_rules(router)}"
+    yield "log.txt", _log(run_dir)
+
+
+def _json(content: Any) -> str:
+    return json.dumps(content, indent=1, default=str)
+
+
+def _run(command: str, *prefix: str) -> str:
+    try:
+        result = subprocess.run(
+            [*prefix, "sh", "-c", f"({command}) 2>&1"],
+            capture_output=True,
+            timeout=COMMAND_TIMEOUT,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    return result.stdout.decode(errors="replace")
+
+
+def _rules(netns: Path) -> str:
+    """Return the nftables rules of a network namespace; the program nft may not be installed."""
+    try:
+        with in_netns(netns), Nftables() as nft:
+            return nft.text("list ruleset")
+    except SwarmError as error:
+        return str(error)
+
+
+def _log(run_dir: Path) -> str:
+    """Return the end of the daemon's log, from the file to which it writes or from the journal."""
+    try:
+        pid = int((run_dir / "daemon.lock").read_text())
+        log = Path(f"/proc/{pid}/fd/1").resolve()
+        if log.is_file():
+            with log.open("rb") as file:
+                file.seek(max(0, log.stat().st_size - MAX_TEXT))
+                return file.read().decode(errors="replace")
+    except (OSError, ValueError):
+        pass  # the daemon does not run
+    return _run(LOG_COMMAND)
+
+
+def _info(client: Client) -> Any:
+    return MessageToDict(client.info())
+
+
+def _gossip(client: Client) -> Any:
+    return MessageToDict(client.local.GossipStatus(local_pb2.GossipStatusRequest()))
+
+
+def _endpoints(client: Client) -> Any:
+    return MessageToDict(client.local.ListEndpoints(local_pb2.ListEndpointsRequest()))
+
+
+def _nodes(client: Client) -> Any:
+    return [
+        {
+            "id": node.id,
+            "name": node.description.hostname if node.description else "",
+            "role": node.role.name,
+            "availability": node.spec.availability.name,
+            "state": node.status.state.name,
+            "message": node.status.message,
+            "address": node.status.addr,
+            "manager": str(node.manager_status or ""),
+        }
+        for node in client.nodes()
+    ]
+
+
+def _networks(client: Client) -> Any:
+    return [
+        {
+            "id": network.id,
+            "name": network.spec.annotations.name,
+            "attachable": network.spec.attachable,
+            "internal": network.spec.internal,
+            "ingress": network.spec.ingress,
+            "options": dict(network.driver_state.options) if network.driver_state else {},
+            "subnets": [each.subnet for each in network.ipam.configs] if network.ipam else [],
+        }
+        for network in client.networks()
+    ]
+
+
+def _tasks(client: Client) -> Any:
+    services = {each.id: each.spec.annotations.name for each in client.services()}
+    return [
+        {
+            "id": task.id,
+            "service": services.get(task.service_id, ""),
+            "node": task.node_id,
+            "desired": task.desired_state.name,
+            "state": task.status.state.name,
+            "error": task.status.err,
+            "addresses": [address for each in task.networks for address in each.addresses],
+        }
+        for task in client.tasks()
+    ]
+
+
+_QUESTIONS: Final[dict[str, Callable[[Client], Any]]] = {
+    "info": _info,
+    "gossip": _gossip,
+    "endpoints": _endpoints,
+    "nodes": _nodes,
+    "networks": _networks,
+    "tasks": _tasks,
+}

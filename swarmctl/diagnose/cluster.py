@@ -1,0 +1,308 @@
+"""Judges a cluster by what its nodes say about themselves and each other. Pure."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence, Sized
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from typing import Final
+
+from swarm.facts import NodeFacts, ProbeFacts
+from swarm.model import ClientCertificate, Node, NodeState, Reachability
+from swarmctl.diagnose.check import Check, Status, failed, passed, warning
+from swarmctl.diagnose.path import judge_probe
+
+SECOND: Final = 1_000_000_000
+DAY: Final = 24 * 3600 * SECOND
+MAX_SKEW: Final = 2 * SECOND
+"""Difference between clocks that is reported; the answer's way takes less."""
+
+MIN_FREE: Final = 1 << 30
+"""Bytes that should be free on the disk with the node's state."""
+
+MIN_CLIENT_VALIDITY: Final = 14 * DAY
+"""Nobody renews client certificates."""
+
+MIN_VALIDITY: Final = 7 * DAY
+"""Nodes renew their certificates long before they expire."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connection:
+    """A port of one node as another one sees it; ``error`` is empty if it is open."""
+
+    source: str
+    target: str
+    port: int
+    error: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterFacts:
+    """What is known.
+
+    Attributes:
+        nodes: as managers see them, by host name; none on a worker.
+        answers: of the nodes, by host name.
+        skews: how much their clocks are ahead of this one, in nanoseconds.
+        errors: why nodes have not answered.
+        connections: between this node and all others.
+        probes: of the tunnels, by source and target; in a large cluster only those of this node.
+        autolock: None if only managers know.
+        has_etcd: whether the swarm's state is in etcd, so that one manager is enough.
+        clients: certificates of schedulers and other programs.
+        now: the time, in nanoseconds since the epoch.
+    """
+
+    nodes: Mapping[str, Node] = field(default_factory=dict)
+    answers: Mapping[str, NodeFacts] = field(default_factory=dict)
+    skews: Mapping[str, int] = field(default_factory=dict)
+    errors: Mapping[str, str] = field(default_factory=dict)
+    connections: Sequence[Connection] = ()
+    probes: Mapping[tuple[str, str], ProbeFacts] = field(default_factory=dict)
+    autolock: bool | None = None
+    has_etcd: bool = False
+    clients: Sequence[ClientCertificate] = ()
+    now: int
+
+
+def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
+    """Yield a check for each subject, or for each problem with it."""
+    if facts.nodes:
+        yield from _or_passed(_judge_nodes(facts), "nodes", f"{_count(facts.nodes)} ready")
+        yield _judge_managers(list(facts.nodes.values()), has_etcd=facts.has_etcd)
+    count = _count(facts.answers)
+    versions = Counter(each.version for each in facts.answers.values())
+    has_all = facts.nodes and len(facts.probes) >= len(facts.answers) * (len(facts.answers) - 1)
+    for problems, name, text in (
+        (_judge_errors(facts), "agents", f"{count} without errors"),
+        (_judge_versions(versions), "versions", f"{count} with version {', '.join(versions)}"),
+        (_judge_clocks(facts), "clocks", f"{count} with the same time"),
+        (_judge_certificates(facts), "certificates", f"{count} with a valid certificate"),
+        (_judge_disks(facts), "disk", f"{count} with enough free space"),
+        (_judge_gossip(facts), "gossip", f"{count} in contact with all others"),
+        (
+            _judge_connections(facts),
+            "ports",
+            "TCP 2377 is open on managers, and TCP 7946 on all nodes",
+        ),
+        (
+            _judge_tunnels(facts),
+            "tunnels",
+            f"full-size packets pass between {'all nodes' if has_all else 'this node and all others'}",
+        ),
+    ):
+        yield from _or_passed(problems, name, text)
+    yield from _judge_warnings(facts)
+    yield from _judge_clients(facts)
+    yield from _judge_exposure(facts)
+    if facts.autolock is False:
+        yield warning(
+            "autolock",
+            "who can read a manager's disk or its backup can read the swarm's keys",
+            "swarm update --autolock=true",
+        )
+
+
+def _count(nodes: Sized) -> str:
+    return "1 node" if len(nodes) == 1 else f"{len(nodes)} nodes"
+
+
+def _or_passed(problems: Iterator[Check], name: str, text: str) -> Iterator[Check]:
+    """Yield the problems, or that there are none."""
+    found = list(problems)
+    yield from found or [passed(name, text)]
+
+
+def _judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
+    for name, node in facts.nodes.items():
+        if node.status.state is not NodeState.READY:
+            yield failed(
+                "nodes",
+                f"{name} is {node.status.state.name.lower()}: {node.status.message or 'no heartbeat'}",
+                f"on {name}: systemctl start swarm. If it will not return: swarm node rm --force {name}",
+            )
+
+
+def _judge_managers(nodes: Sequence[Node], *, has_etcd: bool) -> Check:
+    managers = [node.manager_status for node in nodes if node.manager_status is not None]
+    reachable = sum(each.reachability is Reachability.REACHABLE for each in managers)
+    spare = reachable - (1 if has_etcd else len(managers) // 2 + 1)
+    if reachable < len(managers):
+        return (warning if spare > 0 else failed)(
+            "managers",
+            f"only {reachable} of {len(managers)} can be reached; the swarm needs {reachable - spare}",
+            "start the daemons of the others, or demote them: 'swarm node ls' shows which",
+        )
+    if len(managers) == 2 and not has_etcd:
+        return warning(
+            "managers",
+            "there are 2, so the swarm cannot be changed while one of them is down",
+            "promote a third node, or demote one: 'swarm node promote NODE'",
+        )
+    return passed("managers", f"{reachable} reachable; {spare or 'none'} may fail")
+
+
+def _judge_errors(facts: ClusterFacts) -> Iterator[Check]:
+    for name, error in facts.errors.items():
+        yield failed("agents", f"{name}: {error}", f"on {name}: systemctl restart swarm")
+    for name, answer in facts.answers.items():
+        if answer.error:
+            yield failed(
+                "agents", f"{name}: {answer.error}", f"see 'journalctl -u swarm' on {name}"
+            )
+
+
+def _judge_versions(versions: Counter[str]) -> Iterator[Check]:
+    if len(versions) > 1:
+        counts = ", ".join(f"{count} have {version}" for version, count in versions.most_common())
+        yield warning("versions", f"agents differ: {counts}", "finish the upgrade of all nodes")
+
+
+def _judge_clocks(facts: ClusterFacts) -> Iterator[Check]:
+    for name, skew in facts.skews.items():
+        if abs(skew) > MAX_SKEW:
+            direction = "ahead of" if skew > 0 else "behind"
+            yield warning(
+                "clocks",
+                f"the clock of {name} is {abs(skew) / SECOND:.0f} s {direction} this one",
+                f"on {name}: apt-get install systemd-timesyncd",
+            )
+
+
+def _judge_certificates(facts: ClusterFacts) -> Iterator[Check]:
+    for name, answer in facts.answers.items():
+        if answer.certificate_expiry is None:
+            continue
+        left = answer.certificate_expiry - facts.now
+        if left < MIN_VALIDITY:
+            when = f"expires in {left // DAY} days" if left > 0 else "has expired"
+            judge = warning if left > 0 else failed
+            yield judge(
+                "certificates",
+                f"that of {name} {when}, and was not renewed",
+                f"check that {name} reaches a manager on TCP 2377; after the expiry, it has to join again",
+            )
+
+
+def _judge_clients(facts: ClusterFacts) -> Iterator[Check]:
+    for each in facts.clients:
+        left = (each.expiry or 0) - facts.now
+        if 0 < left < MIN_CLIENT_VALIDITY:
+            yield warning(
+                "certificates",
+                f"client certificate {each.name} expires in {left // DAY} days",
+                f"swarm client-cert revoke {each.name}, and create it again",
+            )
+
+
+def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
+    """Yield the nodes whose ports everybody can reach, unless there is a firewall. Nobody here can see that."""
+    public = [name for name, each in facts.answers.items() if _is_public(each.advertise_addr)]
+    if public:
+        yield warning(
+            "exposure",
+            f"{', '.join(public)}: the swarm uses a public address",
+            "let a firewall accept TCP 2377, TCP and UDP 7946, and UDP 4789 from your nodes only",
+        )
+
+
+def _is_public(address: str) -> bool:
+    try:
+        return ipaddress.ip_address(address).is_global
+    except ValueError:
+        return False
+
+
+def _judge_disks(facts: ClusterFacts) -> Iterator[Check]:
+    for name, answer in facts.answers.items():
+        check = check_disk(name, answer.disk_free, answer.disk_size)
+        if check.status is not Status.OK:
+            yield check
+
+
+def check_disk(node: str, free: int, size: int) -> Check:
+    """Judge the space on the disk with a node's state."""
+    text = f"{free / (1 << 30):.1f} of {size / (1 << 30):.0f} GiB are free on {node}"
+    if free >= MIN_FREE:
+        return passed("disk", text)
+    judge = failed if free < MIN_FREE // 10 else warning
+    return judge("disk", text, "delete what is not needed: a manager without free space stops")
+
+
+def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
+    names = {answer.advertise_addr: name for name, answer in facts.answers.items()}
+    for name, answer in facts.answers.items():
+        # A node that answers questions is alive, whatever gossip says about it.
+        missing = sorted(names[each] for each in answer.gossip_missing if each in names)
+        if missing:
+            yield failed(
+                "gossip",
+                f"{name} does not hear {', '.join(missing)}",
+                f"open TCP and UDP 7946 between {name} and {', '.join(missing)}",
+            )
+        elif answer.gossip_health > 2:
+            yield warning(
+                "gossip",
+                f"{name} misses many answers (health score {answer.gossip_health})",
+                f"{name} is overloaded, or loses packets: look at its CPU load first",
+            )
+    keys = {name: set(each.gossip_keys) for name, each in facts.answers.items() if each.gossip_keys}
+    if keys and not set.intersection(*keys.values()):
+        yield failed(
+            "gossip",
+            "the nodes have no common encryption key",
+            "check 'swarm info' on each node, then run 'swarm rotate-keys'",
+        )
+
+
+def _judge_connections(facts: ClusterFacts) -> Iterator[Check]:
+    for each in facts.connections:
+        if each.error:
+            yield failed(
+                "ports",
+                f"TCP {each.port} of {each.target} is closed for {each.source} ({each.error})",
+                f"open it in the firewall of {each.target}, and in those between the two hosts",
+            )
+
+
+def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
+    drops = {pair: probe.drops for pair, probe in facts.probes.items() if not probe.answered}
+    found = {
+        (source, each.fault): replace(each, name="tunnels")  # one example for each node
+        for (source, target), probe in facts.probes.items()
+        if probe.answered
+        for each in judge_probe(source, target, probe)
+    }
+    yield from found.values()
+    for source, rules in dict.fromkeys((source, rules) for (source, _), rules in drops.items()):
+        if rules:
+            yield failed(
+                "tunnels",
+                f"on {source}, {' and '.join(rules)} drops VXLAN packets",
+                f"on {source}, accept UDP port 4789 from the other nodes before this rule",
+            )
+    lost = {tuple(sorted(pair)) for pair in drops if not drops[pair] and not drops.get(pair[::-1])}
+    while lost:  # first the node with most of them
+        node = max(sorted(set(chain(*lost))), key=lambda name: sum(name in pair for pair in lost))
+        pairs = {pair for pair in lost if node in pair}
+        others = ", ".join(sorted(set(chain(*pairs)) - {node}))
+        lost -= pairs
+        yield failed(
+            "tunnels",
+            f"VXLAN packets between {node} and {others} get lost",
+            f"open UDP port 4789 between {node} and {others}, in both directions",
+        )
+
+
+def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:
+    """Yield what the agents found missing on their hosts, once for all hosts with the same problem."""
+    hosts: dict[str, list[str]] = {}
+    for name, answer in facts.answers.items():
+        for text in answer.warnings:
+            hosts.setdefault(text, []).append(name)
+    for text, names in hosts.items():
+        problem, _, fix = text.rpartition(": " if ": " in text else ". ")
+        yield warning("host", f"{', '.join(names)}: {problem}", fix)

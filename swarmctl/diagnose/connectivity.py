@@ -1,0 +1,263 @@
+"""Tests which nodes of the cluster can reach which, with a container on each of them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Final
+
+from swarm.client import Client
+from swarm.errors import PreconditionError, SwarmError
+from swarm.facts import (
+    ConnectQuestion,
+    EndpointFacts,
+    Question,
+    Target,
+)
+from swarm.model import NodeAvailability, NodeState
+from swarm.net.sockets import split_target
+from swarmctl.diagnose import echo
+from swarmctl.diagnose.check import Check
+from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.trace import trace
+from swarmctl.diagnose.workload import Workload, workload
+
+ROUNDS: Final = 4
+"""Attempts of a test that fails: names spread by gossip, which takes a moment."""
+
+PAUSE: Final = 1.0
+MAX_TARGETS: Final = 500
+"""Targets in one question."""
+
+
+class Kind(StrEnum):
+    """What is tested, from each container to each other one or from each node."""
+
+    NAME = "name"
+    TCP = "tcp"
+    UDP = "udp"
+    FULL_SIZE = "full-size"
+    SERVICE = "service"
+    PUBLISHED = "published"
+    OUTBOUND = "outbound"
+
+
+DESCRIPTIONS: Final = {
+    Kind.NAME: "TCP connections by name",
+    Kind.TCP: "TCP connections by address",
+    Kind.UDP: "UDP packets",
+    Kind.FULL_SIZE: "UDP packets of full size",
+    Kind.SERVICE: "TCP connections to a service's virtual address",
+    Kind.PUBLISHED: "TCP connections to a published port, from host to host",
+    Kind.OUTBOUND: "TCP connections out of the overlay",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Result:
+    """The result of one test.
+
+    Attributes:
+        source, target: host names; the target is empty if no other node is tested.
+        error: empty if it works.
+    """
+
+    source: str
+    target: str
+    test: Kind
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connectivity:
+    """All results.
+
+    Attributes:
+        nodes: host names of the nodes that were tested.
+        skipped: why others were not, by host name.
+        broken: why there should be a container on a node, but is none, by host name.
+        cause: what is wrong with the first connection that failed, hop by hop.
+    """
+
+    nodes: tuple[str, ...]
+    skipped: Mapping[str, str]
+    broken: Mapping[str, str]
+    results: tuple[Result, ...]
+    cause: tuple[Check, ...] = ()
+
+    @property
+    def works(self) -> bool:
+        return not self.broken and not any(each.error for each in self.results)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Case:
+    """A test, and where it starts: in a container, or on the host if ``endpoint_id`` is empty."""
+
+    node_id: str
+    endpoint_id: str = ""
+    result: Result
+    target: Target
+
+
+def check_connectivity(
+    client: Client,
+    *,
+    outbound: str = "",
+    progress: Callable[[str], None] = lambda _: None,
+    warn: Callable[[str], None] = lambda _: None,
+) -> Connectivity:
+    """Test every pair of nodes.
+
+    Args:
+        client: of a manager's daemon.
+        outbound: ``host:port`` that containers must reach outside the overlay; by default a manager.
+        progress: called with a description before each step.
+        warn: called if the trace or the cleanup fails.
+    """
+    nodes = Nodes(client)
+    if not client.info().manager:
+        raise PreconditionError("this node is a worker: run 'swarm connectivity' on a manager")
+    if nodes.limit:
+        raise PreconditionError(f"this node cannot ask the others: {nodes.limit}")
+    skipped, broken, chosen = _choose(nodes)
+    if not chosen:
+        raise PreconditionError("no node can run a container")
+    with workload(client, nodes, chosen, progress, warn) as containers:
+        for node_id in chosen:
+            if node_id not in containers.endpoints:
+                reason = containers.errors.get(node_id, "its container was not found")
+                broken[nodes.name(node_id)] = reason
+        cases = list(_cases(nodes, containers, outbound or _manager(client)))
+        results = _run(nodes, cases, progress)
+        try:
+            cause = _find_cause(client, containers, cases, results, progress)
+        except SwarmError as error:  # one of the nodes may have died
+            warn(f"cannot trace the failed connection: {error}")
+            cause = ()
+    return Connectivity(
+        nodes=tuple(map(nodes.name, containers.endpoints)),
+        skipped=skipped,
+        broken=broken,
+        results=results,
+        cause=cause,
+    )
+
+
+def _manager(client: Client) -> str:
+    """Return the address of a manager, on another host if possible."""
+    info = client.info()
+    return max((peer.node_id != info.node_id, peer.addr) for peer in info.managers)[1]
+
+
+def _choose(nodes: Nodes) -> tuple[dict[str, str], dict[str, str], list[str]]:
+    """Return the nodes that cannot take part, those that should be able to but are not, and the others."""
+    skipped: dict[str, str] = {}
+    broken: dict[str, str] = {}
+    chosen = []
+    for node in nodes.all:
+        name = nodes.name(node.id)
+        if node.status.state is not NodeState.READY:
+            broken[name] = f"the node is {node.status.state.name.lower()}"
+        elif nodes.is_docker_engine(node.id):
+            skipped[name] = "it runs a Docker engine"
+        elif node.spec.availability is not NodeAvailability.ACTIVE:
+            skipped[name] = f"its availability is {node.spec.availability.name.lower()}"
+        else:
+            chosen.append(node.id)
+    return skipped, broken, chosen
+
+
+def _cases(nodes: Nodes, containers: Workload, outbound: str) -> Iterator[_Case]:
+    """Yield all tests."""
+    addresses = {node.id: node.status.addr for node in nodes.all}
+    host, port = split_target(outbound)
+    for source, endpoint in containers.endpoints.items():
+        name = nodes.name(source)
+        single = (
+            (Kind.SERVICE, Target(protocol="tcp", host=containers.service, port=echo.PORT)),
+            (Kind.OUTBOUND, Target(protocol="tcp", host=host, port=port)),
+        )
+        for test, target in single:
+            result = Result(source=name, target="", test=test)
+            yield _Case(
+                node_id=source, endpoint_id=endpoint.endpoint_id, result=result, target=target
+            )
+        for other in containers.endpoints.keys() - {source}:
+            for test, target in _pair(containers.endpoints[other]):
+                result = Result(source=name, target=nodes.name(other), test=test)
+                yield _Case(
+                    node_id=source, endpoint_id=endpoint.endpoint_id, result=result, target=target
+                )
+            yield _Case(
+                node_id=source,
+                result=Result(source=name, target=nodes.name(other), test=Kind.PUBLISHED),
+                target=Target(protocol="tcp", host=addresses[other], port=containers.port),
+            )
+
+
+def _pair(endpoint: EndpointFacts) -> Iterator[tuple[Kind, Target]]:
+    """Yield the tests from one container to another."""
+    address = endpoint.addresses[0]
+    yield Kind.NAME, Target(protocol="tcp", host=endpoint.container, port=echo.PORT)
+    yield Kind.TCP, Target(protocol="tcp", host=address, port=echo.PORT)
+    yield Kind.UDP, Target(protocol="udp", host=address, port=echo.PORT)
+    yield Kind.FULL_SIZE, Target(protocol="udp", host=address, port=echo.PORT, full_size=True)
+
+
+def _run(
+    nodes: Nodes, cases: Sequence[_Case], progress: Callable[[str], None]
+) -> tuple[Result, ...]:
+    """Run all tests, and repeat those that fail a few times."""
+    results: dict[_Case, Result] = {}
+    for number in range(ROUNDS):
+        progress(f"Testing {len(cases)} connections" + (" again" if number else ""))
+        results |= dict(_run_once(nodes, cases))
+        cases = [case for case in cases if results[case].error]
+        if not cases:
+            break
+        time.sleep(PAUSE)
+    order = list(Kind)
+    return tuple(
+        sorted(
+            results.values(), key=lambda each: (each.source, each.target, order.index(each.test))
+        )
+    )
+
+
+def _run_once(nodes: Nodes, cases: Iterable[_Case]) -> Iterator[tuple[_Case, Result]]:
+    """Run tests: in all containers at the same time, and those of one container together."""
+    grouped: dict[tuple[str, str], list[_Case]] = {}
+    for case in cases:
+        grouped.setdefault((case.node_id, case.endpoint_id), []).append(case)
+    calls = []
+    for (node_id, endpoint_id), group in grouped.items():
+        for start in range(0, len(group), MAX_TARGETS):
+            part = group[start : start + MAX_TARGETS]
+            targets = tuple(case.target for case in part)
+            question = ConnectQuestion(endpoint_id=endpoint_id, targets=targets)
+            calls.append((part, nodes.ask(Question(connect=question), node_id)))
+    for part, call in calls:
+        (answer,) = call
+        for case, facts in zip(part, answer.connections(len(part)), strict=True):
+            error = answer.error or "not tested" if facts is None else facts.error
+            yield case, replace(case.result, error=error)
+
+
+def _find_cause(
+    client: Client,
+    containers: Workload,
+    cases: Iterable[_Case],
+    results: Iterable[Result],
+    progress: Callable[[str], None],
+) -> tuple[Check, ...]:
+    """Follow the path between the first two containers that do not reach each other."""
+    broken = {(each.source, each.target) for each in results if each.error and each.target}
+    for case in cases:
+        ends = case.result.source, case.result.target
+        if ends in broken and case.result.test is Kind.TCP:
+            source = containers.endpoints[case.node_id].container
+            return trace(client, source, case.target.host, echo.PORT, progress=progress).hops
+    return ()

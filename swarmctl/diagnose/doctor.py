@@ -1,0 +1,195 @@
+"""Checks this host and its cluster: asks the daemon, and through it all nodes, and judges the answers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.contract import GOSSIP_PORT, MANAGER_PORT
+from swarm.errors import SwarmError
+from swarm.facts import (
+    ConnectQuestion,
+    NodeFacts,
+    NodeQuestion,
+    ProbeFacts,
+    ProbeQuestion,
+    Question,
+    Target,
+)
+from swarm.net.sockets import split_target
+from swarmctl.cli.output import natural
+from swarmctl.diagnose.check import Check, failed, passed, warning
+from swarmctl.diagnose.cluster import ClusterFacts, Connection, judge_cluster
+from swarmctl.diagnose.host import check_host
+from swarmctl.diagnose.nodes import Nodes
+
+QUICK_TIMEOUT: Final = 4.0
+"""Seconds for questions that need no packets."""
+
+MAX_ALL_TUNNELS: Final = 50
+"""Nodes up to which each tests its tunnels to all others."""
+
+_STATES: Final = {
+    local_pb2.NODE_LIFECYCLE_PENDING: "is not connected to a manager",
+    local_pb2.NODE_LIFECYCLE_ERROR: "has failed, and tries again",
+    local_pb2.NODE_LIFECYCLE_LOCKED: "is locked",
+}
+
+
+def examine(
+    client: Client,
+    state_dir: Path,
+    *,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Iterator[Check]:
+    """Yield a check for each subject; without a daemon, only what concerns this host.
+
+    Args:
+        client: of this host's daemon, which may not run.
+        state_dir: of the daemon.
+        progress: called with a description before each step.
+    """
+    progress("Checking this host")
+    try:
+        info = client.info()
+    except SwarmError as error:
+        yield from check_host(state_dir, daemon_runs=False)
+        yield failed("daemon", str(error), "systemctl start swarm")
+        return
+    yield from check_host(state_dir, daemon_runs=True)
+    if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
+        text = f"version {info.version} runs; this host is in no cluster"
+        yield passed("daemon", text)
+        return
+    if info.lifecycle in _STATES:
+        locked = info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED
+        yield failed(
+            "daemon",
+            f"this node {_STATES[info.lifecycle]}: {info.error or 'it is starting'}",
+            "swarm unlock" if locked else "see 'journalctl -u swarm'",
+        )
+    else:
+        yield passed("daemon", f"version {info.version} runs, and is connected to a manager")
+    nodes = Nodes(client)
+    if nodes.limit and info.manager:
+        yield failed("cluster", nodes.limit, "start the other managers, or see docs/managers.md")
+    elif nodes.limit:
+        text = "this node is a worker, so the other nodes are not checked"
+        yield warning("cluster", text, "run 'swarm doctor' on a manager")
+    yield from judge_cluster(_collect(client, nodes, progress))
+
+
+def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> ClusterFacts:
+    """Ask all nodes about themselves, then test the ways between this node and the others."""
+    progress("Asking the nodes")
+    start = time.time_ns()
+    answers: dict[str, NodeFacts] = {}
+    errors: dict[str, str] = {}
+    skews: dict[str, int] = {}
+    for answer in nodes.ask(Question(node=NodeQuestion()), timeout=QUICK_TIMEOUT):
+        facts = answer.facts.node
+        if facts is not None:
+            answers[answer.node_id] = facts
+            skews[answer.node] = _skew(facts.time or 0, start, time.time_ns())
+        elif not answer.unasked:
+            errors[answer.node] = answer.error
+    progress("Testing the ways to the other nodes")
+    connections, probes = _test_ways(client, nodes, answers)
+    cluster = None if nodes.limit else client.cluster()
+    return ClusterFacts(
+        nodes={nodes.name(node.id): node for node in nodes.all},
+        answers={
+            nodes.name(node_id): answers[node_id]
+            for node_id in sorted(answers, key=lambda each: natural(nodes.name(each)))
+        },
+        skews=skews,
+        errors=errors,
+        connections=connections,
+        probes=probes,
+        autolock=cluster.spec.encryption_config.auto_lock_managers if cluster else None,
+        has_etcd=client.info().log == "etcd",
+        clients=cluster.client_certificates if cluster else (),
+        now=time.time_ns(),
+    )
+
+
+def _skew(there: int, start: int, end: int) -> int:
+    """Return by how much a clock that was read between two times is certainly ahead or behind."""
+    if there > end:
+        return there - end
+    return min(there - start, 0)
+
+
+def _test_ways(
+    client: Client, nodes: Nodes, answers: Mapping[str, NodeFacts]
+) -> tuple[list[Connection], dict[tuple[str, str], ProbeFacts]]:
+    """Test the ports between this node and the others, and all tunnels, at the same time.
+
+    In a large cluster, only the tunnels between this node and the others are tested.
+    """
+    managers = {split_target(peer.addr)[0] for peer in client.info().managers}
+    here = answers.get(nodes.local)
+    others = {node_id: facts for node_id, facts in answers.items() if node_id != nodes.local}
+    if nodes.limit:
+        others = _known_by_gossip(client)
+    if here is None or not others:
+        return [], {}
+
+    def targets(node_ids: Mapping[str, NodeFacts]) -> list[tuple[str, Target]]:
+        return [
+            (node_id, Target(protocol="tcp", host=facts.advertise_addr, port=port))
+            for node_id, facts in node_ids.items()
+            for port in (GOSSIP_PORT, *([MANAGER_PORT] if facts.advertise_addr in managers else []))
+        ]
+
+    ways = [
+        (nodes.local, targets(others)),
+        *((each, targets({nodes.local: here})) for each in others),
+    ]
+    connects = [
+        nodes.ask(
+            Question(connect=ConnectQuestion(targets=tuple(target for _, target in wanted))), source
+        )
+        for source, wanted in ways
+    ]
+    vteps = {facts.data_path_addr: nodes.name(node_id) for node_id, facts in answers.items()}
+    away = ProbeQuestion(vteps=tuple(facts.data_path_addr for facts in others.values()))
+    between = answers.values() if len(answers) <= MAX_ALL_TUNNELS else (here,)
+    back = ProbeQuestion(vteps=tuple(facts.data_path_addr for facts in between))
+    tunnels = [
+        nodes.ask(Question(probe=away), nodes.local),
+        nodes.ask(Question(probe=back), *others),
+    ]
+    connections = [
+        Connection(
+            source=answer.node, target=nodes.name(node_id), port=target.port, error=facts.error
+        )
+        for (_, wanted), call in zip(ways, connects, strict=True)
+        for answer in call
+        for (node_id, target), facts in zip(wanted, answer.facts.connections, strict=False)
+    ]
+    probes = {
+        (answer.node, vteps.get(probe.vtep, probe.vtep)): probe
+        for call in tunnels
+        for answer in call
+        for probe in answer.facts.probes
+    }
+    return connections, probes
+
+
+def _known_by_gossip(client: Client) -> dict[str, NodeFacts]:
+    """Return the addresses of the other nodes, for a node that cannot ask them."""
+    try:
+        status = client.local.GossipStatus(local_pb2.GossipStatusRequest())
+    except SwarmError:  # gossip does not run; the node reports why
+        return {}
+    addresses = [
+        split_target(member.address)[0]
+        for member in status.members
+        if member.state in {"alive", "suspect"} and member.name != status.self_name
+    ]
+    return {each: NodeFacts(advertise_addr=each, data_path_addr=each) for each in addresses}

@@ -1,0 +1,189 @@
+"""Checks this host without the daemon: it may not run, or the host may not be in a cluster yet."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import ipaddress
+import os
+import platform
+import shutil
+import socket
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
+from swarm.errors import HostError
+from swarm.linux.netns import in_new_netns, own_netns
+from swarm.linux.nftables import Nftables
+from swarm.linux.rtnetlink import RouteSocket, create_vxlan
+from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
+from swarmctl.diagnose.cluster import check_disk
+
+PROGRAMS: Final = {"conmon": "conmon", "crun": "crun", "tini-static": "tini", "ip": "iproute2"}
+"""Programs that the daemon calls, with their Debian packages."""
+
+PORTS: Final = (
+    ("TCP", MANAGER_PORT),
+    ("TCP", GOSSIP_PORT),
+    ("UDP", GOSSIP_PORT),
+    ("UDP", VXLAN_PORT),
+)
+
+_TIME_ERROR: Final = 5  # adjtimex(2): the clock is not synchronised
+_TIMEX: Final = 512
+"""Bytes; more than ``struct timex`` has."""
+
+
+def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
+    """Yield everything that can be checked without the daemon."""
+    if os.geteuid() == 0:
+        yield _check_kernel()
+    else:
+        yield unknown("kernel", "only root can test what the kernel supports")
+    yield _check_programs()
+    yield _check_clock()
+    yield _check_vxlan_users()
+    if not daemon_runs:
+        while not state_dir.exists():
+            state_dir = state_dir.parent
+        disk = shutil.disk_usage(state_dir)
+        yield check_disk(platform.node(), disk.free, disk.total)
+        yield _check_ports()
+        if os.geteuid() == 0:
+            yield from _check_firewall()
+        else:
+            yield unknown("firewall", "only root can read the rules of the firewall")
+
+
+def _check_kernel() -> Check:
+    """Try a VXLAN device and an nftables table in a network namespace of their own."""
+    release = platform.release()
+    try:
+        with in_new_netns():
+            netns = own_netns()
+            try:
+                device = create_vxlan(
+                    "vx-doctor",
+                    vni=1,
+                    port=VXLAN_PORT,
+                    local=ipaddress.IPv4Address("127.0.0.1"),
+                    source_ports=(32768, 60999),
+                    netns=netns,
+                    mtu=1450,
+                    mac="6e:00:00:00:00:01",
+                    group=0,
+                )
+                with RouteSocket() as netlink:
+                    netlink.request(device)
+            finally:
+                os.close(netns)
+            with Nftables() as nft:
+                nft.run("add table inet doctor")
+    except (HostError, OSError) as error:
+        return failed(
+            "kernel",
+            f"Linux {release} lacks something that every network needs: {error}",
+            "run 'modprobe -a vxlan veth nf_tables', or install the distribution's standard kernel",
+        )
+    return passed("kernel", f"Linux {release} supports VXLAN and nftables")
+
+
+def _check_programs() -> Check:
+    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
+    missing = [each for each in PROGRAMS if shutil.which(each, path=path) is None]
+    if not missing:
+        return passed("programs", f"{', '.join(PROGRAMS)} are installed")
+    return failed(
+        "programs",
+        f"{', '.join(missing)} cannot be found",
+        f"apt-get install {' '.join(PROGRAMS[each] for each in missing)}",
+    )
+
+
+def _check_clock() -> Check:
+    buffer = ctypes.create_string_buffer(_TIMEX)  # modes = 0: only read
+    if ctypes.CDLL(None).adjtimex(buffer) != _TIME_ERROR:
+        return passed("clock", "the clock is synchronised")
+    return warning(
+        "clock",
+        "nothing synchronises the clock of this host; nodes refuse certificates if clocks differ by hours",
+        "apt-get install systemd-timesyncd",
+    )
+
+
+def _check_vxlan_users() -> Check:
+    """Look for VXLAN devices of other programs on our port; ours are not in the host's namespace."""
+    with RouteSocket() as netlink:
+        others = [
+            each.name
+            for each in netlink.links()
+            if each.kind == "vxlan" and each.port == VXLAN_PORT
+        ]
+    if not others:
+        return passed("vxlan", f"no other program uses VXLAN on UDP port {VXLAN_PORT}")
+    return warning(
+        "vxlan",
+        f"{', '.join(others)} of another program uses VXLAN on UDP port {VXLAN_PORT}, too",
+        "give that program another port, or create the swarm with --data-path-port",
+    )
+
+
+def _check_ports() -> Check:
+    taken = [
+        f"{kind} {port}"
+        for kind, port in PORTS
+        if port != VXLAN_PORT  # our networks use it also while the daemon does not run
+        and _is_taken(socket.SOCK_STREAM if kind == "TCP" else socket.SOCK_DGRAM, port)
+    ]
+    if not taken:
+        return passed("ports", "the ports of the daemon are free")
+    return failed(
+        "ports",
+        f"another program uses {', '.join(taken)}",
+        "'ss -lptnu' shows which one. If it is a Docker engine in swarm mode, use another host, "
+        "or let the engine join our swarm instead",
+    )
+
+
+def _is_taken(kind: socket.SocketKind, port: int) -> bool:
+    with socket.socket(socket.AF_INET, kind) as sock:
+        if kind == socket.SOCK_STREAM:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            sock.bind(("", port))
+        except OSError as error:
+            return error.errno == errno.EADDRINUSE
+    return False
+
+
+def _check_firewall() -> Iterator[Check]:
+    """Look for a firewall that drops by default and does not mention our ports."""
+    ruleset = _ruleset()
+    closed = [f"{kind} {port}" for kind, port in PORTS if not _mentions(ruleset, port)]
+    if _drops_by_default(ruleset) and closed:
+        yield warning(
+            "firewall",
+            f"the firewall drops packets by default, and no rule mentions {', '.join(closed)}",
+            "open TCP 2377 on managers, and TCP 7946, UDP 7946 and UDP 4789 on all nodes, for the other nodes",
+        )
+    else:
+        yield passed("firewall", "nothing closes the ports of the daemon")
+
+
+def _ruleset() -> list[str]:
+    """Return the lines of all nftables rules; none without root."""
+    try:
+        with Nftables() as nft:
+            return nft.text("list ruleset").splitlines()
+    except HostError:
+        return []
+
+
+def _drops_by_default(ruleset: Iterable[str]) -> bool:
+    return any("hook input" in line and "policy drop" in line for line in ruleset)
+
+
+def _mentions(rules: Iterable[str], port: int) -> bool:
+    return any("dport" in rule and str(port) in rule for rule in rules)

@@ -1,0 +1,138 @@
+"""Asks nodes questions about their part of the network."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from swarm.api import codec
+from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.contract import AGENT_VERSION_LABEL
+from swarm.errors import PreconditionError, SwarmError
+from swarm.facts import ConnectionFacts, Facts, Question
+from swarm.model import Node
+
+TIMEOUT: Final = 15.0
+"""Seconds a node has for an answer. Probing a path that is blocked takes seven."""
+
+NOTHING: Final = Facts()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """What a node has answered.
+
+    Attributes:
+        node_id: of the node.
+        node: its host name.
+        facts: the answer; empty if there is none.
+        error: why there is none.
+        unasked: the node cannot be asked, which does not mean that something is wrong with it.
+    """
+
+    node_id: str
+    node: str
+    facts: Facts = NOTHING
+    error: str = ""
+    unasked: bool = False
+
+    def connections(self, count: int) -> Sequence[ConnectionFacts | None]:
+        """Return the results of a ConnectQuestion with ``count`` targets; None for each if there are none."""
+        found = self.facts.connections
+        return found if len(found) == count else (None,) * count
+
+
+class Nodes:
+    """The nodes that can be asked.
+
+    Attributes:
+        local: id of this node.
+        all: the nodes of the cluster; none if only this node can be asked.
+        limit: why only this node can be asked; empty if all can.
+
+    Raises:
+        PreconditionError: this host is in no cluster.
+    """
+
+    def __init__(self, client: Client) -> None:
+        info = client.info()
+        if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
+            raise PreconditionError("this host is in no cluster: run 'swarm init' or 'swarm join'")
+        self.local = info.node_id
+        self.all: list[Node] = []
+        self.limit = ""
+        self._client = client
+        self._names = {info.node_id: info.hostname}
+        self._engines: set[str] = set()
+        if not info.manager:
+            self.limit = "it is a worker"
+            return
+        try:
+            self.all = client.nodes()
+        except SwarmError as error:
+            self.limit = str(error)
+        hostnames = {
+            node.id: node.description.hostname for node in self.all if node.description is not None
+        }
+        count = Counter(hostnames.values())
+        self._names |= {
+            node_id: name if count[name] == 1 else f"{name}-{node_id[:5]}"
+            for node_id, name in hostnames.items()
+        }
+        self._engines = {node.id for node in self.all if _is_docker_engine(node)}
+
+    def name(self, node_id: str) -> str:
+        """Return a node's host name, with a part of its id if others have the same one.
+
+        Before a node has registered, its name is its id.
+        """
+        return self._names.get(node_id) or node_id
+
+    def is_docker_engine(self, node_id: str) -> bool:
+        return node_id in self._engines
+
+    def ask(self, question: Question, *node_ids: str, timeout: float = TIMEOUT) -> Iterator[Answer]:
+        """Send a question now; return the answers as they arrive.
+
+        Args:
+            question: for all of them.
+            node_ids: of the nodes; all if there are none.
+            timeout: seconds that each node has.
+        """
+        if self.limit:
+            return self._ask_this_node(question, node_ids)
+        request = pb.AskRequest(node_ids=node_ids, question=codec.encode(question), timeout=timeout)
+        return self._read(self._client.diagnostics.Ask(request))
+
+    def _read(self, call: Any) -> Iterator[Answer]:
+        for each in call:
+            yield Answer(
+                node_id=each.node_id,
+                node=self.name(each.node_id),
+                facts=codec.decode(Facts, each.facts),
+                error=each.error,
+                unasked=each.node_id in self._engines,
+            )
+
+    def _ask_this_node(self, question: Question, node_ids: tuple[str, ...]) -> Iterator[Answer]:
+        for node_id in node_ids or (self.local,):
+            answer = Answer(
+                node_id=node_id, node=self.name(node_id), error=self.limit, unasked=True
+            )
+            if node_id == self.local:
+                answer = replace(answer, error="", unasked=False)
+                try:
+                    message = self._client.local.Diagnose(codec.encode(question), timeout=TIMEOUT)
+                    answer = replace(answer, facts=codec.decode(Facts, message))
+                except SwarmError as error:
+                    answer = replace(answer, error=str(error))
+            yield answer
+
+
+def _is_docker_engine(node: Node) -> bool:
+    engine = node.description.engine if node.description is not None else None
+    return engine is not None and AGENT_VERSION_LABEL not in engine.labels

@@ -1,0 +1,90 @@
+"""Prints checks for people and programs."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+import click
+
+from swarmctl.cli.output import natural, printable
+from swarmctl.diagnose.check import Check, Status, first_failure
+from swarmctl.diagnose.connectivity import DESCRIPTIONS, Connectivity, Result
+
+FIRST_CELL: Final = "from / to"
+MAX_FAILURES: Final = 10
+"""Pairs of nodes whose errors are printed."""
+
+_MARKS: Final = {
+    Status.OK: ("✓", "green"),
+    Status.WARNING: ("!", "yellow"),
+    Status.FAILED: ("✗", "red"),
+    Status.UNKNOWN: ("?", "blue"),
+}
+
+
+def print_checks(checks: Iterable[Check], *, fixes: bool) -> None:
+    """Print a line for each check; with ``fixes``, also what to do about those that have a problem."""
+    checks = list(checks)
+    width = max((len(each.name) for each in checks), default=0)
+    for each in checks:
+        click.echo(f"{_mark(each.status)} {printable(each.name):<{width}}  {printable(each.text)}")
+        if fixes and each.fix:
+            print_fix(each, width + 4)
+
+
+def print_trace(hops: Sequence[Check]) -> None:
+    """Print the hops of a path, and what to do about the first that fails, or about all warnings."""
+    print_checks(hops, fixes=False)
+    failure = first_failure(hops)
+    for each in hops:
+        if each is failure or (failure is None and each.fix):
+            click.echo()
+            print_fix(each)
+
+
+def print_fix(check: Check, indent: int = 0) -> None:
+    click.echo(f"{'':<{indent}}{click.style('Fix:', bold=True)} {printable(check.fix)}")
+
+
+def as_json(check: Check) -> dict[str, Any]:
+    return {name.title(): str(value) for name, value in dataclasses.asdict(check).items() if value}
+
+
+def print_connectivity(found: Connectivity) -> None:
+    """Print a matrix of the nodes, a line for each kind of test, and what has failed."""
+    nodes = sorted(found.nodes, key=natural)
+    width = max(map(len, [FIRST_CELL, *nodes]))
+    failures: dict[tuple[str, str], list[Result]] = {}
+    for each in found.results:
+        if each.error:
+            failures.setdefault((each.source, each.target), []).append(each)
+    click.echo(f"{FIRST_CELL:<{width}}  " + "  ".join(map(printable, nodes)))
+    for source in nodes:
+        cells = []
+        for target in nodes:
+            status = Status.FAILED if (source, target) in failures else Status.OK
+            mark = "-" if source == target else _mark(status)
+            cells.append(mark + " " * (len(target) - 1))
+        click.echo(f"{printable(source):<{width}}  " + "  ".join(cells).rstrip())
+    click.echo()
+    for test, description in DESCRIPTIONS.items():
+        results = [each for each in found.results if each.test is test]
+        works = sum(not each.error for each in results)
+        status = Status.OK if works == len(results) else Status.FAILED
+        click.echo(f"{_mark(status)} {works:>4} of {len(results):<4} {description}")
+    for kind, untested in ((Status.FAILED, found.broken), (Status.UNKNOWN, found.skipped)):
+        for node, reason in untested.items():
+            click.echo(f"{_mark(kind)} {printable(node)} was not tested: {printable(reason)}")
+    for (source, target), results in list(failures.items())[:MAX_FAILURES]:
+        tests = ", ".join(f"{each.test} ({printable(each.error)})" for each in results)
+        path = printable(f"{source} to {target or 'the service or outside'}")
+        click.echo(f"{_mark(Status.FAILED)} {path}: {tests}")
+    if len(failures) > MAX_FAILURES:
+        click.echo(f"  and {len(failures) - MAX_FAILURES} more")
+
+
+def _mark(status: Status) -> str:
+    mark, colour = _MARKS[status]
+    return click.style(mark, fg=colour)

@@ -1,0 +1,361 @@
+"""Judges the path between two endpoints on one network by what the nodes along it have answered. Pure.
+
+The first failure is the cause as far as the facts tell; what follows may only be its consequence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from swarm.facts import ConnectionFacts, ListenerFacts, PathFacts, ProbeFacts
+from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
+from swarmctl.diagnose.names import Located, Names
+
+OWN_TABLES: Final = "overswarm-"
+"""Beginning of the names of our nftables tables."""
+
+_PARTS: Final = {
+    "interface": {"interface"},
+    "router": {"router", "route"},
+    "neighbour": {"neighbour"},
+    "forwarding": {"forwarding"},
+}
+"""Parts of the path on one node, with the kinds of differences that concern them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Path:
+    """What is known about the path.
+
+    Attributes:
+        source, target: the endpoints.
+        port: TCP port to reach; 0 for any.
+        errors: why a node has not answered, by host name.
+        unasked: why a node cannot be asked, by host name.
+        there, back: how the nodes of source and target send packets to each other; None if unknown.
+        probe, probe_back: what the tunnels between them carry; None on the same node, or if unknown.
+        ping, full_ping: whether small and full-size packets reach the target from the source.
+        connection: whether the port accepts connections; None without a port.
+        virtual: whether the service's virtual address answers; None without one.
+    """
+
+    source: Located
+    target: Located
+    port: int = 0
+    errors: Mapping[str, str] = field(default_factory=dict)
+    unasked: Mapping[str, str] = field(default_factory=dict)
+    there: PathFacts | None = None
+    back: PathFacts | None = None
+    probe: ProbeFacts | None = None
+    probe_back: ProbeFacts | None = None
+    ping: ConnectionFacts | None = None
+    full_ping: ConnectionFacts | None = None
+    connection: ConnectionFacts | None = None
+    virtual: ConnectionFacts | None = None
+
+    @property
+    def ends(self) -> tuple[str, str]:
+        """The host names of the two nodes."""
+        return self.source.node, self.target.node
+
+
+def judge_path(path: Path) -> Iterator[Check]:
+    """Yield a check for each hop."""
+    source, target = path.source, path.target
+    remote = source.node != target.node
+    yield from _judge_agent(path, source.node)
+    if path.there is not None:
+        yield from _judge_node(source, target, path.there, path.back, remote=remote)
+    if remote:
+        yield from _judge_agent(path, target.node)
+        yield from _judge_tunnel(path)
+    if path.back is not None:
+        for each in _judge_node(target, source, path.back, path.there, remote=remote):
+            if remote or each.name == "interface":  # the router is the same on the same node
+                yield replace(each, name=f"remote {each.name}" if remote else f"other {each.name}")
+    yield _judge_container(path)
+    if path.virtual is not None:
+        yield _judge_virtual_address(path, path.virtual)
+    yield _judge_process(path)
+
+
+def _judge_agent(path: Path, node: str) -> Iterator[Check]:
+    """Yield a check if a node has not answered."""
+    if node in path.unasked:
+        yield unknown("agent", f"{node}: {path.unasked[node]}")
+    elif node in path.errors:
+        yield failed(
+            "agent",
+            f"{node}: {path.errors[node]}",
+            f"on {node}: systemctl start swarm. Containers keep running meanwhile, but learn of no changes",
+            "agent",
+        )
+
+
+# One node
+
+
+def _judge_node(
+    source: Located, target: Located, facts: PathFacts, other: PathFacts | None, *, remote: bool
+) -> Iterator[Check]:
+    """Yield the hops on the node of ``source``, for packets to ``target``."""
+    address = target.endpoint.addresses[0]
+    right = {
+        "interface": f"{source.endpoint.interface} of {source.endpoint.container}, MTU {facts.mtu}",
+        "router": f"of network {source.endpoint.network} on {source.node}",
+        "neighbour": f"{address} has MAC address {facts.mac}",
+        "forwarding": f"{facts.mac} is behind {facts.vtep}",
+    }
+    for part, kinds in _PARTS.items():
+        if part in {"neighbour", "forwarding"} and not remote:
+            continue
+        wrong = [each.text for each in facts.differences if each.kind in kinds]
+        if wrong:
+            yield failed(
+                part,
+                f"on {source.node}, {'; '.join(wrong)}",
+                "another program has changed it. The agent repairs that within 30 seconds; if it comes back, "
+                "find out what else configures the network of this host",
+                part,
+            )
+        elif part == "neighbour" and (text := _stale(source, target, facts)):
+            yield failed(
+                part,
+                text,
+                f"nodes learn this by gossip: open TCP and UDP 7946 between {source.node} and {target.node}",
+                "stale",
+            )
+            return
+        else:
+            yield passed(part, right[part])
+    if remote and facts.encrypted:
+        yield _judge_encryption(source.node, target.node, facts, other)
+
+
+def _stale(source: Located, target: Located, facts: PathFacts) -> str:
+    """Return in which way a node has an outdated idea of an endpoint on another one."""
+    endpoint = target.endpoint
+    if not facts.vtep:
+        return f"{source.node} does not know where {endpoint.addresses[0]} is"
+    if endpoint.remote or (facts.vtep, facts.mac) == (endpoint.vtep, endpoint.mac):
+        return ""
+    return (
+        f"{source.node} sends packets for {endpoint.addresses[0]} to {facts.mac} behind {facts.vtep}, "
+        f"but it is {endpoint.mac} behind {endpoint.vtep}"
+    )
+
+
+def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts | None) -> Check:
+    wrong = [each.text for each in facts.differences if each.kind == "encryption"]
+    if wrong:
+        return failed(
+            "encryption",
+            f"on {node}, {'; '.join(wrong[:3])}",
+            "another program has changed IPsec. The agent repairs that at once; if it comes back, stop that program",
+            "encryption",
+        )
+    sending = {(key.spi, key.fingerprint) for key in facts.keys if key.outbound}
+    accepted = sending
+    if other is not None:
+        accepted = {(key.spi, key.fingerprint) for key in other.keys if not key.outbound}
+    if not sending & accepted:
+        return failed(
+            "encryption",
+            f"{peer} does not have the key with which {node} encrypts"
+            if sending
+            else f"{node} has no key",
+            "the managers distribute the keys: look at 'swarm info' on both nodes, then run 'swarm rotate-keys'",
+            "keys",
+        )
+    return passed("encryption", f"{node} encrypts with a key that {peer} has")
+
+
+# Between the nodes
+
+
+def _judge_tunnel(path: Path) -> Iterator[Check]:
+    """Yield whether packets of all sizes pass between the nodes."""
+    there, back, (source, target) = path.probe, path.probe_back, path.ends
+    if there is None or back is None:
+        yield unknown(
+            "underlay", f"not tested, because one of {source} and {target} cannot be asked"
+        )
+        return
+    if not there.answered or not back.answered:
+        yield _judge_silence(path, there, back)
+        return
+    found = [*judge_probe(source, target, there), *judge_probe(target, source, back)]
+    size = min(there.mtu, back.mtu)
+    yield from found or [
+        passed("underlay", f"packets of up to {size} bytes pass between {source} and {target}")
+    ]
+
+
+def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
+    """Yield what is wrong with packets that arrive in principle.
+
+    It is a failure when it is new. After that the agent has adapted, and everything works.
+    """
+    problem = failed if probe.changed else warning
+    advice = "The agent has adapted to it"
+    if probe.changed:
+        advice += " now: try again, and reopen connections that hang"
+    if probe.mtu < probe.device_mtu:
+        yield problem(
+            "underlay",
+            f"packets above {probe.mtu} bytes from {node} to {peer} get lost, "
+            f"although the interface of {node} allows {probe.device_mtu}",
+            f"{advice}. To repair it, raise the MTU of the network between the hosts, or lower that of "
+            f"their interfaces to {probe.mtu}",
+            "mtu",
+        )
+    if not probe.checksum_offload:
+        yield problem(
+            "underlay",
+            f"the network card of {node} writes wrong checksums into packets inside the tunnel to {peer}",
+            f"{advice}. To repair it, update the driver, or switch the offload off: "
+            "ethtool -K DEVICE tx-checksum-ip-generic off",
+            "checksum",
+        )
+
+
+def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
+    """Return why probes get no answer, by where they have been seen."""
+    ends = path.ends
+    for node, probe in zip(ends, (there, back), strict=True):
+        if any(OWN_TABLES in drop for drop in probe.drops):
+            peer = ends[ends[0] == node]
+            return failed(
+                "underlay",
+                f"{node} accepts packets from members only, and does not know that {peer} is one",
+                f"nodes learn this by gossip: open TCP and UDP 7946 between {node} and {peer}",
+                "stale",
+            )
+        if probe.drops:
+            return failed(
+                "underlay",
+                f"on {node}, {' and '.join(probe.drops)} drops VXLAN packets",
+                f"this rule is not ours. On {node}, accept UDP port 4789 from the other nodes before it",
+                "firewall",
+            )
+    if there.heard and back.heard:
+        return failed(
+            "underlay",
+            f"some packets between {ends[0]} and {ends[1]} get lost",
+            "look for errors in the network between them, for example with 'ping -f -c 10000'",
+            "no-answer",
+        )
+    vteps = back.vtep, there.vtep
+    if back.heard:  # packets from the source do arrive
+        ends, vteps = ends[::-1], vteps[::-1]
+    also = "" if there.heard or back.heard else ", and also not in the other direction"
+    return failed(
+        "underlay",
+        f"VXLAN packets from {ends[0]} do not arrive at {ends[1]}{also}",
+        f"allow UDP port 4789 from {vteps[0]} to {vteps[1]} in the firewall or security group between them",
+        "blocked",
+    )
+
+
+# The target
+
+
+def _judge_container(path: Path) -> Check:
+    name, ping, full = _name(path), path.ping, path.full_ping
+    if ping is None or full is None:
+        return unknown("container", f"{name}: not tested")
+    if ping.error:
+        fix = (
+            "a firewall rule in one of the containers drops them: look at 'nft list ruleset' there"
+        )
+        if path.there is not None and path.there.encrypted:
+            fix = f"a firewall between the hosts drops ESP, IP protocol 50: allow it. Or {fix}"
+        return failed(
+            "container",
+            f"{name} does not answer ICMP echo requests ({ping.error})",
+            f"if everything above works, {fix}",
+            "no-answer",
+        )
+    if full.error:
+        return failed(
+            "container",
+            f"{name} answers small packets, but not full-size ones ({full.error})",
+            "compare the MTU of the interfaces in both containers with 'ip link'",
+            "mtu",
+        )
+    return passed(
+        "container", f"{name} answers small and full-size packets within {full.milliseconds:.0f} ms"
+    )
+
+
+def _judge_virtual_address(path: Path, virtual: ConnectionFacts) -> Check:
+    endpoint = path.target.endpoint
+    what = f"{' and '.join(endpoint.virtual_ips)}, the virtual address of {endpoint.service},"
+    if not virtual.error:
+        return passed("service", f"{what} answers")
+    return failed(
+        "service",
+        f"{what} does not answer ({virtual.error})",
+        f"the agent of {path.source.node} restores its rules within a minute; if this persists, send a bug report",
+        "virtual-address",
+    )
+
+
+def _judge_process(path: Path) -> Check:
+    name, port, listeners = _name(path), path.port, path.target.endpoint.listeners
+    if path.connection is not None and not path.connection.error:
+        process = next((each.process for each in listeners if each.port == port), "")
+        return passed("process", f"{process or name} accepts connections to port {port}")
+    if path.target.endpoint.remote:
+        return unknown("process", f"{name}: its node cannot be asked")
+    if not port and listeners:
+        return passed("process", f"{name} listens on {_ports(listeners)}")
+    found = [each for each in listeners if each.port == port and each.protocol == "tcp"]
+    if not found:
+        text = f"no process in {name} listens on " + (f"TCP port {port}" if port else "any port")
+        return Check(
+            name="process",
+            status=Status.FAILED if port else Status.WARNING,
+            text=f"{text}, only on {_ports(listeners)}" if listeners else text,
+            fault="not-listening",
+            fix=f"start the server: the container's log on {path.target.node} may say why it does not run",
+        )
+    if all(each.address.startswith("127.") or each.address == "::1" for each in found):
+        return failed(
+            "process",
+            f"{found[0].process or name} listens on {found[0].address} only, which nobody else can reach",
+            "configure it to listen on 0.0.0.0",
+            "not-listening",
+        )
+    error = "not tested" if path.connection is None else path.connection.error
+    return failed(
+        "process",
+        f"port {port} of {name} does not accept connections ({error})",
+        "a firewall rule in the container may reject them, or the server is overloaded",
+        "no-answer",
+    )
+
+
+def _name(path: Path) -> str:
+    return path.target.endpoint.container or path.target.endpoint.addresses[0]
+
+
+def _ports(listeners: Sequence[ListenerFacts]) -> str:
+    ports = sorted({(each.port, each.protocol) for each in listeners})
+    return ", ".join(f"{port}/{protocol}" for port, protocol in ports[:10])
+
+
+def judge_outside(names: Names, tried: ConnectionFacts) -> Check:
+    """Return whether a container reaches an address outside the cluster's networks."""
+    address = ", ".join(tried.addresses) or names.target
+    if not tried.error:
+        return passed("outside", f"{address}, outside the cluster's networks, answers")
+    return failed(
+        "outside",
+        f"{address} is outside the cluster's networks and does not answer ({tried.error})",
+        f"check that the host {names.sources[0].node} reaches it, and that the container has a network that "
+        "is not internal",
+        "outside",
+    )

@@ -1,0 +1,253 @@
+"""Follows the path from one container to another: asks the nodes along it, and judges their answers."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from swarm.client import Client
+from swarm.facts import (
+    ConnectionFacts,
+    ConnectQuestion,
+    EndpointFacts,
+    Facts,
+    FindQuestion,
+    PathQuestion,
+    ProbeFacts,
+    ProbeQuestion,
+    Question,
+    Target,
+)
+from swarmctl.diagnose.check import Check, first_failure
+from swarmctl.diagnose.names import Located, Names, judge_source, judge_target
+from swarmctl.diagnose.nodes import Answer, Nodes
+from swarmctl.diagnose.path import Path, judge_outside, judge_path
+
+MAX_TASKS: Final = 16
+"""Tasks of a service to which the path is followed, until one cannot be reached."""
+
+SHORT_ID: Final = 12
+"""Digits of a container's id that are also a name of it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trace:
+    """The result: a check for each hop, in order."""
+
+    source: str
+    target: str
+    port: int = 0
+    hops: tuple[Check, ...]
+
+    @property
+    def failure(self) -> Check | None:
+        """The first hop that does not work."""
+        return first_failure(self.hops)
+
+
+def trace(
+    client: Client,
+    source: str,
+    target: str,
+    port: int = 0,
+    *,
+    progress: Callable[[str], None] = lambda _: None,
+) -> Trace:
+    """Follow the path from a container to a container, service, name or address.
+
+    Args:
+        client: of this host's daemon. On a worker, only this node is asked.
+        source: name, id or address of a container.
+        target: the same, or that of a service, or anything outside.
+        port: TCP port that must accept connections; 0 for none.
+        progress: called with a description before each step.
+    """
+    progress(f"Looking for {source} and {target}")
+    nodes = Nodes(client)
+    names = _find(client, nodes, source, target)
+    hops = [judge_source(names)]
+    if first_failure(hops) is None:
+        names = replace(names, resolved=_resolve(nodes, names))
+        if not names.targets and names.resolved and names.resolved.addresses:
+            # Another form of a container's name, such as NAME.NETWORK, or a name outside
+            found = _find(client, nodes, source, names.resolved.addresses[0])
+            names = found if found.targets else names
+        if not names.targets and _is_outside(names):
+            hops.append(_try_outside(nodes, names, port))
+        else:
+            hops.append(judge_target(names))
+            if first_failure(hops) is None:
+                hops += _follow(nodes, names, port, progress)
+    return Trace(source=source, target=target, port=port, hops=tuple(hops))
+
+
+# Names
+
+
+def _find(client: Client, nodes: Nodes, source: str, target: str) -> Names:
+    question = Question(find=FindQuestion(references=(source, target)))
+    answers = list(nodes.ask(question))
+    found = _locate(nodes, answers)
+    services: Iterable[str] = ()
+    attachable = {}
+    if not nodes.limit:
+        services = (each.spec.annotations.name for each in client.services())
+        attachable = {each.id: each.spec.attachable for each in client.networks()}
+    return Names(
+        source=source,
+        target=target,
+        sources=[each for each in found if each.endpoint.reference == source],
+        targets=[each for each in found if each.endpoint.reference == target],
+        silent={each.node: each.error for each in answers if each.error and not each.unasked},
+        limit=nodes.limit,
+        attachable=attachable,
+        services=frozenset(services),
+    )
+
+
+def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
+    """Return all endpoints; what gossip says about one counts only if its own node has not answered."""
+    own: dict[tuple[str, str], Located] = {}
+    rumoured: dict[tuple[str, str], Located] = {}
+    hosts = {node.status.addr: node.id for node in nodes.all}
+    for answer in answers:
+        for endpoint in filter(_is_usable, answer.facts.endpoints):
+            key = endpoint.reference, endpoint.endpoint_id or endpoint.container_id
+            if endpoint.remote:
+                node_id = hosts.get(endpoint.vtep, "")
+                name = nodes.name(node_id) if node_id else endpoint.vtep
+                rumoured[key] = Located(node=name, node_id=node_id, endpoint=endpoint)
+            else:
+                own[key] = Located(node=answer.node, node_id=answer.node_id, endpoint=endpoint)
+    answered = {answer.node_id for answer in answers if not answer.error}
+    return [
+        *own.values(),
+        *(
+            each
+            for key, each in rumoured.items()
+            if key not in own and each.node_id not in answered
+        ),
+    ]
+
+
+def _is_usable(endpoint: EndpointFacts) -> bool:
+    """Tell whether other nodes can be asked about an endpoint: any node can answer anything."""
+    addresses = [*endpoint.addresses, *endpoint.virtual_ips]
+    if endpoint.endpoint_id:
+        addresses.append(endpoint.vtep)
+    return bool(endpoint.addresses or not endpoint.endpoint_id) and all(map(_is_address, addresses))
+
+
+def _resolve(nodes: Nodes, names: Names) -> ConnectionFacts | None:
+    """Return how the source resolves the target; None if that is no name."""
+    target = names.target
+    if _is_address(target) or any(
+        len(target) != SHORT_ID and each.endpoint.container_id.startswith(target)
+        for each in names.targets
+    ):
+        return None
+    return _ask_source(nodes, names.sources[0], Target(protocol="dns", host=target))[0]
+
+
+def _is_address(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _is_outside(names: Names) -> bool:
+    return _is_address(names.target) or bool(names.resolved and names.resolved.addresses)
+
+
+def _try_outside(nodes: Nodes, names: Names, port: int) -> Check:
+    target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
+    (result,) = _ask_source(nodes, names.sources[0], target)
+    return judge_outside(names, result or ConnectionFacts(error="not tested"))
+
+
+# The path
+
+
+def _follow(
+    nodes: Nodes, names: Names, port: int, progress: Callable[[str], None]
+) -> tuple[Check, ...]:
+    """Return the hops to the first target that cannot be reached, or to the first one if all can."""
+    source = names.pairs[0][0]
+    first: tuple[Check, ...] = ()
+    for start, target in [pair for pair in names.pairs if pair[0] == source][:MAX_TASKS]:
+        progress(f"Testing the path from {start.node} to {target.node}")
+        hops = tuple(judge_path(_collect(nodes, start, target, port)))
+        first = first or hops
+        if first_failure(hops) is not None:
+            return hops
+    return first
+
+
+def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
+    """Ask both nodes, all questions at the same time."""
+    one, other = source.endpoint, target.endpoint
+    address = other.addresses[0]
+    targets = [
+        Target(protocol="icmp", host=address),
+        Target(protocol="icmp", host=address, full_size=True),
+        *(Target(protocol="icmp", host=vip) for vip in other.virtual_ips[:1]),
+        *([Target(protocol="tcp", host=address, port=port)] if port else []),
+    ]
+    questions = [
+        (source, Question(path=PathQuestion(endpoint_id=one.endpoint_id, address=address))),
+        (
+            source,
+            Question(connect=ConnectQuestion(endpoint_id=one.endpoint_id, targets=tuple(targets))),
+        ),
+        (
+            target,
+            Question(path=PathQuestion(endpoint_id=other.endpoint_id, address=one.addresses[0])),
+        ),
+    ]
+    if source.node != target.node:
+        questions += [
+            (source, Question(probe=ProbeQuestion(vteps=(other.vtep,)))),
+            (target, Question(probe=ProbeQuestion(vteps=(one.vtep,)))),
+        ]
+    calls = [_ask(nodes, located, question) for located, question in questions]
+    answers = [answer for call in calls for answer in call]
+    there, _, back, *probes = [answer.facts for answer in answers]
+    results = answers[1].connections(len(targets))
+    return Path(
+        source=source,
+        target=target,
+        port=port,
+        errors={each.node: each.error for each in answers if each.error and not each.unasked},
+        unasked={each.node: each.error for each in answers if each.unasked},
+        there=there.path,
+        back=back.path,
+        probe=_first_probe(probes[:1]),
+        probe_back=_first_probe(probes[1:]),
+        ping=results[0],
+        full_ping=results[1],
+        virtual=results[2] if other.virtual_ips else None,
+        connection=results[-1] if port else None,
+    )
+
+
+def _ask(nodes: Nodes, located: Located, question: Question) -> Iterator[Answer]:
+    if located.node_id:
+        return nodes.ask(question, located.node_id)
+    error = f"this node cannot ask it: {nodes.limit}" if nodes.limit else "its node is not known"
+    return iter([Answer(node_id="", node=located.node, error=error, unasked=True)])
+
+
+def _ask_source(
+    nodes: Nodes, source: Located, *targets: Target
+) -> Sequence[ConnectionFacts | None]:
+    question = ConnectQuestion(endpoint_id=source.endpoint.endpoint_id, targets=targets)
+    (answer,) = _ask(nodes, source, Question(connect=question))
+    return answer.connections(len(targets))
+
+
+def _first_probe(facts: list[Facts]) -> ProbeFacts | None:
+    return next((each.probes[0] for each in facts if each.probes), None)

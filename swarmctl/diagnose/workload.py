@@ -1,0 +1,241 @@
+"""The containers of ``swarm connectivity``: one on each node, on a network of their own, as a service."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from google.protobuf import any_pb2
+
+from swarm.api import codec
+from swarm.api.docker.swarmkit import control_pb2, types_pb2
+from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.client import Client
+from swarm.contract import PROCESS_KIND, SCHEDULER_LABEL
+from swarm.errors import NotFoundError, SwarmError
+from swarm.facts import EndpointFacts, FindQuestion, Question
+from swarm.model import (
+    Annotations,
+    EndpointSpec,
+    GenericRuntimeSpec,
+    NetworkAttachmentConfig,
+    NetworkSpec,
+    NodeState,
+    PortConfig,
+    PortProtocol,
+    Service,
+    ServiceSpec,
+    Task,
+    TaskSpec,
+    TaskState,
+)
+from swarmctl.diagnose import echo
+from swarmctl.diagnose.nodes import Nodes
+
+NAME: Final = "swarm-connectivity"
+"""Prefix of the names of the service and its network."""
+
+LABEL: Final = "overswarm.connectivity"
+START_TIMEOUT: Final = 60.0
+REMOVE_TIMEOUT: Final = 60.0
+POLL: Final = 0.3
+MAX_AGE: Final = 600.0
+"""Seconds after which a service of this kind is a leftover of a command that was killed."""
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """The running containers.
+
+    Attributes:
+        service: its name.
+        port: published port.
+        endpoints: of the containers, by node id.
+        errors: why there is no container on a node, by node id.
+    """
+
+    service: str
+    port: int
+    endpoints: dict[str, EndpointFacts]
+    errors: dict[str, str]
+
+
+@contextlib.contextmanager
+def workload(
+    client: Client,
+    nodes: Nodes,
+    node_ids: Sequence[str],
+    progress: Callable[[str], None],
+    warn: Callable[[str], None],
+) -> Iterator[Workload]:
+    """Run a container on each node; remove everything at the end, also after a signal."""
+
+    def remove(name: str) -> None:
+        for node_id in _remove(client, name):
+            warn(
+                f"a test container may still run on {nodes.name(node_id)}; "
+                "the node removes it when it reaches a manager again"
+            )
+
+    with _signals_raise():
+        for service in client.services():
+            if _is_leftover(service):
+                progress(f"Removing {service.spec.annotations.name}, which an earlier command left")
+                remove(service.spec.annotations.name)
+        name = f"{NAME}-{secrets.token_hex(3)}"
+        try:
+            progress(f"Starting a container on each of {len(node_ids)} nodes")
+            service = _create(client, name)
+            _place(client, service, {node_id: nodes.name(node_id) for node_id in node_ids})
+            errors = _wait_until_running(client, service)
+            yield Workload(
+                service=name,
+                port=service.endpoint.ports[0].published_port if service.endpoint else 0,
+                endpoints=_find_endpoints(nodes, name),
+                errors=errors,
+            )
+        finally:
+            with _signals_ignored():
+                progress("Removing the containers")
+                remove(name)
+
+
+def _is_leftover(service: Service) -> bool:
+    age = time.time() - (service.meta.created_at or 0) / 1e9
+    return LABEL in service.spec.annotations.labels and age > MAX_AGE
+
+
+def _create(client: Client, name: str) -> Service:
+    labels = {LABEL: "", SCHEDULER_LABEL: NAME, "overswarm.grace": "0"}
+    annotations = Annotations(name=name, labels=labels)
+    network = client.control.CreateNetwork(
+        control_pb2.CreateNetworkRequest(spec=codec.encode(NetworkSpec(annotations=annotations)))
+    ).network
+    program = scheduler_pb2.Process(argv=["python3", "-c", Path(echo.__file__).read_text()])
+    payload = any_pb2.Any()
+    payload.Pack(program)
+    port = PortConfig(protocol=PortProtocol.TCP, target_port=echo.PORT)
+    spec = ServiceSpec(
+        annotations=annotations,
+        task=TaskSpec(
+            generic=GenericRuntimeSpec(
+                kind=PROCESS_KIND, payload=payload.SerializeToString(deterministic=True)
+            ),
+            networks=(NetworkAttachmentConfig(target=network.id),),
+        ),
+        global_=b"",
+        endpoint=EndpointSpec(ports=(port,)),
+    )
+    request = control_pb2.CreateServiceRequest(spec=codec.encode(spec))
+    return codec.decode(Service, client.control.CreateService(request).service)
+
+
+def _place(client: Client, service: Service, hosts: Mapping[str, str]) -> None:
+    """Create the tasks on nodes, which have these host names. The built-in scheduler may be off."""
+    placements = [
+        scheduler_pb2.TaskPlacement(
+            node_id=node_id,
+            service_id=service.id,
+            annotations=types_pb2.Annotations(name=f"{service.spec.annotations.name}.{name}"),
+        )
+        for node_id, name in hosts.items()
+    ]
+    request = scheduler_pb2.CreateTasksRequest(placements=placements, atomic=True)
+    for result in client.scheduler.CreateTasks(request).results:
+        if result.HasField("refused") and result.refused.message:
+            raise SwarmError(f"{result.refused.message}: {result.refused.help}")
+
+
+def _wait_until_running(client: Client, service: Service) -> dict[str, str]:
+    """Wait until all tasks run or have failed; return the errors by node id."""
+    deadline = time.monotonic() + START_TIMEOUT
+    while True:
+        tasks = client.tasks(service_ids=[service.id])
+        if all(each.status.state >= TaskState.RUNNING for each in tasks):
+            return {each.node_id: _error(each) for each in tasks if _error(each)}
+        if time.monotonic() > deadline:
+            return {
+                each.node_id: _error(each) or f"its container is {each.status.state.name.lower()}"
+                for each in tasks
+                if each.status.state is not TaskState.RUNNING
+            }
+        time.sleep(POLL)
+
+
+def _error(task: Task) -> str:
+    if task.status.state is TaskState.RUNNING:
+        return ""
+    return task.status.err or (
+        "" if task.status.state < TaskState.RUNNING else "the container has ended"
+    )
+
+
+def _find_endpoints(nodes: Nodes, name: str) -> dict[str, EndpointFacts]:
+    """Return the endpoints on the service's own network by node id."""
+    question = Question(find=FindQuestion(references=(name,)))
+    return {
+        answer.node_id: endpoint
+        for answer in nodes.ask(question)
+        for endpoint in answer.facts.endpoints
+        if endpoint.network == name and not endpoint.remote
+    }
+
+
+def _remove(client: Client, name: str) -> list[str]:
+    """Remove service and network, whichever exist, and wait until the containers have ended.
+
+    Return the ids of the nodes that have not confirmed that.
+    """
+    services = [each for each in client.services() if each.spec.annotations.name == name]
+    for service in services:
+        with contextlib.suppress(NotFoundError):
+            client.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=service.id))
+    for network in client.networks():
+        if network.spec.annotations.name == name:
+            with contextlib.suppress(NotFoundError):
+                client.control.RemoveNetwork(
+                    control_pb2.RemoveNetworkRequest(network_id=network.id)
+                )
+    deadline = time.monotonic() + REMOVE_TIMEOUT
+    while services and (tasks := client.tasks(service_ids=[each.id for each in services])):
+        waiting = {task.node_id for task in tasks}
+        down = {node.id for node in client.nodes() if node.status.state is NodeState.DOWN}
+        if waiting <= down or time.monotonic() > deadline:
+            return sorted(waiting)
+        time.sleep(POLL)
+    return []
+
+
+@contextlib.contextmanager
+def _signals_raise() -> Iterator[None]:
+    """Have signals end the command with an exception, so that it cleans up."""
+
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with _handler(interrupt):
+        yield
+
+
+@contextlib.contextmanager
+def _signals_ignored() -> Iterator[None]:
+    with _handler(signal.SIG_IGN):
+        yield
+
+
+@contextlib.contextmanager
+def _handler(handler: Callable[..., None] | signal.Handlers) -> Iterator[None]:
+    previous = [(number, signal.signal(number, handler)) for number in _SIGNALS]
+    try:
+        yield
+    finally:
+        for number, before in previous:
+            signal.signal(number, before)

@@ -1,0 +1,53 @@
+"""What clients with a read-only certificate may ask.
+
+The list names everything that they may read. All other requests are refused, also those that a later version of Docker's
+API may add. Some are missing although they only read: they would show join tokens, keys or files of containers.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from swarmctl.engineapi.errors import RefusedError
+
+_PATHS: Final = """
+    /_ping /version /info /events /system/df
+    /nodes /nodes/NAME /services /services/NAME /services/NAME/logs /tasks /tasks/NAME /tasks/NAME/logs
+    /secrets /secrets/NAME /configs /configs/NAME /networks /networks/NAME /volumes /volumes/NAME
+    /containers/json /containers/NAME/json /containers/NAME/logs /containers/NAME/stats
+    /images/json /images/IMAGE/json /images/IMAGE/history
+    /ui/ /ui/NAME
+"""
+_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
+_READABLE: Final = re.compile(
+    r"(?:/v\d{1,3}\.\d{1,3})?(?:"
+    + "|".join(_PATHS.split()).replace("IMAGE", f"{_NAME}(?:[/:@]{_NAME})*").replace("NAME", _NAME)
+    + ")",
+    re.ASCII,
+)
+_QUERY: Final = re.compile(r"[!-~]*", re.ASCII)
+
+
+def reading_request(line: str) -> bytes:
+    """Return the request to make for a reader that has sent this first line.
+
+    It is new, because a reader's own headers and body could carry a second request past this check.
+
+    Raises:
+        RefusedError: it is not one that readers may make.
+    """
+    words = line.split(" ")
+    if len(words) != 3:
+        raise RefusedError(400, "malformed request line")
+    method, target, _ = words
+    path, _, query = target.partition("?")
+    if (
+        method not in {"GET", "HEAD"}
+        or not _READABLE.fullmatch(path)
+        or not _QUERY.fullmatch(query)
+    ):
+        raise RefusedError(
+            403, "this needs full access, which read-only certificates and browsers do not have"
+        )
+    return f"{method} {target} HTTP/1.1\r\nHost: swarm\r\nConnection: close\r\n\r\n".encode()

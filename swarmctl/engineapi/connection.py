@@ -1,0 +1,197 @@
+"""A client's connection, which carries one request.
+
+The head of the request decides who answers it: our handlers, or the host's engine. In the second case, both connections
+are joined and bytes pass unchanged in both directions, so that uploads, streams and terminals need no code here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Callable
+from typing import Any, Final
+from urllib.parse import unquote
+
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.host import NO_ENGINE, HostEngine, split
+from swarmctl.engineapi.request import COMMON_HEADERS
+from swarmctl.engineapi.routes import find_handler
+
+MAX_HEAD: Final = 64 << 10
+"""Largest request line with headers, in bytes; passwords for several registries fit."""
+
+HEAD_SECONDS: Final = 30.0
+"""How long a client may take to send them."""
+
+_CONNECTION: Final = re.compile(rb"\r\nconnection:[^\r]*", re.IGNORECASE)
+
+
+class Connection(asyncio.Protocol):
+    """Reads the head of the request.
+
+    Args:
+        engine: answers what we do not.
+        handler: creates the protocol that parses a request for our handlers.
+        spawn: starts a task that the server owns.
+        connected: is called with the transport.
+    """
+
+    def __init__(
+        self,
+        engine: HostEngine,
+        handler: Callable[[], asyncio.Protocol],
+        spawn: Callable[[Any], object],
+        connected: Callable[[asyncio.BaseTransport], None],
+    ) -> None:
+        self._engine = engine
+        self._handler = handler
+        self._spawn = spawn
+        self._connected = connected
+        self._received = bytearray()
+        self._transport: Any = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+        self._connected(transport)
+        self._timer = asyncio.get_running_loop().call_later(HEAD_SECONDS, transport.close)
+
+    def connection_lost(self, _: Exception | None) -> None:
+        self._stop_timer()
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        end = self._received.find(b"\r\n\r\n")
+        if (len(self._received) if end < 0 else end) > MAX_HEAD:
+            self._refuse(RefusedError(431, "the headers of the request are too large"))
+            return
+        if end < 0:
+            return
+        self._stop_timer()
+        words = bytes(self._received[:end]).partition(b"\r\n")[0].decode("latin-1").split(" ")
+        if len(words) != 3:
+            self._refuse(RefusedError(400, "malformed request line"))
+            return
+        method, target, _ = words
+        try:
+            # The engine decodes the path, too, and must not join the swarm beside our daemon.
+            version, path = split(unquote(target.partition("?")[0]))
+        except RefusedError as error:
+            self._refuse(error)
+            return
+        if find_handler(method, path) is not None:
+            protocol = self._handler()
+            self._transport.set_protocol(protocol)
+            protocol.connection_made(self._transport)
+            protocol.data_received(bytes(self._received))
+            return
+        self._transport.pause_reading()
+        self._spawn(self._join_engine(version, end))
+
+    async def _join_engine(self, version: tuple[int, int], end: int) -> None:
+        """Send the request to the engine, and join both connections."""
+        socket = self._engine.find()
+        head, body = bytes(self._received[:end]), bytes(self._received[end:])
+        line, _, headers = head.partition(b"\r\n")
+        method, target, protocol = line.split(b" ", 2)
+        translated = (await self._engine.translate(version)).encode()
+        target = re.sub(rb"^(/v[\d.]+)?/", b"/v" + translated + b"/", target, count=1)
+        headers = b"\r\n" + headers
+        if b"upgrade" not in b"".join(_CONNECTION.findall(headers)).lower():
+            headers = _CONNECTION.sub(b"", headers) + b"\r\nConnection: close"
+        client, engine = Side(self._transport, half_open=True), Side(None, half_open=False)
+        if socket is None:
+            self._refuse(RefusedError(503, NO_ENGINE))
+            return
+        try:
+            await asyncio.get_running_loop().create_unix_connection(lambda: engine, str(socket))
+        except OSError as error:
+            self._refuse(RefusedError(503, f"cannot connect to {socket}: {error.strerror}"))
+            return
+        client.other, engine.other = engine, client
+        engine.write(b" ".join((method, target, protocol)) + headers + body)
+        self._transport.set_protocol(client)
+        if self._transport.is_closing():
+            engine.close()
+        else:
+            self._transport.resume_reading()
+
+    def _refuse(self, error: RefusedError) -> None:
+        self._transport.write(response_to(error))
+        self._transport.close()
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def response_to(error: RefusedError) -> bytes:
+    """Return the response that refuses a request."""
+    body = json.dumps(error.body).encode()
+    headers = {
+        **COMMON_HEADERS,
+        "Content-Type": "application/json",
+        "Content-Length": str(len(body)),
+        "Connection": "close",
+    }
+    lines = [f"HTTP/1.1 {error.code} Refused", *(f"{k}: {v}" for k, v in headers.items())]
+    return "\r\n".join(lines).encode() + b"\r\n\r\n" + body
+
+
+class Side(asyncio.Protocol):
+    """One of two joined connections: it sends to the other what it receives.
+
+    Args:
+        transport: None until the connection is made.
+        half_open: whether the other direction stays open when this side has sent everything.
+    """
+
+    def __init__(self, transport: Any, *, half_open: bool) -> None:
+        self.other: Side | None = None
+        self._transport = transport
+        self._half_open = half_open
+
+    def write(self, data: bytes) -> None:
+        self._transport.write(data)
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.close()  # after everything is written
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        if self.other is not None:
+            self.other.write(data)
+
+    def eof_received(self) -> bool:
+        if self._half_open and self.other is not None:
+            self.other.end()
+        return self._half_open
+
+    def end(self) -> None:
+        """Tell the peer that nothing more will come."""
+        if not self._transport.is_closing() and self._transport.can_write_eof():
+            self._transport.write_eof()
+
+    def connection_lost(self, _: Exception | None) -> None:
+        if self.other is not None:
+            self.other.close()
+
+    def pause_writing(self) -> None:
+        if self.other is not None:
+            self.other.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self.other is not None:
+            self.other.resume_reading()
+
+    def pause_reading(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.resume_reading()

@@ -1,0 +1,162 @@
+"""``/containers``: the engine creates and describes containers, but it knows the networks of the swarm under other ids.
+
+Engines before version 25 connect a new container to one network only, and clients that we tell a later version rely on more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import quote
+
+from aiohttp import web
+
+from swarm.docker.convert import Json, fields
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.networks import ENGINE_DRIVER, find_network, swarm_id, swarm_networks
+from swarmctl.engineapi.request import Call
+
+NETWORK_SECONDS: Final = 5.0
+"""How long to wait for a new network. The agent of each host creates it in the engine, which takes a moment."""
+
+SEVERAL_NETWORKS: Final = (1, 44)
+"""The version of the API since when an engine connects a new container to several networks."""
+
+_PAUSE: Final = 0.1
+_MODES: Final = frozenset({"", "default", "bridge", "host", "none"})
+
+
+async def create(call: Call) -> web.Response:
+    body = await call.body()
+    names = {name for name in _networks(body) if name not in _MODES and ":" not in name}
+    missing = [name for name in names if not await _is_known(call, name)]
+    if missing:
+        known = await _names_by_id(call, missing)
+        _rename_networks(body, known)
+        await _wait_for_networks(call, [known.get(text, text) for text in missing])
+    if (await call.engine.facts()).newest >= SEVERAL_NETWORKS:
+        return await call.ask_engine(body)
+    others = _take_others(body)
+    answer = await call.ask_engine(body)
+    if answer.status == 201 and others:
+        container_id = str(json.loads(answer.body)["Id"])  # type: ignore[arg-type]  # these are bytes
+        for name, endpoint in others.items():
+            request = {"Container": container_id, "EndpointConfig": endpoint}
+            path = f"/networks/{quote(name, safe='')}/connect"
+            status, kind, data = await call.engine.forward("POST", path, request)
+            if status >= 400:
+                await call.engine.forward("DELETE", f"/containers/{container_id}?force=1", None)
+                return web.Response(status=status, body=data, headers={"Content-Type": kind})
+    return answer
+
+
+async def describe(call: Call) -> web.Response:
+    """Answer one or all containers, with the ids that their networks have in ``/networks``.
+
+    Docker Compose creates a container anew if they differ.
+    """
+    answer = await call.ask_engine()
+    if answer.status != 200:
+        return answer
+    found = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+    endpoints = [
+        endpoint
+        for container in (found if isinstance(found, list) else [found])
+        for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values()
+        if endpoint[
+            "NetworkID"
+        ]  # Podman leaves out the settings, and Docker the ids of unused networks
+    ]
+    engine = call.engine
+    if any(each["NetworkID"] not in engine.network_ids for each in endpoints):
+        engine.network_ids = {
+            each["Id"]: swarm_id(each) if each["Driver"] == ENGINE_DRIVER else each["Id"]
+            for each in await engine.get("/networks") or ()
+        }
+    for endpoint in endpoints:
+        endpoint["NetworkID"] = engine.network_ids.get(endpoint["NetworkID"], endpoint["NetworkID"])
+    answer.body = json.dumps(found, separators=(",", ":")).encode() + b"\n"
+    return answer
+
+
+def _take_others(body: Json) -> Json:
+    """Remove from a request all endpoints except the first; return them by the name of their network."""
+    values = fields(body)
+    endpoints = fields(values.get("networkingconfig"), "NetworkingConfig").get("endpointsconfig")
+    if not endpoints or not isinstance(endpoints, dict):
+        return {}
+    mode = str(fields(values.get("hostconfig"), "HostConfig").get("networkmode"))
+    first = mode if mode in endpoints else next(iter(endpoints))
+    if mac := fields(endpoints[first]).get("macaddress"):
+        body["MacAddress"] = mac  # where those engines look for it
+    others = {name: endpoint for name, endpoint in endpoints.items() if name != first}
+    for name in others:
+        del endpoints[name]
+    return others
+
+
+def _networks(body: Json) -> Iterator[str]:
+    """Yield the networks that a container is to be connected to."""
+    values = fields(body)
+    yield str(fields(values.get("hostconfig"), "HostConfig").get("networkmode") or "")
+    networking = fields(values.get("networkingconfig"), "NetworkingConfig")
+    endpoints = networking.get("endpointsconfig") or {}
+    fields(endpoints, "EndpointsConfig")  # checks the type
+    yield from endpoints
+
+
+async def _names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
+    """Return the names of networks that a client has named by the beginning of their ids in the swarm."""
+    filters = json.dumps({"driver": [ENGINE_DRIVER]})
+    names = {
+        swarm_id(each): each["Name"]
+        for each in await call.engine.get("/networks", filters=filters) or ()
+    }
+    names |= {each.id: each.spec.annotations.name for each in await swarm_networks(call)}
+    found = {text: {names[key] for key in names if key.startswith(text)} for text in texts}
+    return {
+        text: matches.pop()
+        for text, matches in found.items()
+        if len(matches) == 1 and text not in names.values()  # a name comes first
+    }
+
+
+def _rename_networks(body: Json, names: dict[str, str]) -> None:
+    """Replace ids by names, because the engine has other ids for these networks."""
+    for part in body.values():
+        for key, value in part.items() if isinstance(part, dict) else ():
+            if key.lower() == "networkmode":
+                part[key] = names.get(value, value)
+            elif key.lower() == "endpointsconfig" and value:
+                part[key] = {names.get(each, each): value[each] for each in value}
+
+
+async def _is_known(call: Call, name: str) -> bool:
+    status, _, _ = await call.engine.forward("GET", f"/networks/{quote(name, safe='')}", None)
+    return status != 404
+
+
+async def _wait_for_networks(call: Call, names: list[str]) -> None:
+    """Wait until the engine knows networks, unless the swarm has no such network.
+
+    Raises:
+        RefusedError: only services may use a network.
+    """
+    if (await call.daemon.info()).manager:
+        networks = await swarm_networks(call)
+        for name in names:
+            found = find_network(networks, name)
+            if found is None:
+                return  # the engine refuses to start it; after a 404 here, clients would pull the image
+            if not found.spec.attachable:
+                raise RefusedError(
+                    403,
+                    f"Could not attach to network {name}: rpc error: code = PermissionDenied desc ="
+                    f" network {name} not manually attachable",
+                )
+    deadline = asyncio.get_running_loop().time() + NETWORK_SECONDS
+    for name in names:
+        while not await _is_known(call, name) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110  # the engine has no event for it
+            await asyncio.sleep(_PAUSE)

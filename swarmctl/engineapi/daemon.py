@@ -1,0 +1,119 @@
+"""Calls of the daemon's local API, and through it of the managers."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import grpc
+import grpc.aio
+
+from swarm.api.docker.swarmkit import control_pb2 as pb
+from swarm.api.docker.swarmkit import objects_pb2
+from swarm.api.docker.swarmkit.ca_pb2_grpc import CAStub
+from swarm.api.docker.swarmkit.control_pb2_grpc import ControlStub
+from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogsStub
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
+from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
+from swarm.contract import MAX_MESSAGE
+from swarmctl.engineapi.errors import (
+    RefusedError,
+    manager_refusal,
+    not_found,
+    refusal,
+)
+
+CALL_TIMEOUT: Final = 30.0
+JOIN_TIMEOUT: Final = 120.0
+"""For calls that start or stop a manager."""
+
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", MAX_MESSAGE),
+    ("grpc.max_send_message_length", MAX_MESSAGE),
+    ("grpc.enable_http_proxy", 0),
+    # Reconnect quickly to a restarted daemon.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 500),
+)
+
+
+class Daemon:
+    """The daemon behind ``path``. All methods raise RefusedError."""
+
+    def __init__(self, path: Path) -> None:
+        self._channel = grpc.aio.insecure_channel(f"unix:{path}", options=_OPTIONS)
+        self._local: Any = LocalStub(self._channel)
+        self._control: Any = ControlStub(self._channel)
+        self._ca: Any = CAStub(self._channel)
+        self._certificates: Any = ClientCertificatesStub(self._channel)
+        self._logs: Any = LogsStub(self._channel)
+        self._scheduler: Any = SchedulerStub(self._channel)
+
+    async def close(self) -> None:
+        await self._channel.close()
+
+    async def info(self) -> local_pb2.InfoResponse:
+        info: local_pb2.InfoResponse = await self.local("Info", local_pb2.InfoRequest())
+        return info
+
+    async def local(self, method: str, request: Any, *, limit: float = CALL_TIMEOUT) -> Any:
+        """Call the daemon."""
+        try:
+            return await getattr(self._local, method)(request, timeout=limit)
+        except grpc.aio.AioRpcError as error:
+            raise refusal(error.code().name, error.details() or "") from error
+
+    async def manager(self, method: str, request: Any) -> Any:
+        """Call a manager: a method of ``Control``, ``CA`` or ``ClientCertificates``."""
+        stubs = (self._control, self._ca, self._certificates)
+        stub = next(each for each in stubs if hasattr(each, method))
+        try:
+            return await getattr(stub, method)(request, timeout=CALL_TIMEOUT)
+        except grpc.aio.AioRpcError as error:
+            text = error.details() or ""
+            raise manager_refusal(error.code().name, text, await self.info()) from error
+
+    def watch(self, request: Any) -> AsyncIterator[Any]:
+        """Follow changes of the cluster's objects until the connection ends."""
+        return self._stream(self._scheduler.Watch(request))
+
+    def logs(self, request: Any) -> AsyncIterator[Any]:
+        """Yield what the containers of services write."""
+        return self._stream(self._logs.SubscribeLogs(request))
+
+    async def _stream(self, call: Any) -> AsyncIterator[Any]:
+        try:
+            async for message in call:
+                yield message
+        except grpc.aio.AioRpcError as error:
+            text = error.details() or ""
+            raise manager_refusal(error.code().name, text, await self.info()) from error
+        finally:
+            call.cancel()
+
+    # The cluster's objects
+
+    async def cluster(self) -> objects_pb2.Cluster:
+        answer = await self.manager("ListClusters", pb.ListClustersRequest())
+        cluster: objects_pb2.Cluster = answer.clusters[0]
+        return cluster
+
+    async def list(self, kind: str, **filters: Any) -> Sequence[Any]:
+        """Return objects; ``kind`` is such as ``node``."""
+        request = getattr(pb, f"List{kind.title()}sRequest")(filters=filters)
+        answer = await self.manager(f"List{kind.title()}s", request)
+        found: Sequence[Any] = getattr(answer, f"{kind}s")
+        return found
+
+    async def find(self, kind: str, text: str) -> Any:
+        """Return the object with this id, else with this name, else whose id begins so."""
+        by_prefix = await self.list(kind, id_prefixes=[text])
+        exact = [each for each in by_prefix if each.id == text]
+        found = exact or await self.list(kind, names=[text]) or by_prefix
+        if not found:
+            raise not_found(kind, text)
+        if len(found) > 1:
+            raise RefusedError(400, f"{kind} {text} is ambiguous ({len(found)} matches found)")
+        return found[0]

@@ -1,0 +1,164 @@
+"""The host's own container engine, and the versions of Docker's API that it and we speak."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import AsyncIterator, Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from swarm.docker.client import Engine, EngineError
+from swarm.errors import UnavailableError
+from swarmctl.engineapi.errors import RefusedError
+
+Version = tuple[int, int]
+
+MAX_VERSION: Final[Version] = (1, 51)
+"""Clients from 29.0 refuse to talk to less than 1.44, also if the host's engine is older."""
+
+MIN_VERSION: Final[Version] = (1, 24)
+FACTS_SECONDS: Final = 10.0
+"""How long to rely on what the engine has said about itself; it may be upgraded at any time."""
+
+NO_ENGINE: Final = (
+    "this host has no container engine: install Docker or Podman, or use 'swarm run' for commands of the"
+    " host"
+)
+
+_PREFIX: Final = re.compile(r"/v(\d{1,3})\.(\d{1,3})(?=/)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineFacts:
+    """The versions that the host's engine accepts, and the version of its image builder."""
+
+    oldest: Version = MIN_VERSION
+    newest: Version = MAX_VERSION
+    builder: str = ""
+
+
+def split(path: str) -> tuple[Version, str]:
+    """Return the API version in a path, and the path without it; the default is the newest version.
+
+    Raises:
+        RefusedError: the version is not supported.
+    """
+    found = _PREFIX.match(path)
+    if found is None:
+        return MAX_VERSION, path
+    version = int(found[1]), int(found[2])
+    if version > MAX_VERSION:
+        raise RefusedError(
+            400,
+            f"client version {text(version)} is too new. Maximum supported API version is"
+            f" {text(MAX_VERSION)}",
+        )
+    if version < MIN_VERSION:
+        raise RefusedError(
+            400,
+            f"client version {text(version)} is too old. Minimum supported API version is"
+            f" {text(MIN_VERSION)}, please upgrade your client to a newer version",
+        )
+    return version, path[found.end() :]
+
+
+def text(version: Version) -> str:
+    return f"{version[0]}.{version[1]}"
+
+
+class HostEngine:
+    """The engine of this host, which may come and go.
+
+    Args:
+        candidates: its possible sockets, the preferred one first.
+    """
+
+    def __init__(self, candidates: Collection[Path]) -> None:
+        self._candidates = candidates
+        self._client: Engine | None = None
+        self._facts = EngineFacts()
+        self._known_until = 0.0
+        self.network_ids: Mapping[str, str] = {}
+        """The ids that clients see of its networks, by its own; remembered because clients list containers often."""
+
+    def find(self) -> Path | None:
+        """Return the engine's socket, None if there is no engine now."""
+        return next((path for path in self._candidates if path.is_socket()), None)
+
+    async def get(self, path: str, **query: str) -> Any:
+        """Return the JSON that the engine answers; None if there is no engine."""
+        client = await self._connect()
+        if client is None:
+            return None
+        try:
+            return await client.call("GET", path, query=query)
+        except UnavailableError:
+            return None
+
+    async def forward(self, method: str, path: str, body: object) -> tuple[int, str, bytes]:
+        """Return status, content type and content of the engine's answer, whatever it is.
+
+        Raises:
+            RefusedError: there is no engine.
+        """
+        client = await self._connect()
+        if client is None:
+            raise RefusedError(503, NO_ENGINE)
+        try:
+            return await client.forward(method, path, body)
+        except UnavailableError as error:
+            raise RefusedError(503, str(error)) from error
+
+    async def events(self, query: Mapping[str, str]) -> AsyncIterator[bytes]:
+        """Yield the engine's events as lines; none if there is no engine."""
+        client = await self._connect()
+        if client is not None:
+            async with client.stream("GET", "/events", query=query) as content:
+                async for line in content:
+                    yield line
+
+    async def facts(self) -> EngineFacts:
+        """Return what the engine says about itself; the defaults if there is none."""
+        if time.monotonic() > self._known_until:
+            self._facts = await self._ask()
+            self._known_until = time.monotonic() + FACTS_SECONDS
+        return self._facts
+
+    async def translate(self, version: Version) -> str:
+        """Return the version in which to ask the engine what a client has asked in ``version``."""
+        facts = await self.facts()
+        return text(min(max(version, facts.oldest), facts.newest))
+
+    async def close(self) -> None:
+        if self._client is not None:
+            await self._client.close()
+
+    async def _connect(self) -> Engine | None:
+        path = self.find()
+        if self._client is not None and self._client.path != path:
+            await self._client.close()
+            self._client = None
+        if self._client is None and path is not None:
+            self._client = Engine(path)
+        return self._client
+
+    async def _ask(self) -> EngineFacts:
+        client = await self._connect()
+        if client is None:
+            return EngineFacts()
+        try:
+            headers, about = await client.ping(), await client.call("GET", "/version")
+        except (UnavailableError, EngineError):
+            return EngineFacts()
+        return EngineFacts(
+            oldest=_parse(about.get("MinAPIVersion", "")) or MIN_VERSION,
+            newest=_parse(about.get("ApiVersion", "")) or MAX_VERSION,
+            builder=headers.get("Builder-Version", ""),
+        )
+
+
+def _parse(version: str) -> Version | None:
+    major, _, minor = version.partition(".")
+    return (int(major), int(minor)) if major.isdecimal() and minor.isdecimal() else None

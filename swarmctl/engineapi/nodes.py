@@ -1,0 +1,67 @@
+"""``/nodes``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from aiohttp import web
+
+from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
+from swarm.docker.convert import from_json, to_json, to_text
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.request import Call, answer, answer_list, labels_of
+
+
+async def list_(call: Call) -> web.Response:
+    filters = call.filters(("name", "id", "label", "role", "membership", "node.label"))
+    nodes = await call.daemon.list(
+        "node",
+        name_prefixes=filters.get("name", ()),
+        id_prefixes=filters.get("id", ()),
+        labels=labels_of(filters.get("label", ())),
+        node_labels=labels_of(filters.get("node.label", ())),
+        roles=_numbers(types_pb2.NodeRole, "role", filters),
+        memberships=_numbers(types_pb2.NodeMembership, "membership", filters),
+    )
+    return answer_list(map(to_text, nodes))
+
+
+async def inspect(call: Call) -> web.Response:
+    node = await call.daemon.find("node", call.name)
+    result = to_json(node)
+    if call.flag("networks"):  # ours: for 'swarm node inspect --pretty'
+        result["NetworkAddresses"] = {
+            each.network.spec.annotations.name: list(each.addresses) for each in node.attachments
+        }
+    return answer(result)
+
+
+async def update(call: Call) -> web.Response:
+    node = await call.daemon.find("node", call.name)
+    spec = from_json(specs_pb2.NodeSpec, await call.body())
+    spec.membership = node.spec.membership
+    await call.daemon.manager(
+        "UpdateNode",
+        control_pb2.UpdateNodeRequest(
+            node_id=node.id,
+            node_version=types_pb2.Version(index=call.object_version()),
+            spec=spec,
+        ),
+    )
+    return answer()
+
+
+async def remove(call: Call) -> web.Response:
+    node = await call.daemon.find("node", call.name)
+    request = control_pb2.RemoveNodeRequest(node_id=node.id, force=call.flag("force"))
+    await call.daemon.manager("RemoveNode", request)
+    return answer()
+
+
+def _numbers(kind: Any, name: str, filters: dict[str, list[str]]) -> list[int]:
+    """Return the values of a filter for an enumeration."""
+    numbers = {key.rpartition("_")[2].lower(): number for key, number in kind.items()}
+    try:
+        return [numbers[text.lower()] for text in filters.get(name, ()) if text]
+    except KeyError as error:
+        raise RefusedError(400, f"Invalid {name} filter: '{error.args[0]}'") from error

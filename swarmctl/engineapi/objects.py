@@ -1,0 +1,196 @@
+"""The objects of Docker's API that combine or rearrange what the managers store."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any, Final
+
+from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.docker.convert import Json, fields, from_json, rfc3339, to_json
+from swarm.errors import InvalidArgumentError
+
+LIFECYCLES: Final = {
+    local_pb2.NODE_LIFECYCLE_INACTIVE: "inactive",
+    local_pb2.NODE_LIFECYCLE_PENDING: "pending",
+    local_pb2.NODE_LIFECYCLE_ACTIVE: "active",
+    local_pb2.NODE_LIFECYCLE_ERROR: "error",
+    local_pb2.NODE_LIFECYCLE_LOCKED: "locked",
+}
+
+_DEFAULT_POOL: Final = "10.0.0.0/8"
+"""Docker shows address pools only if the user has chosen them."""
+
+
+# The cluster
+
+
+def cluster_json(cluster: objects_pb2.Cluster) -> Json:
+    """Return ``Swarm.Cluster`` of ``GET /info``; ``GET /swarm`` has the join tokens, too."""
+    pools = list(cluster.default_address_pool)
+    root, rotation = bytes(cluster.root_ca.ca_cert), cluster.root_ca.root_rotation
+    subject, public_key = _issuer(bytes(rotation.ca_cert) or root)
+    meta = to_json(cluster.meta)
+    return {
+        "ID": cluster.id,
+        **meta,
+        "Spec": to_json(cluster.spec),
+        "TLSInfo": {
+            "TrustRoot": root.decode(),
+            "CertIssuerSubject": subject,
+            "CertIssuerPublicKey": public_key,
+        },
+        "RootRotationInProgress": cluster.root_ca.HasField("root_rotation"),
+        "DefaultAddrPool": None if pools == [_DEFAULT_POOL] else pools,
+        "SubnetSize": cluster.subnet_size,
+        "DataPathPort": cluster.vxlan_udp_port or 4789,
+    }
+
+
+def tokens_json(cluster: objects_pb2.Cluster) -> Json:
+    tokens = cluster.root_ca.join_tokens
+    return {"Worker": tokens.worker, "Manager": tokens.manager}
+
+
+@functools.lru_cache(maxsize=4)
+def _issuer(root: bytes) -> tuple[str, str]:
+    """Return subject and public key of a certificate, in base64."""
+    import base64
+
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    certificate = x509.load_pem_x509_certificate(root)
+    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return (
+        base64.b64encode(certificate.subject.public_bytes()).decode(),
+        base64.b64encode(key).decode(),
+    )
+
+
+# Networks
+
+
+def network_json(
+    network: objects_pb2.Network,
+    endpoints: local_pb2.ListEndpointsResponse | None = None,
+    *,
+    verbose: bool = False,
+) -> Json:
+    """Return a network as ``GET /networks`` shows it.
+
+    Args:
+        network: the network.
+        endpoints: those that this host knows; only given when a network is inspected.
+        verbose: show the endpoints of other hosts, too.
+    """
+    spec, driver = network.spec, network.driver_state
+    result: Json = {
+        "Name": spec.annotations.name,
+        "Id": network.id,
+        "Created": rfc3339(network.meta.created_at),
+        "Scope": "swarm",
+        "Driver": driver.name,
+        "EnableIPv4": True,
+        "EnableIPv6": spec.ipv6_enabled,
+        "IPAM": {
+            "Driver": network.ipam.driver.name,
+            "Options": dict(network.ipam.driver.options) or None,
+            "Config": [_subnet_json(each) for each in network.ipam.configs],
+        },
+        "Internal": spec.internal,
+        "Attachable": spec.attachable,
+        "Ingress": spec.ingress,
+        "ConfigFrom": {"Network": spec.network},
+        "ConfigOnly": False,
+        "Containers": None if endpoints is None else _containers_json(endpoints),
+        "Options": dict(driver.options),
+        "Labels": dict(spec.annotations.labels),
+    }
+    if endpoints is not None:
+        peers = sorted({(each.gossip_node, each.vtep) for each in endpoints.remote if each.vtep})
+        if peers:
+            result["Peers"] = [{"Name": name, "IP": address} for name, address in peers]
+        if verbose:
+            result["Endpoints"] = [
+                {
+                    "EndpointID": each.endpoint_id,
+                    "Name": each.name,
+                    "Address": each.address,
+                    "MacAddress": each.mac,
+                    "Host": each.vtep,
+                }
+                for each in endpoints.remote
+            ]
+    return result
+
+
+def _subnet_json(config: Any) -> Json:
+    fields = {
+        "Subnet": config.subnet,
+        "IPRange": config.range,
+        "Gateway": config.gateway.partition("/")[0],
+        "AuxiliaryAddresses": dict(config.reserved),
+    }
+    return {key: value for key, value in fields.items() if value}
+
+
+def _containers_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
+    """Return the containers of this host on a network, by container id."""
+    return {
+        each.container_id: {
+            "Name": each.container_name,
+            "EndpointID": each.endpoint_id,
+            "MacAddress": each.mac,
+            "IPv4Address": next((text for text in each.addresses if ":" not in text), ""),
+            "IPv6Address": next((text for text in each.addresses if ":" in text), ""),
+        }
+        for each in endpoints.local
+    }
+
+
+def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
+    """Return the spec that a request to create a network describes; the names are in lower case.
+
+    Raises:
+        InvalidArgumentError: a value is invalid.
+    """
+    ipam = fields(values.get("ipam"), "IPAM")
+    if values.get("configonly") or fields(values.get("configfrom"), "ConfigFrom").get("network"):
+        raise InvalidArgumentError(
+            "networks of a swarm cannot take their configuration from others"
+        )
+    spec = from_json(
+        specs_pb2.NetworkSpec,
+        {
+            "Name": values.get("name"),
+            "Labels": values.get("labels"),
+            "DriverConfiguration": {
+                "Name": values.get("driver") or "overlay",
+                "Options": values.get("options"),
+            },
+            "IPv6Enabled": values.get("enableipv6"),
+            "Internal": values.get("internal"),
+            "Attachable": values.get("attachable"),
+            "Ingress": values.get("ingress"),
+        },
+    )
+    if ipam:
+        driver = {"Name": ipam.get("driver") or "default", "Options": ipam.get("options")}
+        spec.ipam.CopyFrom(from_json(types_pb2.IPAMOptions, {"Driver": driver}))
+        configs = ipam.get("config") or []
+        if not isinstance(configs, list):
+            raise InvalidArgumentError("IPAM.Config is not a list")
+        for each in configs:
+            config = fields(each, "IPAM.Config")
+            try:
+                spec.ipam.configs.add(
+                    subnet=config.get("subnet") or "",
+                    range=config.get("iprange") or "",
+                    gateway=config.get("gateway") or "",
+                    reserved=config.get("auxiliaryaddresses") or {},
+                )
+            except (TypeError, ValueError) as error:
+                raise InvalidArgumentError(f"invalid IPAM.Config: {each}") from error
+    return spec

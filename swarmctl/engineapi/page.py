@@ -1,0 +1,80 @@
+"""The web page of ``swarm ui``, for browsers with a client certificate."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import structlog
+from aiohttp import web
+
+from swarm.errors import first_error
+
+if TYPE_CHECKING:
+    from swarmctl.ui.server import UiServer
+    from swarmctl.ui.source import Source
+    from swarmctl.ui.state import Json
+
+PREFIX: Final = "/ui/"
+IDLE_SECONDS: Final = 60.0
+"""How long to collect the state after the last browser has gone."""
+
+log = structlog.get_logger(component="engineapi")
+
+
+class RemotePage:
+    """Serves the page. The state of the cluster is collected only while somebody looks at it.
+
+    Args:
+        daemon: socket of the daemon on a manager.
+        spawn: starts a task that the server owns.
+    """
+
+    def __init__(self, daemon: Path, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
+        self._daemon = daemon
+        self._spawn = spawn
+        self._server: UiServer | None = None
+        self._source: Source | None = None
+        self._used = 0.0
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer a request below ``/ui/``."""
+        from swarmctl.ui.server import UiServer  # most API processes never need it
+
+        if self._server is None:
+            self._server = UiServer(self)
+        return await self._server.answer(request, request.path.removeprefix(PREFIX))
+
+    async def next(self, old: Json, seconds: float) -> Json:
+        """See :meth:`swarmctl.ui.source.Source.next`; raises ConnectionError if the browser has to start over."""
+        if old and self._source is None:
+            raise ConnectionError("the state is not collected any more")
+        return await self._collected().next(old, seconds)
+
+    async def trace(self, source: str, target: str) -> list[Json]:
+        """See :meth:`swarmctl.ui.source.Source.trace`."""
+        return await self._collected().trace(source, target)
+
+    def _collected(self) -> Source:
+        self._used = time.monotonic()
+        if self._source is None:
+            from swarmctl.ui.source import Source
+
+            self._source = Source(self._daemon)
+            self._spawn(self._collect(self._source))
+        return self._source
+
+    async def _collect(self, source: Source) -> None:
+        running = asyncio.create_task(source.run())
+        try:
+            while not running.done() and time.monotonic() < self._used + IDLE_SECONDS:
+                await asyncio.wait({running}, timeout=IDLE_SECONDS)
+        finally:
+            self._source = None
+            running.cancel()
+            (result,) = await asyncio.gather(running, return_exceptions=True)
+        if isinstance(result, Exception):
+            log.warning("ui.failed", reason=str(first_error(result) or result))

@@ -1,0 +1,48 @@
+"""The API process, started by the daemon."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import signal
+import socket
+from pathlib import Path
+
+import uvloop
+
+from swarm.footprint import imported
+from swarm.log import LEVELS, configure
+from swarmctl.engineapi.server import ApiServer
+
+
+def main() -> int:
+    """Serve until SIGTERM or SIGINT; return the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m swarmctl.engineapi", description=__doc__)
+    parser.add_argument("--daemon", type=Path, required=True, help="the daemon's socket")
+    parser.add_argument("--engine", type=Path, action="append", default=[])
+    parser.add_argument("--listen-fd", type=int, required=True, help="descriptor of the socket")
+    parser.add_argument("--tls-fd", type=int, help="descriptor of the socket for remote clients")
+    parser.add_argument("--name", action="append", default=[], help="for the server's certificate")
+    parser.add_argument("--log-level", choices=LEVELS, default="info")
+    options = parser.parse_args()
+    configure(level=options.log_level)
+    imported()
+    server = ApiServer(
+        socket.socket(fileno=options.listen_fd),
+        options.daemon,
+        options.engine,
+        remote=None if options.tls_fd is None else socket.socket(fileno=options.tls_fd),
+        names=options.name,
+    )
+    uvloop.run(_until_signalled(server))
+    return 0
+
+
+async def _until_signalled(server: ApiServer) -> None:
+    task = asyncio.create_task(server.run())
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, task.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await task

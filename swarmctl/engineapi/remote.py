@@ -1,0 +1,214 @@
+"""Docker's API for clients on other hosts, over TLS. It is off unless the daemon has an address for it.
+
+Every client needs a certificate of ``swarm client-cert create --docker``. Its connection is decrypted here, and goes on to
+``docker.sock``. Of clients that may only read, and of browsers, nothing passes except for requests that :mod:`swarmctl.engineapi.access` made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Collection
+from pathlib import Path
+from typing import Final
+
+import structlog
+from cryptography import x509
+
+from swarm.api.docker.swarmkit import objects_pb2
+from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.identity.authority import new_key_and_csr
+from swarm.identity.certs import CertificateError, Credentials, Role, identity_of
+from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
+from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
+from swarm.net.sockets import connect_unix
+from swarmctl.engineapi.access import reading_request
+from swarmctl.engineapi.connection import MAX_HEAD, response_to
+from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.errors import RefusedError
+
+CHECK_SECONDS: Final = 5.0
+"""How long a revoked certificate may still be used."""
+
+TRUST_SECONDS: Final = 30.0
+"""How long to rely on what the managers have said last, for example while they elect a leader."""
+
+RENEWAL_SECONDS: Final = 300.0
+"""How long to use one server certificate. After a rotation of the root CA, the next one trusts the new root."""
+
+_LIMITS: Final = ListenerLimits(member=256)
+_NO_ACCESS: Final = (
+    "this certificate does not allow to use Docker's API:"
+    " create another one with 'swarm client-cert create --docker'"
+)
+
+_BROWSER: Final = re.compile(rb"\r\n(?:sec-fetch-site|origin):", re.IGNORECASE)
+"""A header that browsers send with each request from a page, and that pages cannot remove."""
+
+log = structlog.get_logger(component="engineapi")
+
+
+class RemoteAccess:
+    """Serves remote clients until cancelled, as long as this node is a manager.
+
+    Args:
+        listener: a TCP socket.
+        daemon: tells which certificates are valid.
+        api: the socket of the API.
+        names: further names and addresses under which clients reach this host.
+    """
+
+    def __init__(
+        self, listener: socket.socket, daemon: Daemon, api: Path, names: Collection[str]
+    ) -> None:
+        self._socket = listener
+        self._daemon = daemon
+        self._api = api
+        self._names = names
+
+    async def run(self) -> None:
+        clock = asyncio.get_running_loop().time
+        server: _Server | None = None
+        renewal = trusted = 0.0
+        async with asyncio.TaskGroup() as group:
+            while True:
+                try:
+                    cluster = await self._daemon.cluster()
+                    if server is None:
+                        credentials = await self._credentials()
+                        server = _Server(self._socket, credentials, self._api, self._daemon.cluster)
+                        renewal = clock() + RENEWAL_SECONDS
+                        group.create_task(server.run())
+                    elif clock() > renewal:
+                        server.reload(await self._credentials())
+                        renewal = clock() + RENEWAL_SECONDS
+                    server.update(cluster)
+                    trusted = clock() + TRUST_SECONDS
+                except RefusedError as error:
+                    log.warning("remote.unavailable", reason=error.detail or str(error))
+                    if server is not None and clock() > trusted:
+                        server.update(objects_pb2.Cluster())
+                await asyncio.sleep(CHECK_SECONDS)
+
+    async def _credentials(self) -> Credentials:
+        """Get a certificate for the names of this host. Its key never leaves this process."""
+        info = await self._daemon.info()
+        names = {"localhost", "127.0.0.1", "::1", self._socket.getsockname()[0], *self._names}
+        names |= {info.hostname, info.advertise_addr, info.data_path_addr} - {""}
+        key, csr = new_key_and_csr()
+        request = scheduler_pb2.IssueServerCertificateRequest(csr=csr, names=sorted(names))
+        answer = await self._daemon.manager("IssueServerCertificate", request)
+        return Credentials(root_pem=answer.root, cert_pem=answer.certificate, key_pem=key)
+
+
+class _Server(TlsListener):
+    """Admits clients with a certificate for this API."""
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        credentials: Credentials,
+        api: Path,
+        cluster: Callable[[], Awaitable[objects_pb2.Cluster]],
+    ) -> None:
+        super().__init__(
+            directory=api.parent, credentials=credentials, sockets=[listener], limits=_LIMITS
+        )
+        self.reload(credentials)
+        self._api = api
+        self._cluster = cluster
+        self._cluster_id = ""
+        self._names: dict[str, str] = {}
+        """Of the valid certificates, by common name."""
+
+    def reload(self, credentials: Credentials) -> None:
+        super().reload(credentials)
+        self._context.verify_mode = ssl.CERT_REQUIRED
+        self._context.set_alpn_protocols(["http/1.1"])
+
+    def update(self, cluster: objects_pb2.Cluster) -> None:
+        """Learn which certificates are valid, and end the connections of others."""
+        self._cluster_id = cluster.id
+        self._names = {each.cn: each.name for each in cluster.client_certificates}
+        self.disconnect(set(self._members.values()) - self._names.keys())
+
+    async def _established(self, client: TlsConnection, address: str) -> None:
+        der = client.session.getpeercert(binary_form=True)
+        try:
+            identity = identity_of(x509.load_der_x509_certificate(der or b""))
+        except (CertificateError, ValueError) as error:
+            self._reject(CloseReason.SUBJECT, address, error)
+            return
+        if identity.node_id not in self._names:  # it may be new
+            with contextlib.suppress(RefusedError):
+                self.update(await self._cluster())
+        name = self._names.get(identity.node_id)
+        if name is None or identity.cluster_id != self._cluster_id:
+            await _refuse(client, "this certificate was revoked, or is not for clients")
+        elif identity.role not in {Role.READER, Role.ADMINISTRATOR}:
+            await _refuse(client, _NO_ACCESS)
+        else:
+            self._members[client] = identity.node_id
+            try:
+                is_reader = identity.role is Role.READER
+                await self._connect(
+                    client, _Gate(client, f"{name} at {address}", is_reader=is_reader)
+                )
+            finally:
+                del self._members[client]
+
+    async def _connect(self, client: TlsConnection, gate: _Gate) -> None:
+        client.half_open = True  # as after: echo text | docker run -i
+        try:
+            await gate.adopt(await connect_unix(self._api))
+        except OSError as error:
+            await _refuse(client, f"the API does not answer: {error}")
+            return
+        await relay(client, gate, first_byte=self.limits.first_byte)
+
+
+class _Gate(RelayConnection):
+    """The connection to the API. It checks the request before anything passes, and logs those that may change something."""
+
+    def __init__(self, client: TlsConnection, name: str, *, is_reader: bool) -> None:
+        super().__init__()
+        self._client = client
+        self._name = name
+        self._is_reader = is_reader
+        self._head: bytearray | None = bytearray()
+
+    def write(self, data: bytes) -> None:
+        if self._head is None:
+            if not self._is_reader:  # of a reader, only its first request counts
+                super().write(data)
+            return
+        self._head += data
+        if b"\r\n\r\n" not in self._head and len(self._head) <= MAX_HEAD:
+            return
+        request, self._head = bytes(self._head), None
+        line = request.partition(b"\r\n")[0].decode("latin-1")
+        # Any page in a browser can make requests, and the browser sends its user's certificate with them.
+        self._is_reader |= _BROWSER.search(request) is not None
+        if self._is_reader:
+            try:
+                request = reading_request(line)
+            except RefusedError as error:
+                self._client.write(response_to(error))
+                self._client.close()
+                return
+        elif not line.startswith(("GET ", "HEAD ")):
+            log.info(
+                "remote.request",
+                client=self._name,
+                request=line.partition("?")[0].removesuffix(" HTTP/1.1"),
+            )
+        super().write(request)
+
+
+async def _refuse(client: TlsConnection, reason: str) -> None:
+    client.write(response_to(RefusedError(403, reason)))
+    client.close()
+    await asyncio.wait({client.closed}, timeout=CLOSE_TIMEOUT)

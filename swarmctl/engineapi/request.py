@@ -1,0 +1,140 @@
+"""What handlers see of a request, and how they answer."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import quote
+
+from aiohttp import web
+
+from swarm.docker.convert import Json, fields
+from swarm.untrusted import json_untrusted
+from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.host import MAX_VERSION, HostEngine, text
+
+MAX_BODY: Final = 4 << 20
+"""Largest body of a request that is answered here, in bytes; a config has at most 1 MB, in base64."""
+
+COMMON_HEADERS: Final = {
+    "Api-Version": text(MAX_VERSION),
+    "Ostype": "linux",
+    "Server": "Overswarm",
+}
+
+_MAX_OBJECT_VERSION: Final = (1 << 64) - 1
+
+_FALSE: Final = frozenset({"", "0", "no", "false", "none"})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Call:
+    """A request that is answered here.
+
+    Attributes:
+        path: decoded and without the version.
+        name: the id or name in the path.
+        version: of the API that the client uses.
+    """
+
+    request: web.BaseRequest
+    path: str
+    name: str
+    version: tuple[int, int]
+    daemon: Daemon
+    engine: HostEngine
+
+    def __post_init__(self) -> None:
+        try:
+            "".join((self.path, *self.query.values(), *self.request.headers.values())).encode()
+        except UnicodeEncodeError:
+            raise RefusedError(400, "the URL or a header is not valid UTF-8") from None
+
+    @property
+    def query(self) -> Mapping[str, str]:
+        return self.request.query
+
+    def flag(self, name: str) -> bool:
+        return self.query.get(name, "").lower() not in _FALSE
+
+    def object_version(self) -> int:
+        """Return the version of the object that the client has seen."""
+        text = self.query.get("version", "")
+        try:
+            version = int(text)
+        except ValueError:  # also of too many digits
+            version = -1
+        if not 0 <= version <= _MAX_OBJECT_VERSION:
+            raise RefusedError(400, f"invalid version '{text:.40}': it must be a number")
+        return version
+
+    def filters(self, accepted: Collection[str] | None) -> dict[str, list[str]]:
+        """Return the values of each filter; clients send them as lists or as maps.
+
+        Other filters than those in ``accepted`` are refused; None accepts all.
+        """
+        try:
+            data = json_untrusted(self.query.get("filters") or "{}")
+            found = {name: list(map(str, values)) for name, values in (data or {}).items()}
+        except (ValueError, TypeError, AttributeError) as error:
+            raise RefusedError(400, "invalid filter") from error
+        for name in found:
+            if accepted is not None and name not in accepted:
+                raise RefusedError(400, f"invalid filter '{name}'")
+        return found
+
+    async def ask_engine(self, body: Json | None = None) -> web.Response:
+        """Let the host's engine answer."""
+        path = f"/v{await self.engine.translate(self.version)}{quote(self.path)}"
+        if query := self.request.rel_url.raw_query_string:
+            path += f"?{query}"
+        status, content_type, data = await self.engine.forward(self.request.method, path, body)
+        headers = {"Content-Type": content_type} if content_type else {}
+        return web.Response(status=status, body=data, headers=headers)
+
+    async def start(self, response: web.StreamResponse) -> None:
+        """Send the headers of an answer that has no end yet."""
+        response.headers.update(COMMON_HEADERS)
+        response.force_close()
+        await response.prepare(self.request)
+
+    async def body(self) -> Json:
+        """Return the JSON object in the body."""
+        data = bytearray()
+        async for chunk in self.request.content.iter_any():
+            data += chunk
+            if len(data) > MAX_BODY:
+                raise RefusedError(413, f"the request is larger than {MAX_BODY} bytes")
+        if not data.strip():
+            raise RefusedError(400, "invalid JSON: got EOF while reading request body")
+        try:
+            found = json_untrusted(data)
+        except ValueError as error:
+            raise RefusedError(400, f"invalid JSON: {error}") from error
+        fields(found)
+        return dict(found or {})
+
+
+def labels_of(texts: Collection[str]) -> dict[str, str]:
+    """Return the labels in a filter, which are ``key`` or ``key=value``."""
+    return {key: value for key, _, value in (text.partition("=") for text in texts)}
+
+
+def answer_list(texts: Iterable[str]) -> web.Response:
+    """Return a response with a list of objects that are JSON already."""
+    body = f"[{','.join(texts)}]\n".encode()
+    return web.Response(body=body, headers={"Content-Type": "application/json"})
+
+
+def answer(value: object = None, status: int = 200) -> web.Response:
+    """Return a response with JSON. Clients do not understand errors with another content type."""
+    if value is None:
+        return web.Response(status=status)
+    return web.Response(
+        status=status,
+        body=json.dumps(value, separators=(",", ":")).encode() + b"\n",
+        headers={"Content-Type": "application/json"},
+    )

@@ -1,0 +1,64 @@
+"""``/secrets`` and ``/configs``, whose calls differ only in names."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from aiohttp import web
+
+from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
+from swarm.docker.convert import from_json, to_json
+from swarmctl.engineapi.request import Call, answer, labels_of
+
+_SPECS: Final[dict[str, Any]] = {"secret": specs_pb2.SecretSpec, "config": specs_pb2.ConfigSpec}
+
+
+async def list_(call: Call) -> web.Response:
+    filters = call.filters(("names", "name", "id", "label"))
+    found = await call.daemon.list(
+        _kind(call),
+        names=filters.get("names", ()),
+        name_prefixes=filters.get("name", ()),
+        id_prefixes=filters.get("id", ()),
+        labels=labels_of(filters.get("label", ())),
+    )
+    return answer(list(map(to_json, found)))
+
+
+async def inspect(call: Call) -> web.Response:
+    return answer(to_json(await call.daemon.find(_kind(call), call.name)))
+
+
+async def create(call: Call) -> web.Response:
+    kind = _kind(call)
+    spec = from_json(_SPECS[kind], await call.body())
+    made = await call.daemon.manager(f"Create{kind.title()}", _request("Create", kind, spec=spec))
+    return answer({"ID": getattr(made, kind).id}, status=201)
+
+
+async def update(call: Call) -> web.Response:
+    kind = _kind(call)
+    item = await call.daemon.find(kind, call.name)
+    spec = from_json(_SPECS[kind], await call.body())
+    version = types_pb2.Version(index=call.object_version())
+    request = _request(
+        "Update", kind, **{f"{kind}_id": item.id, f"{kind}_version": version, "spec": spec}
+    )
+    await call.daemon.manager(f"Update{kind.title()}", request)
+    return answer()
+
+
+async def remove(call: Call) -> web.Response:
+    kind = _kind(call)
+    item = await call.daemon.find(kind, call.name)
+    request = _request("Remove", kind, **{f"{kind}_id": item.id})
+    await call.daemon.manager(f"Remove{kind.title()}", request)
+    return answer(status=204)
+
+
+def _kind(call: Call) -> str:
+    return "secret" if call.path.startswith("/secrets") else "config"
+
+
+def _request(method: str, kind: str, **fields: Any) -> Any:
+    return getattr(control_pb2, f"{method}{kind.title()}Request")(**fields)

@@ -1,0 +1,223 @@
+"""``/services`` and ``/tasks``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from aiohttp import web
+
+from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
+from swarm.contract import PROCESS_KIND
+from swarm.docker.convert import Json, from_json, to_json, to_text
+from swarmctl.engineapi.errors import RefusedError, not_found
+from swarmctl.engineapi.networks import find_network, swarm_networks
+from swarmctl.engineapi.request import Call, answer, answer_list, labels_of
+
+_RUNTIMES: Final = ("container", PROCESS_KIND)
+_RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
+MAX_STATUSES: Final = 1000
+"""Services in one request for statuses; managers accept no more."""
+
+
+async def list_(call: Call) -> web.Response:
+    filters = call.filters(("name", "id", "label", "mode", "runtime"))
+    services = await call.daemon.list(
+        "service",
+        name_prefixes=filters.get("name", ()),
+        id_prefixes=filters.get("id", ()),
+        labels=labels_of(filters.get("label", ())),
+        runtimes=filters.get("runtime", _RUNTIMES),
+    )
+    if modes := filters.get("mode"):
+        services = [each for each in services if _mode(each) in modes]
+    found: Iterable[str] = map(to_text, services)
+    if call.flag("status"):
+        statuses = await _statuses(call, [each.id for each in services])
+        found = (
+            f'{text[:-1]},"ServiceStatus":{json.dumps(_status(statuses[each.id]))}}}'
+            for text, each in zip(found, services, strict=True)
+        )
+    return answer_list(found)
+
+
+async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, Any]:
+    found = {}
+    for start in range(0, len(ids), MAX_STATUSES):
+        request = control_pb2.ListServiceStatusesRequest(services=ids[start : start + MAX_STATUSES])
+        counted = await call.daemon.manager("ListServiceStatuses", request)
+        found.update({each.service_id: each for each in counted.statuses})
+    return found
+
+
+async def inspect(call: Call) -> web.Response:
+    service = await call.daemon.find("service", call.name)
+    if call.flag("insertDefaults"):
+        _insert_defaults(service.spec)
+    return answer(to_json(service))
+
+
+async def create(call: Call) -> web.Response:
+    spec = from_json(specs_pb2.ServiceSpec, await call.body())
+    await _resolve_networks(call, spec)
+    _set_registry_auth(call, spec)
+    request = control_pb2.CreateServiceRequest(spec=spec)
+    made = await call.daemon.manager("CreateService", request)
+    return answer({"ID": made.service.id}, status=201)
+
+
+async def update(call: Call) -> web.Response:
+    service = await call.daemon.find("service", call.name)
+    spec = from_json(specs_pb2.ServiceSpec, await call.body())
+    await _resolve_networks(call, spec)
+    current = service.spec.task.container.image
+    if spec.task.container.image == f"{current}:latest":  # the docker command adds it
+        spec.task.container.image = current
+    if to_json(spec.task) == to_json(service.spec.task):
+        spec.task.CopyFrom(service.spec.task)  # what clients cannot see must not restart the tasks
+    else:
+        _refuse_image(service.spec.task)
+    if not _set_registry_auth(call, spec):
+        source = service.spec
+        if call.query.get("registryAuthFrom") == "previous-spec":
+            if not service.HasField("previous_spec"):
+                raise RefusedError(400, "service does not have a previous spec")
+            source = service.previous_spec
+        if source.task.container.HasField("pull_options"):
+            spec.task.container.pull_options.CopyFrom(source.task.container.pull_options)
+    rollback = call.query.get("rollback", "")
+    if rollback not in {"", "none", "previous"}:
+        raise RefusedError(400, f"unrecognized rollback option {rollback}")
+    request = control_pb2.UpdateServiceRequest(
+        service_id=service.id,
+        service_version=types_pb2.Version(index=call.object_version()),
+        spec=spec,
+        rollback=(
+            control_pb2.UpdateServiceRequest.PREVIOUS
+            if rollback == "previous"
+            else control_pb2.UpdateServiceRequest.NONE
+        ),
+    )
+    await call.daemon.manager("UpdateService", request)
+    return answer({"Warnings": None})
+
+
+async def remove(call: Call) -> web.Response:
+    service = await call.daemon.find("service", call.name)
+    request = control_pb2.RemoveServiceRequest(service_id=service.id)
+    await call.daemon.manager("RemoveService", request)
+    return answer()
+
+
+# Tasks
+
+
+async def list_tasks(call: Call) -> web.Response:
+    filters = call.filters(
+        ("name", "id", "label", "service", "node", "desired-state", "_up-to-date", "runtime")
+    )
+    states = _states(filters.get("desired-state", ()))
+    tasks = await call.daemon.list(
+        "task",
+        name_prefixes=filters.get("name", ()),
+        id_prefixes=filters.get("id", ()),
+        labels=labels_of(filters.get("label", ())),
+        service_ids=await _ids(call, "service", filters),
+        node_ids=await _ids(call, "node", filters),
+        desired_states=[_RUNNING if each == _COMPLETE else each for each in states],
+        up_to_date="_up-to-date" in filters,
+        runtimes=filters.get("runtime", _RUNTIMES),
+    )
+    shown = map(_with_completion, tasks)
+    return answer_list(
+        to_text(each) for each in shown if not states or each.desired_state in states
+    )
+
+
+async def inspect_task(call: Call) -> web.Response:
+    return answer(to_json(_with_completion(await call.daemon.find("task", call.name))))
+
+
+def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:
+    """Say that the task of a job shall complete, as Docker's managers do; ours only want it to run."""
+    if task.HasField("job_iteration") and task.desired_state == _RUNNING:
+        task.desired_state = _COMPLETE
+    return task
+
+
+async def _ids(call: Call, kind: str, filters: dict[str, list[str]]) -> list[str]:
+    return [(await call.daemon.find(kind, text)).id for text in filters.get(kind, ())]
+
+
+def _states(texts: Sequence[str]) -> list[int]:
+    states = types_pb2.TaskState
+    try:
+        return [states.Value(f"TASK_STATE_{text.upper()}") for text in texts if text]
+    except ValueError as error:
+        raise RefusedError(400, f"Invalid desired-state filter: '{texts[0]}'") from error
+
+
+# Specs
+
+
+async def _resolve_networks(call: Call, spec: specs_pb2.ServiceSpec) -> None:
+    """Replace the names of networks by their ids."""
+    if not spec.task.networks:
+        return
+    networks = await swarm_networks(call)
+    for config in spec.task.networks:
+        found = find_network(networks, config.target)
+        if found is None:
+            raise not_found("network", config.target)
+        config.target = found.id
+
+
+def _set_registry_auth(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
+    """Store the password that the client sends for the image's registry; return whether there is one."""
+    encoded = call.request.headers.get("X-Registry-Auth", "")
+    if encoded and spec.task.HasField("container"):
+        spec.task.container.pull_options.registry_auth = encoded
+    return bool(encoded)
+
+
+def _refuse_image(current: specs_pb2.TaskSpec) -> None:
+    """Refuse to change a service without an image, whose command looks like one to clients."""
+    if current.generic.kind == PROCESS_KIND:
+        raise RefusedError(
+            501,
+            "this service runs a command of its nodes, not an image:"
+            " change the command with 'swarm service update'",
+        )
+
+
+def _insert_defaults(spec: specs_pb2.ServiceSpec) -> None:
+    """Fill in what the managers assume for absent fields."""
+    task = spec.task
+    if task.HasField("container"):
+        if not task.container.HasField("stop_grace_period"):
+            task.container.stop_grace_period.seconds = 10
+        task.container.dns_config.SetInParent()
+    task.resources.SetInParent()
+    task.placement.SetInParent()
+    if not task.HasField("restart"):
+        task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
+    if not task.restart.HasField("delay"):
+        task.restart.delay.seconds = 5
+    for name in ("update", "rollback"):
+        if not spec.HasField(name):
+            config = getattr(spec, name)
+            config.parallelism = 1
+            config.monitor.seconds = 5
+
+
+def _mode(service: objects_pb2.Service) -> str:
+    return (service.spec.WhichOneof("mode") or "").replace("_", "-")
+
+
+def _status(status: Any) -> Json:
+    return {
+        "RunningTasks": status.running_tasks,
+        "DesiredTasks": status.desired_tasks,
+        "CompletedTasks": status.completed_tasks,
+    }

@@ -1,0 +1,149 @@
+"""``/swarm``: create, join and leave a swarm, and its settings."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any, Final
+
+from aiohttp import web
+
+from swarm.api.docker.swarmkit import ca_pb2, control_pb2, specs_pb2, types_pb2
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.docker.convert import fields, from_json
+from swarm.identity.unlock import format_unlock_key
+from swarmctl.engineapi.daemon import JOIN_TIMEOUT
+from swarmctl.engineapi.errors import IN_SWARM, NOT_IN_SWARM, RefusedError
+from swarmctl.engineapi.objects import cluster_json, tokens_json
+from swarmctl.engineapi.request import Call, answer
+
+_NAME: Final = "default"
+
+
+async def inspect(call: Call) -> web.Response:
+    cluster = await call.daemon.cluster()
+    return answer({**cluster_json(cluster), "JoinTokens": tokens_json(cluster)})
+
+
+async def init(call: Call) -> web.Response:
+    values = fields(await call.body())
+    force = bool(values.get("forcenewcluster"))
+    if (await call.daemon.info()).node_id and not force:
+        raise RefusedError(503, IN_SWARM)
+    spec = from_json(specs_pb2.ClusterSpec, values.get("spec") or {})
+    if spec.annotations.name not in {"", _NAME}:
+        raise RefusedError(400, f'swarm spec must be named "{_NAME}"')
+    if spec.ca_config.external_cas:
+        raise RefusedError(501, "external certificate authorities are not supported")
+    pools = values.get("defaultaddrpool") or []
+    request = _build(
+        local_pb2.InitRequest,
+        **_addresses(values),
+        data_path_port=values.get("datapathport") or 0,
+        default_addr_pools=pools,
+        # Clients send the default size also without a pool.
+        default_addr_pool_mask_length=values.get("subnetsize") or 0 if pools else 0,
+        cert_expiry_ns=spec.ca_config.node_cert_expiry.ToNanoseconds(),
+        dispatcher_heartbeat_ns=spec.dispatcher.heartbeat_period.ToNanoseconds(),
+        task_history_limit=spec.orchestration.task_history_retention_limit,
+        autolock=bool(values.get("autolockmanagers") or spec.encryption_config.auto_lock_managers),
+        force_new_cluster=force,
+        snapshot_interval=spec.raft.snapshot_interval,
+        max_snapshots=spec.raft.keep_old_snapshots,
+    )
+    made = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
+    return answer(made.node_id)
+
+
+async def join(call: Call) -> web.Response:
+    values = fields(await call.body())
+    if (await call.daemon.info()).node_id:
+        raise RefusedError(503, IN_SWARM)
+    if not values.get("remoteaddrs"):
+        raise RefusedError(400, "at least 1 RemoteAddr is required to join")
+    request = _build(
+        local_pb2.JoinRequest,
+        **_addresses(values),
+        remote_addrs=values["remoteaddrs"],
+        token=values.get("jointoken") or "",
+    )
+    await call.daemon.local("Join", request, limit=JOIN_TIMEOUT)
+    return answer()
+
+
+async def leave(call: Call) -> web.Response:
+    if not (await call.daemon.info()).node_id:
+        raise RefusedError(503, NOT_IN_SWARM)
+    request = local_pb2.LeaveRequest(force=call.flag("force"))
+    await _unavailable(call.daemon.local("Leave", request, limit=JOIN_TIMEOUT))
+    return answer()
+
+
+async def update(call: Call) -> web.Response:
+    cluster = await call.daemon.cluster()
+    spec = from_json(specs_pb2.ClusterSpec, await call.body())
+    spec.annotations.name = spec.annotations.name or _NAME
+    await call.daemon.manager(
+        "UpdateCluster",
+        control_pb2.UpdateClusterRequest(
+            cluster_id=cluster.id,
+            cluster_version=types_pb2.Version(index=call.object_version()),
+            spec=spec,
+            rotation=control_pb2.KeyRotation(
+                worker_join_token=call.flag("rotateWorkerToken"),
+                manager_join_token=call.flag("rotateManagerToken"),
+                manager_unlock_key=call.flag("rotateManagerUnlockKey"),
+            ),
+        ),
+    )
+    return answer()
+
+
+async def unlock_key(call: Call) -> web.Response:
+    found = await call.daemon.manager("GetUnlockKey", ca_pb2.GetUnlockKeyRequest())
+    return answer({"UnlockKey": format_unlock_key(found.unlock_key) if found.unlock_key else ""})
+
+
+async def unlock(call: Call) -> web.Response:
+    key = fields(await call.body()).get("unlockkey")
+    info = await call.daemon.info()
+    if not info.node_id:
+        raise RefusedError(503, NOT_IN_SWARM)
+    if info.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
+        raise RefusedError(409, "swarm is not locked")
+    request = _build(local_pb2.UnlockRequest, unlock_key=key or "")
+    try:
+        await call.daemon.local("Unlock", request, limit=JOIN_TIMEOUT)
+    except RefusedError as error:
+        if "invalid key" in str(error):
+            raise RefusedError(401, str(error)) from error
+        raise
+    return answer()
+
+
+def _addresses(values: dict[str, Any]) -> dict[str, Any]:
+    availability = str(values.get("availability") or "active")
+    try:
+        number = types_pb2.NodeAvailability.Value(f"NODE_AVAILABILITY_{availability.upper()}")
+    except ValueError as error:
+        raise RefusedError(400, f'invalid Availability: "{availability}"') from error
+    return {
+        "listen_addr": values.get("listenaddr") or "",
+        "advertise_addr": values.get("advertiseaddr") or "",
+        "data_path_addr": values.get("datapathaddr") or "",
+        "availability": number,
+    }
+
+
+def _build(kind: Any, **values: Any) -> Any:
+    try:
+        return kind(**values)
+    except (TypeError, ValueError) as error:
+        raise RefusedError(400, f"invalid request: {error}") from error
+
+
+async def _unavailable(attempt: Awaitable[Any]) -> None:
+    """Refuse with 503, as dockerd does, what the state of the swarm does not allow."""
+    try:
+        await attempt
+    except RefusedError as error:
+        raise RefusedError(503 if error.code == 400 else error.code, str(error)) from error

@@ -1,0 +1,118 @@
+"""``/_ping``, ``/version`` and ``/info``: the engine's answers, completed with the swarm."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import platform
+from typing import Final
+
+from aiohttp import web
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.docker.convert import Json
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.host import MAX_VERSION, MIN_VERSION, text
+from swarmctl.engineapi.objects import LIFECYCLES, cluster_json
+from swarmctl.engineapi.request import Call, answer
+
+_PAGE: Final = "SC_PAGE_SIZE"
+
+
+async def ping(call: Call) -> web.Response:
+    try:
+        info = await call.daemon.info()
+    except RefusedError:
+        state = "error"
+    else:
+        state = LIFECYCLES.get(info.lifecycle, "error")
+        if state == "active":
+            state += "/manager" if info.manager else "/worker"
+    facts = await call.engine.facts()
+    headers = {"Docker-Experimental": "false", "Swarm": state, "Cache-Control": "no-cache"}
+    if facts.builder:
+        headers["Builder-Version"] = facts.builder
+    return web.Response(text="OK", headers=headers)
+
+
+async def version(call: Call) -> web.Response:
+    info = await call.daemon.info()
+    about = await call.engine.get("/version") or {
+        "Platform": {"Name": "Overswarm"},
+        "Components": [],
+        "Version": info.version,
+        "Os": "linux",
+        "Arch": _ARCHITECTURES.get(platform.machine(), platform.machine()),
+        "KernelVersion": platform.release(),
+    }
+    component = {"Name": "Overswarm", "Version": info.version, "Details": {}}
+    return answer(
+        {
+            **about,
+            "Components": [*about.get("Components", ()), component],
+            "ApiVersion": text(MAX_VERSION),
+            "MinAPIVersion": text(MIN_VERSION),
+        }
+    )
+
+
+async def info(call: Call) -> web.Response:
+    node = await call.daemon.info()
+    if call.flag("swarm"):  # ours: for 'swarm node ls'
+        return answer({"Swarm": await _swarm(call, node)})
+    about = asyncio.create_task(call.engine.get("/info"))  # engines take their time
+    try:
+        swarm = await _swarm(call, node)
+        return answer({**(await about or _host(node)), "Swarm": swarm})
+    finally:
+        about.cancel()
+
+
+_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+
+
+def _host(node: local_pb2.InfoResponse) -> Json:
+    """Describe this host, as far as clients need it, if it has no engine."""
+    return {
+        "ID": node.node_id,
+        "Name": node.hostname,
+        "ServerVersion": node.version,
+        "Containers": node.containers_total,
+        "ContainersRunning": node.containers_running,
+        "ContainersPaused": 0,
+        "ContainersStopped": node.containers_total - node.containers_running,
+        "Images": 0,
+        "Driver": "none",
+        "NCPU": os.cpu_count(),
+        "MemTotal": os.sysconf(_PAGE) * os.sysconf("SC_PHYS_PAGES"),
+        "KernelVersion": platform.release(),
+        "OperatingSystem": "Linux",
+        "OSType": "linux",
+        "Architecture": platform.machine(),
+        "Plugins": {"Network": ["overlay"], "Volume": [], "Authorization": None, "Log": []},
+        "Warnings": ["WARNING: this host has no container engine, only 'swarm run'"],
+    }
+
+
+async def _swarm(call: Call, node: local_pb2.InfoResponse) -> Json:
+    managers = [{"NodeID": each.node_id, "Addr": each.addr} for each in node.managers]
+    result: Json = {
+        "NodeID": node.node_id,
+        "NodeAddr": node.advertise_addr,
+        "LocalNodeState": LIFECYCLES.get(node.lifecycle, "error"),
+        "ControlAvailable": False,
+        "Error": node.error,
+        "RemoteManagers": managers or None,
+    }
+    if node.manager and node.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
+        try:
+            nodes, cluster = await asyncio.gather(call.daemon.list("node"), call.daemon.cluster())
+        except RefusedError as error:
+            return {**result, "ControlAvailable": True, "Error": str(error)}
+        result |= {
+            "ControlAvailable": True,
+            "Nodes": len(nodes),
+            "Managers": sum(each.HasField("manager_status") for each in nodes),
+            "Cluster": cluster_json(cluster),
+        }
+    return result

@@ -1,0 +1,12 @@
+"""A cluster on one machine: every host is a network namespace with a real daemon.
+
+The hosts ``m1``, ``w1`` ... are the namespaces ``<lab>-m1``, ``<lab>-w1`` ... Their ``eth0`` is connected to a bridge in another
+namespace, ``<lab>-underlay``, so the machine's own network is not affected. Files are below ``/run/swarm-lab`` and
+``/var/lib/swarm-lab``. Labs with different names can run at the same time.
+
+- ``cluster`` has the class :class:`~swarmctl.lab.cluster.Lab`, ``state`` its hosts and paths.
+- ``hosts`` creates namespaces and links, ``processes`` starts and finds processes, ``enter`` runs a command on a host.
+- ``faults`` drops packets, ``capture`` counts them, ``leftovers`` finds what a lab did not remove.
+- ``engine`` runs a Docker engine on a host, ``workloads`` are programs for containers.
+- ``demo``, ``demo_encrypted`` and ``demo_docker`` are the demos.
+"""

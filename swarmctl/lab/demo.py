@@ -1,0 +1,351 @@
+"""``swarm lab demo``: shows the main features on a cluster of three hosts, and checks each step."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Final, TypeAlias
+
+from rich.console import Console
+from rich.markup import escape
+from rich.tree import Tree
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import VNI_OPTION
+from swarm.errors import SwarmError
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.leftovers import find_leftovers
+from swarmctl.lab.processes import TIMEOUT_FACTOR, wait_until
+
+PROGRAM: Final = (sys.executable, "-m", "swarmctl.lab.workloads")
+STEP_TIMEOUT: Final = 30.0
+INIT_ATTEMPTS: Final = 4
+SERVICE_PORT: Final = 8090
+TRANSFER_SECONDS: Final = 6.0
+TRANSFER_RATE: Final = 20_000_000
+TRANSFER_PACKETS: Final = 50
+"""Packets after which the transfer is certainly in progress; the kernel counts large packets as one."""
+
+Steps: TypeAlias = Sequence[tuple[str, Callable[[], None]]]
+
+
+class DemoFailedError(SwarmError):
+    """A step had an unexpected result."""
+
+
+class Demo:
+    """Runs ``swarm`` commands on the hosts of a lab, as a user would type them, and checks their results."""
+
+    introduction: ClassVar[str] = (
+        "This demo connects containers on three hosts. The hosts m1, w1 and w2 are network namespaces on this\n"
+        "machine, each with its own swarm daemon."
+    )
+
+    def __init__(self, lab: Lab, console: Console) -> None:
+        self.lab = lab
+        self.console = console
+
+    @classmethod
+    def show(cls, name: str) -> None:
+        """Run the demo in a new lab and remove it.
+
+        Raises:
+            DemoFailedError: a step failed, or something was left behind.
+        """
+        console = Console(highlight=False, soft_wrap=True)
+        start = time.monotonic()
+        demo = cls(Lab(name), console)
+        console.print(demo.introduction)
+        try:
+            steps = demo.steps()
+            for number, (title, step) in enumerate(steps, start=1):
+                console.print(f"\n[bold]{number}/{len(steps)} {title}[/]")
+                began = time.monotonic()
+                step()
+                console.print(f"  [green]ok[/] ({time.monotonic() - began:.1f} s)")
+        finally:
+            demo.close()
+        if leftovers := find_leftovers(name):
+            raise DemoFailedError("the demo has left something behind: " + "; ".join(leftovers))
+        console.print("\nThe hosts were removed, and nothing is left of them on this machine.")
+        console.print(f"[bold green]The demo succeeded[/] in {time.monotonic() - start:.0f} s.")
+
+    def close(self) -> None:
+        self.lab.down()
+
+    def steps(self) -> Steps:
+        return (
+            ("Create a swarm of three hosts", self.create_swarm),
+            ("Create a network", self.create_network),
+            ("Connect containers on different hosts", self.connect_containers),
+            ("Keep networks apart", self.isolate_networks),
+            ("Run a service on all hosts", self.run_service),
+            ("Kill the daemon during a transfer", self.kill_daemon),
+            ("Show all nodes and endpoints, then clean up", self.clean_up),
+        )
+
+    # Steps
+
+    def create_swarm(self) -> None:
+        hosts = self.lab.build(["m1", "w1", "w2"]).hosts
+        manager = hosts["m1"].address
+        init = ["init", *_address_flags(manager)]
+        # In an emulated machine, the first attempts may take too long.
+        if TIMEOUT_FACTOR == 1 or not any(
+            self.attempt("m1", *init).returncode == 0 for _ in range(INIT_ATTEMPTS)
+        ):
+            self.swarm("m1", *init)
+        token = self.swarm("m1", "join-token", "-q", "worker", show=False).strip()
+        for name in ("w1", "w2"):
+            flags = _address_flags(hosts[name].address)
+            self.swarm(name, "join", "--token", token, *flags, f"{manager}:2377")
+        self.lab.await_ready("m1", 3)
+        nodes = self.swarm("m1", "node", "ls")
+        self.check(nodes.count("Ready") == 3, "three ready nodes", nodes)
+
+    def create_network(self) -> None:
+        self.swarm("m1", "network", "create", "--attachable", "net1")
+        networks = self.swarm("m1", "network", "ls")
+        self.check("net1" in networks, "net1 in the list", networks)
+        network = self.inspect("net1")
+        config, vni = network["IPAM"]["Config"][0], network["Options"][VNI_OPTION]
+        self.say(f"net1 has the subnet {config['Subnet']}, gateway {config['Gateway']}, VNI {vni}")
+        self.check(network["Attachable"] is True, "an attachable network")
+
+    def connect_containers(self) -> None:
+        self.serve("w1", "web", "net1")
+        self.idle("w2", "client", "net1")
+        self.await_name("w2", "client", "web")
+        before = {host: self.packet_counts(host, "net1") for host in ("w1", "w2")}
+        self.fetch("w2", "client", "web")
+        for host in ("w1", "w2"):
+            received, sent = (
+                now - then
+                for now, then in zip(self.packet_counts(host, "net1"), before[host], strict=True)
+            )
+            self.say(f"{host} received {received} and sent {sent} packets through its VXLAN device")
+            self.check(min(received, sent) > 0, f"traffic through the VXLAN device of {host}")
+
+    def isolate_networks(self) -> None:
+        self.swarm("m1", "network", "create", "closed")
+        refused = self.attempt("w2", "run", "--network", "closed", "--", "true")
+        self.say(refused.stderr.strip())
+        self.check(
+            refused.returncode != 0 and "attach" in refused.stderr,
+            "an error because the network is not attachable",
+            refused.stderr,
+        )
+        self.swarm("m1", "network", "create", "--attachable", "net2")
+        self.serve("w2", "db", "net2")
+        address = self.address("w2", "db")
+        for target in (address, "db"):
+            fetch = (*PROGRAM, "fetch", "--timeout", "1", f"http://{target}:8080/")
+            result = self.attempt("w2", "exec", "client", *fetch)
+            self.check(
+                result.returncode == 1, f"no connection from net1 to {target}", result.stdout
+            )
+        self.say(f"client is only on net1, so it reaches neither the name db nor {address}")
+        self.idle("w1", "both", "net1", "net2")
+        for target in ("web", "db"):
+            self.await_name("w1", "both", target)
+            self.fetch("w1", "both", target)
+
+    def run_service(self) -> None:
+        self.publish_service(self.swarm, "--", *PROGRAM, "serve", "8080")
+
+    def publish_service(self, command: Callable[..., str], *what: str) -> None:
+        """Run three tasks of a web server, and fetch its page from every host."""
+        words = ("--name", "shop", "--replicas", "3", "-p", f"{SERVICE_PORT}:8080", *what)
+        command("m1", "service", "create", *words)
+        wait_until(
+            lambda: "3/3" in self.swarm("m1", "service", "ls", show=False),
+            seconds=STEP_TIMEOUT,
+            what=lambda: self.swarm("m1", "service", "ps", "--no-trunc", "shop", show=False),
+        )
+        command("m1", "service", "ps", "shop")
+        for host in ("m1", "w1", "w2"):
+            url = f"http://{self.lab.state.require(host).address}:{SERVICE_PORT}/"
+            page = self.lab.run("m1", *PROGRAM, "fetch", url).stdout.strip()
+            self.say(f"{url} answers: {page}")
+            self.check("hello from" in page, f"a page at {url}", page)
+        command("m1", "service", "rm", "shop")
+        wait_until(
+            lambda: (
+                not any(
+                    "shop" in self.swarm(host, "endpoints", show=False)
+                    for host in ("m1", "w1", "w2")
+                )
+            ),
+            seconds=STEP_TIMEOUT,
+            what="tasks remain after their service was removed",
+        )
+
+    def kill_daemon(self) -> None:
+        """Kill and restart the daemon of w1 during a transfer from w1 to w2."""
+        seconds = ("--seconds", str(TRANSFER_SECONDS * TIMEOUT_FACTOR))
+        send = (*PROGRAM, "send", "9000", *seconds, "--rate", str(TRANSFER_RATE))
+        self.start("w1", "source", ("net1",), *send)
+        self.await_name("w2", "client", "source")
+        receive = (*PROGRAM, "receive", "source", "9000", "--timeout", str(10 * TIMEOUT_FACTOR))
+        argv, environment = self.lab.argv(
+            "w2", ("swarm", "run", "--rm", "--network", "net1", "--", *receive)
+        )
+        with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as transfer:
+            try:
+                before = self.packet_counts("w1", "net1")[1]
+                wait_until(
+                    lambda: self.packet_counts("w1", "net1")[1] - before > TRANSFER_PACKETS,
+                    seconds=STEP_TIMEOUT,
+                    what="the transfer does not start",
+                )
+                time.sleep(TRANSFER_SECONDS / 3)
+                pid = self.lab.kill("w1")[0]
+                self.say(f"killed the daemon on w1 (pid {pid}) during a transfer from w1 to w2")
+                time.sleep(0.5)
+                self.lab.start("w1")
+                self.say("started the daemon on w1 again")
+                output, _ = transfer.communicate(timeout=60 * TIMEOUT_FACTOR)
+            finally:
+                transfer.kill()
+        received, digest, pause = output.split()
+        sent, expected = self.swarm("w1", "logs", "source", show=False).split()
+        self.say(
+            f"w2 received {int(received) / 1e6:.0f} of {int(sent) / 1e6:.0f} MB; "
+            f"the longest pause was {pause} ms"
+        )
+        self.check((received, digest) == (sent, expected), "a complete transfer", output)
+        self.lab.await_ready("m1", 3)
+
+    def clean_up(self) -> None:
+        self.console.print(self.tree())
+        self.swarm("w1", "rm", "-f", "web", "both", "source")
+        self.swarm("w2", "rm", "-f", "client", "db")
+        wait_until(
+            lambda: not any(self.json_lines(host, "endpoints") for host in ("w1", "w2")),
+            seconds=STEP_TIMEOUT,
+            what="there are still endpoints after all containers were removed",
+        )
+        self.swarm("m1", "network", "rm", "net1", "net2", "closed")
+        networks = self.swarm("m1", "network", "ls", "--format", "{{.Name}}", show=False).split()
+        self.check(networks == ["ingress"], "only the ingress network", str(networks))
+
+    # Queries
+
+    def tree(self) -> Tree:
+        """Return the nodes, their networks and endpoints as a tree."""
+        nodes = self.json_lines("m1", "node", "ls")
+        tree = Tree(f"[bold]swarm with {len(nodes)} nodes[/]")
+        for node in nodes:
+            role = node["ManagerStatus"] or "Worker"
+            branch = tree.add(
+                f"{node['Hostname']} [dim]{role.lower()}, {node['Status'].lower()}[/]"
+            )
+            local = [row for row in self.json_lines(node["Hostname"], "endpoints") if row["Local"]]
+            for network in sorted({row["Network"] for row in local}):
+                leaves = branch.add(network)
+                for row in local:
+                    if row["Network"] == network:
+                        leaves.add(f"{row['Name']}  {row['Address']}  {row['Mac']}")
+            if not local:
+                branch.add("[dim]no endpoints[/]")
+        return tree
+
+    def address(self, host: str, container: str) -> str:
+        """Return the first address of a container."""
+        with self.lab.client(host) as client:
+            request = local_pb2.ListContainersRequest(all=True, container=container)
+            found = client.local.ListContainers(request).containers[0]
+        return found.endpoints[0].addresses[0].split("/")[0]
+
+    def packet_counts(self, host: str, network: str) -> tuple[int, int]:
+        """Return the packets that the VXLAN device of a network has received and sent."""
+        with self.lab.client(host) as client:
+            answer = client.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
+        for each in answer.networks:
+            if each.network.spec.annotations.name == network:
+                return each.rx_packets, each.tx_packets
+        return 0, 0
+
+    def inspect(self, network: str) -> dict[str, Any]:
+        found: list[dict[str, Any]] = json.loads(
+            self.swarm("m1", "network", "inspect", network, show=False)
+        )
+        return found[0]
+
+    def json_lines(self, host: str, *words: str) -> list[dict[str, Any]]:
+        """Return the rows of a list command."""
+        text = self.swarm(host, *words, "--format", "json", show=False)
+        return [json.loads(line) for line in text.splitlines()]
+
+    def await_name(self, host: str, container: str, name: str) -> None:
+        """Wait until a container can resolve a name, which is distributed by gossip."""
+        resolve = ("swarm", "exec", container, *PROGRAM, "resolve", name)
+        wait_until(
+            lambda: self.lab.run(host, *resolve).returncode == 0,
+            seconds=STEP_TIMEOUT,
+            what=f"{container} cannot resolve {name}",
+        )
+
+    # Commands
+
+    def swarm(self, host: str, *words: str, show: bool = True) -> str:
+        """Run a ``swarm`` command and return its output; show both unless it is only a query.
+
+        Raises:
+            DemoFailedError: it failed.
+        """
+        result = self.attempt(host, *words) if show else self.lab.run(host, "swarm", *words)
+        if result.returncode != 0:
+            raise DemoFailedError(
+                f"'swarm {shlex.join(words)}' failed on {host} with exit code {result.returncode}: "
+                f"{result.stderr.strip() or result.stdout.strip()}"
+            )
+        if show:
+            self.print_output(result.stdout)
+        return result.stdout
+
+    def attempt(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run a ``swarm`` command that may fail."""
+        command = shlex.join(words).replace(shlex.join(PROGRAM), "demo-program")
+        self.console.print(f"  [cyan]{host}$[/] swarm {escape(command)}")
+        return self.lab.run(host, "swarm", *words)
+
+    def print_output(self, text: str) -> None:
+        for line in text.splitlines():
+            self.console.print(f"    {escape(line)}", style="dim")
+
+    def start(self, host: str, name: str, networks: Sequence[str], *argv: str) -> None:
+        """Start a container in the background."""
+        flags = [word for network in networks for word in ("--network", network)]
+        self.swarm(host, "run", "-d", "--name", name, *flags, "--", *argv)
+
+    def serve(self, host: str, name: str, *networks: str) -> None:
+        """Start a container with a web server."""
+        self.start(host, name, networks, *PROGRAM, "serve", "8080")
+
+    def idle(self, host: str, name: str, *networks: str) -> None:
+        """Start a container that does nothing."""
+        self.start(host, name, networks, "sleep", "3600")
+
+    def fetch(self, host: str, container: str, target: str) -> None:
+        """Fetch the page of another container by its name."""
+        page = self.swarm(host, "exec", container, *PROGRAM, "fetch", f"http://{target}:8080/")
+        self.check(page.startswith("hello from"), f"the page of {target}", page)
+
+    def say(self, text: str) -> None:
+        self.console.print(f"  {escape(text)}")
+
+    def check(self, condition: bool, expected: str, actual: str = "") -> None:
+        """Raise DemoFailedError if the condition is false."""
+        if not condition:
+            detail = f", but got: {actual.strip()}" if actual else ""
+            raise DemoFailedError(f"expected {expected}{detail}")
+
+
+def _address_flags(address: str) -> tuple[str, ...]:
+    flags = ("--advertise-addr", address, "--data-path-addr", address)
+    return (*flags, "--listen-addr", f"{address}:2377")

@@ -1,0 +1,350 @@
+"""Runs a stock Docker engine on a host of a lab.
+
+The engine runs in the host's network namespace, with its own mount and PID namespaces and a private ``/run``. So several
+engines can run on one machine, and killing the first process of the PID namespace ends everything in it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import shutil
+import signal
+import subprocess
+import tarfile
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from swarm.errors import HostError, SwarmError
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.processes import wait_until
+
+IMAGE: Final = "overswarm/busybox"
+"""An image that every engine has. It is built from the static busybox of this machine, without a registry."""
+
+BUSYBOX: Final = Path("/bin/busybox")
+PACKAGES: Final = ("docker.io", "iptables", "busybox-static")
+DIAGNOSTIC_PORT: Final = 2000
+"""Port on the engine's loopback interface for NetworkDB's diagnostic server, which starts with a reload."""
+
+START_TIMEOUT: Final = 90.0
+STOP_TIMEOUT: Final = 60.0
+
+_PROGRAMS: Final = [
+    "dockerd",
+    "containerd",
+    "runc",
+    "docker",
+    "iptables",
+    "unshare",
+    "nsenter",
+    "mount",
+]
+_APPLETS: Final = [
+    "sh",
+    "cat",
+    "echo",
+    "grep",
+    "head",
+    "hostname",
+    "httpd",
+    "ip",
+    "ls",
+    "nslookup",
+    "ping",
+    "sha256sum",
+    "sleep",
+    "wget",
+]
+_INIT: Final = (
+    'mount --bind "$1" /etc/resolv.conf && '
+    "mount -t tmpfs -o mode=755 tmpfs /run && mkdir /run/lock && : >/run/ready && "
+    "while :; do sleep 3600 & wait $!; done"
+)
+"""First process of the PID namespace: prepares the mounts, then collects orphans."""
+
+
+def missing_programs() -> list[str]:
+    """Return the programs that this machine lacks for running an engine."""
+    missing = [name for name in _PROGRAMS if shutil.which(name) is None]
+    # ldd fails for static programs.
+    if not BUSYBOX.exists() or _run(["ldd", str(BUSYBOX)], timeout=10).returncode == 0:
+        missing.append(f"a static {BUSYBOX}")
+    return missing
+
+
+def require_engine() -> None:
+    """Raise HostError if no engine can run on this machine."""
+    missing = missing_programs()
+    if missing:
+        raise HostError(
+            f"a Docker engine cannot run here, because {', '.join(missing)} is missing: "
+            f"apt-get install {' '.join(PACKAGES)}"
+        )
+
+
+def start_engines(
+    lab: Lab,
+    hosts: Sequence[str],
+    *flags: str,
+    folder: Path | None = None,
+    program: str = "dockerd",
+) -> dict[str, DockerEngine]:
+    """Start an engine on each of these hosts, all at the same time, and wait until they are ready.
+
+    ``flags`` are for ``dockerd``.
+    """
+    engines = {
+        host: DockerEngine(lab, host, folder and folder / host, program=program) for host in hosts
+    }
+    try:
+        for engine in engines.values():
+            engine.launch(*flags)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(DockerEngine.await_ready, engines.values()))
+    except BaseException:
+        destroy_engines(engines.values())
+        raise
+    return engines
+
+
+def destroy_engines(engines: Iterable[DockerEngine]) -> None:
+    """Destroy engines, all at the same time."""
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(DockerEngine.destroy, engines))
+
+
+class DockerEngine:
+    """A ``dockerd`` on a host, beside the daemon if there is one.
+
+    ``folder`` is for its data and its log; :meth:`destroy` removes it.
+    """
+
+    def __init__(
+        self, lab: Lab, host: str, folder: Path | None = None, *, program: str = "dockerd"
+    ) -> None:
+        state = lab.state
+        self.lab = lab
+        self.host = host
+        self.folder = folder or state.state_root / host / "engine"
+        self.socket = state.engine_socket(host)
+        self.log = self.folder / "dockerd.log"
+        self._program = program
+        self._init: subprocess.Popen[bytes] | None = None
+        self._dockerd: subprocess.Popen[bytes] | None = None
+
+    @property
+    def address(self) -> str:
+        return self.lab.state.require(self.host).address
+
+    @property
+    def running(self) -> bool:
+        return self._dockerd is not None and self._dockerd.poll() is None
+
+    # Start and stop
+
+    def launch(self, *flags: str) -> None:
+        """Start the engine without waiting for it.
+
+        Raises:
+            HostError: it is already running, or its namespaces cannot be created.
+        """
+        if self.running:
+            raise HostError(f"the engine of {self.host} is already running")
+        self.folder.mkdir(parents=True, exist_ok=True)
+        config = self.folder / "daemon.json"
+        config.write_text(json.dumps({"network-diagnostic-port": DIAGNOSTIC_PORT}))
+        dockerd = [
+            self._program, "--config-file", str(config),
+            "--data-root", str(self.folder / "data"), "--exec-root", "/run/docker",
+            "--pidfile", "/run/docker.pid", "-H", f"unix://{self.socket}",
+            "--storage-driver", "vfs", *flags,
+        ]  # fmt: skip
+        self._dockerd = self._spawn(self.within(dockerd))
+
+    def start(self, *flags: str) -> None:
+        """Start the engine and wait until it is ready. Raises as :meth:`launch` and :meth:`await_ready`."""
+        self.launch(*flags)
+        self.await_ready()
+
+    def await_ready(self) -> None:
+        """Wait until the engine answers and has its image.
+
+        Raises:
+            HostError: it has ended; the message has the end of its log.
+            DeadlineError: it does not answer.
+        """
+
+        def answers() -> bool:
+            if not self.running:
+                log = self.log.read_text()[-2000:]
+                raise HostError(f"the engine of {self.host} has ended:\n{log}")
+            return self.attempt("version").returncode == 0
+
+        wait_until(
+            answers,
+            seconds=START_TIMEOUT,
+            what=f"the engine of {self.host} does not answer; its log is {self.log}",
+            pause=0.2,
+        )
+        if IMAGE not in self.docker("images", "--format", "{{.Repository}}").split():
+            self._load_image()
+
+    def stop(self, number: int = signal.SIGTERM) -> None:
+        """Stop the engine with a signal. After SIGKILL, its containers continue to run."""
+        if self._dockerd is None:
+            return
+        self.signal(number)
+        self._dockerd.wait(timeout=STOP_TIMEOUT)
+        self._dockerd = None
+
+    def signal(self, number: int) -> None:
+        """Send a signal to ``dockerd``, which is the child of the process that we have started."""
+        if self._dockerd is not None:
+            for pid in _children(self._dockerd.pid):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)
+
+    def destroy(self) -> None:
+        """Kill the engine and its containers, and remove its files."""
+        try:
+            if self.running:
+                with contextlib.suppress(SwarmError, OSError, subprocess.SubprocessError):
+                    containers = self.attempt("ps", "-aq").stdout.split()
+                    if containers:
+                        self.attempt("rm", "-f", *containers)
+                    self.stop()
+        finally:
+            for process in (self._init, self._dockerd):
+                if process is not None:
+                    process.kill()
+                    process.wait(timeout=STOP_TIMEOUT)
+            self._init = self._dockerd = None
+            shutil.rmtree(self.folder, ignore_errors=True)
+            self.socket.unlink(missing_ok=True)
+
+    # Use
+
+    def attempt(self, *words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+        """Run a docker command."""
+        return _run(["docker", "-H", f"unix://{self.socket}", *words], timeout=timeout)
+
+    def docker(self, *words: str, timeout: float = 60) -> str:
+        """Run a docker command and return its output.
+
+        Raises:
+            HostError: it failed.
+        """
+        result = self.attempt(*words, timeout=timeout)
+        if result.returncode != 0:
+            raise HostError(
+                f"'docker {' '.join(words)}' failed on {self.host} with exit code "
+                f"{result.returncode}: {result.stderr.strip()}"
+            )
+        return result.stdout
+
+    def version(self) -> str:
+        return self.docker("version", "--format", "{{.Server.Version}}").strip()
+
+    def within(self, argv: Sequence[str]) -> list[str]:
+        """Return the arguments that run a command in the engine's mount and PID namespaces."""
+        return ["nsenter", "--target", str(self._init_pid()), "--mount", "--pid", *argv]
+
+    def run_in(
+        self, container: str, *argv: str, timeout: float = 60
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a program of this machine in the network namespace of a container, without the container's DNS."""
+        pid = self.docker("inspect", "--format", "{{.State.Pid}}", container).strip()
+        command, environment = self.lab.argv(
+            self.host, self.within(["nsenter", "--target", pid, "--net", *argv])
+        )
+        return _run(command, timeout=timeout, environment=environment)
+
+    def _spawn(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
+        command, environment = self.lab.argv(self.host, argv)
+        with self.log.open("ab") as log:
+            return subprocess.Popen(
+                command,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                cwd="/",
+            )
+
+    def _init_pid(self) -> int:
+        """Return the first process of the engine's PID namespace, and create it if necessary."""
+        if self._init is None or self._init.poll() is not None:
+            # The engine asks a registry before each task, and this name server for unknown names. On an unreachable
+            # address both would wait for a timeout; here, nobody listens and the connection is refused at once.
+            resolver = self.folder / "resolv.conf"
+            resolver.write_text(f"nameserver {self.address}\n")
+            self._init = self._spawn(
+                ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc",
+                 "sh", "-c", _INIT, "sh", str(resolver)]
+            )  # fmt: skip
+        init = self._init
+
+        def is_ready() -> bool:
+            if init.poll() is not None:
+                log = self.log.read_text()[-500:]
+                raise HostError(f"cannot create namespaces for the engine: {log}")
+            return any(Path(f"/proc/{pid}/root/run/ready").exists() for pid in _children(init.pid))
+
+        wait_until(is_ready, seconds=20, what="the engine's namespaces are not ready")
+        return _children(init.pid)[0]
+
+    def _load_image(self) -> None:
+        subprocess.run(
+            ["docker", "-H", f"unix://{self.socket}", "import", "-", IMAGE],
+            input=busybox_image("hello from docker"),
+            check=True,
+            stdout=subprocess.DEVNULL,
+            timeout=60,
+        )
+
+
+def busybox_image(page: str) -> bytes:
+    """Return the root file system of an image, as a tar archive, with a page for its web server in ``/www``."""
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        for name in ("bin", "www"):  # else Docker creates them for root only
+            directory = tarfile.TarInfo(name)
+            directory.type, directory.mode = tarfile.DIRTYPE, 0o755
+            archive.addfile(directory)
+        archive.add(BUSYBOX, "bin/busybox")
+        for name in _APPLETS:
+            link = tarfile.TarInfo(f"bin/{name}")
+            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            archive.addfile(link)
+        index = tarfile.TarInfo("www/index.html")
+        index.size = len(page) + 1
+        archive.addfile(index, io.BytesIO(f"{page}\n".encode()))
+    return content.getvalue()
+
+
+def _run(
+    command: Sequence[str], *, timeout: float, environment: dict[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        command,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=timeout,
+        check=False,
+        stdin=subprocess.DEVNULL,
+    )
+
+
+def _children(pid: int) -> list[int]:
+    """Return the children of a process with a single thread."""
+    try:
+        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    except OSError:
+        return []

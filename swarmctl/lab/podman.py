@@ -1,0 +1,104 @@
+"""Podman on the hosts of a lab: ``swarm lab exec w1 -- podman run --network blue ...``.
+
+Podman has no daemon. Each host's environment leads its commands to containers, images and networks of its own.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from swarm.errors import HostError
+from swarm.files import replace_file
+from swarmctl.lab import processes
+from swarmctl.lab.state import LabState
+
+TIMEOUT: Final = 60.0
+
+_UNIFIED: Final = Path("/sys/fs/cgroup/unified")
+"""Exists if the host uses both versions of cgroups, which crun refuses."""
+
+_CONTAINERS: Final = """\
+[engine]
+runtime = "{runtime}"
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+lock_type = "file"
+static_dir = "{data}/storage/libpod"
+volume_path = "{data}/storage/volumes"
+tmp_dir = "{run}/tmp"
+[network]
+cni_plugin_dirs = ["{runtimes}/usr/lib/cni", "/usr/lib/cni"]
+netavark_plugin_dirs = ["{runtimes}/usr/lib/netavark"]
+network_config_dir = "{runtimes}/etc/cni/net.d"
+"""
+_STORAGE: Final = """\
+[storage]
+driver = "vfs"
+graphroot = "{data}/storage"
+runroot = "{run}/storage"
+"""
+
+
+def is_installed() -> bool:
+    return shutil.which("podman") is not None
+
+
+def configure(lab: LabState, host: str) -> None:
+    """Prepare a host, if this machine has Podman."""
+    if not is_installed():
+        return
+    data = lab.podman_dir(host)
+    values = {
+        "data": data,
+        "run": lab.run_root / host / "podman",
+        "runtimes": lab.run_dir(host) / "runtimes",
+        "runtime": "runc" if _UNIFIED.is_dir() else "crun",
+    }
+    data.mkdir(parents=True, exist_ok=True)
+    for name, template in (("containers.conf", _CONTAINERS), ("storage.conf", _STORAGE)):
+        replace_file(data / name, template.format(**values).encode())
+
+
+def load_image(lab: LabState, host: str) -> None:
+    """Give a host's Podman the image that the engines of a lab have.
+
+    Raises:
+        HostError: Podman failed.
+    """
+    from swarmctl.lab.engine import (
+        IMAGE,
+        busybox_image,
+    )  # it imports the lab, which imports this module
+
+    _run(lab, host, ["import", "-", IMAGE], busybox_image("hello from podman"))
+
+
+def remove_containers(lab: LabState, host: str) -> None:
+    """Remove all containers of a host; its daemon should still run, because Podman detaches them.
+
+    Raises:
+        HostError: Podman failed.
+    """
+    if (lab.podman_dir(host) / "storage").is_dir():
+        _run(lab, host, ["rm", "--all", "--force", "--time", "0"])
+
+
+def _run(lab: LabState, host: str, words: Sequence[str], data: bytes = b"") -> None:
+    try:
+        subprocess.run(
+            processes.command(lab, host, ["podman", *words]),
+            env=processes.environment(lab, host),
+            input=data,
+            capture_output=True,
+            timeout=TIMEOUT * processes.TIMEOUT_FACTOR,
+            check=True,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise HostError(f"'podman {words[0]}' does not end on {host}") from error
+    except subprocess.CalledProcessError as error:
+        text = error.stderr.decode(errors="replace").strip()
+        raise HostError(f"'podman {words[0]}' failed on {host}: {text}") from error

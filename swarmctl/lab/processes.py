@@ -1,0 +1,238 @@
+"""Starts, finds and kills the processes of a lab host.
+
+A process belongs to a host if it inherited the host's environment variable, if it is in the host's network namespace, or
+if it is one of our Python modules and was started with a path of the host: the processes that hold containers have
+namespaces and an environment of their own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from swarm.contract import DOCKER_SOCKET, SWARM_HOST, SWARM_LAB
+from swarm.errors import DeadlineError, HostError
+from swarmctl.lab.state import LabState
+
+HOST_VARIABLE: Final = "SWARM_LAB_HOST"
+TIMEOUT_FACTOR: Final = float(os.environ.get("SWARM_LAB_TIMEOUT_FACTOR") or 1)
+"""Multiplies all timeouts of the lab, for emulated machines, which are 10 to 20 times slower."""
+
+KILL_TIMEOUT: Final = 5.0
+
+
+def environment(lab: LabState, host: str) -> dict[str, str]:
+    """Return the environment for commands on a host."""
+    path = f"{Path(sys.executable).parent}:{os.environ.get('PATH', os.defpath)}"
+    has_daemon = host in lab.hosts and lab.hosts[host].role != "bare"
+    docker = lab.run_dir(host) / DOCKER_SOCKET if has_daemon else lab.engine_socket(host)
+    podman = lab.podman_dir(host)
+    podman_files = {
+        "CONTAINERS_CONF": str(podman / "containers.conf"),
+        "CONTAINERS_STORAGE_CONF": str(podman / "storage.conf"),
+    }
+    return {
+        **os.environ,
+        HOST_VARIABLE: f"{lab.name}/{host}",
+        SWARM_HOST: lab.socket(host),
+        "DOCKER_HOST": f"unix://{docker}",
+        SWARM_LAB: lab.name,
+        "PATH": path,
+        **(podman_files if podman.is_dir() else {}),
+    }
+
+
+def command(lab: LabState, host: str, argv: Sequence[str]) -> list[str]:
+    """Return the arguments that run a command in the namespaces of a host."""
+    enter = [sys.executable, "-m", "swarmctl.lab.enter", str(lab.netns(host)), str(lab.uts(host))]
+    return [*enter, "--", *argv]
+
+
+METRICS_PORT: Final = 9323
+API_PORT: Final = 2376
+"""On every host of a lab, for ``docker --tlsverify``."""
+
+
+def start_daemon(lab: LabState, host: str) -> int:
+    """Start the daemon of a host in a session of its own, append its output to the log, and return its process id."""
+    lab.run_dir(host).mkdir(parents=True, exist_ok=True)
+    lab.state_dir(host).mkdir(parents=True, exist_ok=True)
+    directories = ("--state-dir", str(lab.state_dir(host)), "--run-dir", str(lab.run_dir(host)))
+    # Containers of the lab run this Python and this source.
+    shared = {sys.prefix, sys.base_prefix, str(Path(__file__).parents[2])} - {"/usr"}
+    options = (
+        *directories,
+        *("--engine", str(lab.engine_socket(host))),
+        *("--metrics-addr", f"{lab.require(host).address}:{METRICS_PORT}"),
+        *("--api-addr", f"{lab.require(host).address}:{API_PORT}"),
+        *(word for path in sorted(shared) for word in ("--share", path)),
+    )
+    argv = command(lab, host, [sys.executable, "-P", "-m", "agent", *options])
+    with lab.log(host).open("ab") as log, Path(os.devnull).open("rb") as null:
+        return os.posix_spawn(
+            argv[0],
+            argv,
+            environment(lab, host),
+            file_actions=[
+                (os.POSIX_SPAWN_DUP2, null.fileno(), 0),
+                (os.POSIX_SPAWN_DUP2, log.fileno(), 1),
+                (os.POSIX_SPAWN_DUP2, log.fileno(), 2),
+            ],
+            setsid=True,
+        )
+
+
+def start_time(pid: int) -> int:
+    """Return when a process was started, in clock ticks since boot; 0 if it does not run."""
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return 0
+    fields = stat.rpartition(")")[2].split()
+    return 0 if fields[0] == "Z" else int(fields[19])
+
+
+def is_running(pid: int, started: int) -> bool:
+    """Return whether the process with this id and start time runs."""
+    return pid > 0 and start_time(pid) == started
+
+
+def processes_of(lab: LabState, host: str) -> Iterator[int]:
+    """Yield the ids of a host's processes, except for this process."""
+    variable = f"{HOST_VARIABLE}={lab.name}/{host}".encode()
+    directory = f"{lab.run_root / host}/".encode()
+    try:
+        netns = lab.netns(host).stat()
+    except OSError:
+        netns = None
+    for process in Path("/proc").iterdir():
+        if not process.name.isdigit() or int(process.name) == os.getpid():
+            continue
+        try:
+            if belongs_to_lab(process, variable, directory) or (
+                netns is not None and os.path.samestat(netns, (process / "ns/net").stat())
+            ):
+                yield int(process.name)
+        except OSError:
+            continue
+
+
+def belongs_to_lab(process: Path, variable: bytes, directory: bytes) -> bool:
+    """Return whether the process at ``/proc/PID`` belongs to a host, or to any host of a lab.
+
+    Args:
+        process: its directory in ``/proc``.
+        variable: ``NAME=LAB/HOST``, or ``NAME=LAB`` for all hosts.
+        directory: path of the host that an argument must start with, if the process is a Python module
+            or a container's monitor.
+
+    Raises:
+        OSError: the process has ended.
+    """
+    for entry in (process / "environ").read_bytes().split(b"\0"):
+        if entry == variable or entry.startswith(variable + b"/"):
+            return True
+    arguments = (process / "cmdline").read_bytes().split(b"\0")
+    is_relevant = b"-m" in arguments or arguments[0] == b"conmon"
+    return is_relevant and any(each.startswith(directory) for each in arguments)
+
+
+def find_module(lab: LabState, host: str, module: str) -> list[int]:
+    """Return the processes of a host that run a Python module."""
+    found = []
+    for pid in processes_of(lab, host):
+        try:
+            arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        except OSError:
+            continue
+        if b"-m" in arguments and module.encode() in arguments:
+            found.append(pid)
+    return found
+
+
+def send_signal(pids: Sequence[int], number: int) -> None:
+    """Send a signal to the processes that still exist."""
+    for pid in pids:
+        try:
+            os.kill(pid, number)
+        except ProcessLookupError:
+            continue
+
+
+def kill_all(lab: LabState, host: str) -> None:
+    """Kill every process of a host and wait until they have ended.
+
+    Raises:
+        HostError: some do not end.
+    """
+    _remove_containers(lab.run_dir(host))
+    if (engine := lab.engine_socket(host)).exists():
+        _remove_docker_containers(engine)
+    deadline = time.monotonic() + KILL_TIMEOUT
+    while remaining := [pid for pid in processes_of(lab, host) if start_time(pid)]:
+        if time.monotonic() > deadline:
+            raise HostError(f"processes of host {host} cannot be killed: {remaining}")
+        send_signal(remaining, signal.SIGKILL)
+        reap_children()
+        time.sleep(0.05)
+
+
+def _remove_containers(run_dir: Path) -> None:
+    """Remove containers with their control groups, which would stay if only the processes were killed."""
+    root = run_dir / "crun"
+    for path in root.iterdir() if root.is_dir() else ():
+        command = ["crun", f"--root={root}", "delete", "--force", path.name]
+        subprocess.run(command, check=False, capture_output=True)
+
+
+def _remove_docker_containers(engine: Path) -> None:
+    docker = ["docker", "-H", f"unix://{engine}"]
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        listed = subprocess.run(
+            [*docker, "ps", "-aq"],
+            check=False,
+            capture_output=True,
+            text=True,
+            timeout=KILL_TIMEOUT,
+        )
+        if containers := listed.stdout.split():
+            command = [*docker, "rm", "-f", *containers]
+            subprocess.run(command, check=False, capture_output=True, timeout=4 * KILL_TIMEOUT)
+
+
+def reap_children() -> None:
+    """Collect the exit status of children that have ended, so that they do not stay as zombies."""
+    try:
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    except ChildProcessError:
+        pass
+
+
+def wait_until(
+    condition: Callable[[], bool],
+    *,
+    seconds: float,
+    what: str | Callable[[], str],
+    pause: float = 0.05,
+) -> None:
+    """Wait until a condition is true.
+
+    Raises:
+        DeadlineError: it was not true in time; ``what`` is the message or returns it.
+    """
+    timeout = seconds * TIMEOUT_FACTOR
+    deadline = time.monotonic() + timeout
+    while not condition():
+        if time.monotonic() > deadline:
+            message = what if isinstance(what, str) else what()
+            raise DeadlineError(f"{message} (waited {timeout:g} s)")
+        # On a slow machine, frequent checks would delay what they wait for.
+        time.sleep(max(pause, (TIMEOUT_FACTOR - 1) / 10))

@@ -1,0 +1,89 @@
+"""What has happened while the page was served: events, the traffic, and since when a problem exists."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Final
+
+from swarmctl.ui.state import Json
+
+MAX_EVENTS: Final = 100
+SAMPLE_SECONDS: Final = 60.0
+SAMPLES: Final = 61
+
+_NEUTRAL, _GOOD, _WARN, _BAD = "", "good", "warn", "bad"
+
+
+class History:
+    """Compares each state with the one before, and adds what follows from that."""
+
+    def __init__(self) -> None:
+        self._last: Json | None = None
+        self._since: dict[str, float] = {}
+        self._events: deque[Json] = deque(maxlen=MAX_EVENTS)
+        self._samples: deque[int] = deque(maxlen=SAMPLES)
+        self._next_sample = 0.0
+
+    def add(self, state: Json, now: float) -> None:
+        """Add events, the traffic of the last hour, and since when each problem exists to a state."""
+        if self._last is not None:
+            for kind, text in _changes(self._last, state):
+                self._events.appendleft({"time": round(now), "kind": kind, "text": text})
+        # Problems that exist at the start have begun earlier, but nobody knows when.
+        start = 0.0 if self._last is None else now
+        self._since = {each["id"]: self._since.get(each["id"], start) for each in state["problems"]}
+        for each in state["problems"]:
+            if since := self._since[each["id"]]:
+                each["since"] = round(since)
+        if now >= self._next_sample:
+            self._next_sample = now + SAMPLE_SECONDS
+            self._samples.append(sum(each["rate"] for each in state["paths"].values()))
+        state["events"], state["traffic"] = list(self._events), list(self._samples)
+        self._last = state
+
+
+def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
+    """Yield what has changed, as (severity, sentence)."""
+    names = {key: each["name"] for state in (old, new) for key, each in state["hosts"].items()}
+    yield from _host_changes(old["hosts"], new["hosts"])
+    for key, service in new["services"].items():
+        before = old["services"].get(key)
+        if before is None:
+            yield _NEUTRAL, f"Service {service['name']} was created"
+        elif before["wanted"] != service["wanted"]:
+            yield (
+                _NEUTRAL,
+                f"{service['name']} was scaled from {before['wanted']} to {service['wanted']}",
+            )
+    for key, service in old["services"].items():
+        if key not in new["services"]:
+            yield _NEUTRAL, f"Service {service['name']} was removed"
+    for key, container in new["containers"].items():
+        if key not in old["containers"] and "service" not in container:
+            yield (
+                _NEUTRAL,
+                f"{container['name']} started on {names.get(container['host'], 'a host')}",
+            )
+    for key, container in old["containers"].items():
+        if key not in new["containers"] and "service" not in container:
+            yield _NEUTRAL, f"{container['name']} left {names.get(container['host'], 'a host')}"
+    before, after = ({each["id"]: each for each in state["problems"]} for state in (old, new))
+    for key, problem in after.items():
+        if key not in before:
+            yield problem["severity"], problem["title"]
+    for key, problem in before.items():
+        if key not in after:
+            yield _GOOD, f"No longer: {problem['title']}"
+
+
+def _host_changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
+    for key, host in new.items():
+        before = old.get(key)
+        if before is None:
+            yield _NEUTRAL, f"{host['name']} joined the swarm"
+        elif host["role"] == "leader" != before["role"]:
+            yield _NEUTRAL, f"{host['name']} became the leader"
+    for key, host in old.items():
+        if key not in new:
+            yield _NEUTRAL, f"{host['name']} was removed from the swarm"

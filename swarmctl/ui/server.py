@@ -1,0 +1,124 @@
+"""The web server: the page, its stream of changes, and traces.
+
+``swarm ui`` listens on a loopback address only. Other users of the host can connect to that, too, so a browser needs the secret
+in the address that it prints. The server then gives it a cookie. Docker's API over TLS serves the same page
+(:mod:`swarmctl.engineapi.page`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import mimetypes
+import secrets
+from collections.abc import Awaitable, Callable
+from importlib import resources
+from typing import Final, Protocol
+
+from aiohttp import web
+
+from swarm.errors import SwarmError
+from swarmctl.ui.patch import merge_patch
+from swarmctl.ui.state import Json
+
+MAX_TRACES: Final = 4
+"""At the same time; others wait."""
+
+MAX_ID: Final = 128
+REFRESH_SECONDS: Final = 2.0
+"""Time between two messages when nothing changes. The page counts as disconnected after ten seconds without one."""
+
+COOKIE: Final = "overswarm"
+HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class Collected(Protocol):
+    """The state of the cluster; see :class:`swarmctl.ui.source.Source`."""
+
+    async def next(self, old: Json, seconds: float) -> Json: ...
+
+    async def trace(self, source: str, target: str) -> list[Json]: ...
+
+
+class UiServer:
+    """Serves the page to browsers that know the secret.
+
+    Attributes:
+        secret: for the address ``/?secret=...``.
+    """
+
+    def __init__(self, source: Collected) -> None:
+        self.secret = secrets.token_urlsafe(24)
+        self._source = source
+        self._files = {
+            file.name: file.read_bytes()
+            for file in resources.files("swarmctl.ui").joinpath("static").iterdir()
+        }
+        self._traces = asyncio.Semaphore(MAX_TRACES)
+
+    def application(self) -> web.Application:
+        application = web.Application(middlewares=[self._guard])
+        application.add_routes([web.get("/{name:[a-z.]*}", self._page)])
+        return application
+
+    async def answer(self, request: web.BaseRequest, name: str) -> web.StreamResponse:
+        """Answer a request for a file of the page, its stream or a trace. The caller has checked who asks."""
+        if name == "state":
+            return await self._stream(request)
+        if name == "trace":
+            return await self._trace(request)
+        name = name or "index.html"
+        if name not in self._files:
+            return web.Response(status=404, headers=HEADERS)
+        kind, _ = mimetypes.guess_type(name)
+        return web.Response(
+            body=self._files[name], content_type=kind, charset="utf-8", headers=HEADERS
+        )
+
+    async def _page(self, request: web.Request) -> web.StreamResponse:
+        return await self.answer(request, request.match_info["name"])
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if secrets.compare_digest(request.query.get("secret", "").encode(), self.secret.encode()):
+            response = web.Response(status=302, headers=HEADERS | {"Location": "/"})
+            response.set_cookie(COOKIE, self.secret, httponly=True, samesite="Strict")
+            return response
+        if not secrets.compare_digest(
+            request.cookies.get(COOKIE, "").encode(), self.secret.encode()
+        ):
+            text = "Open the address that 'swarm ui' has printed: it contains the secret for this page.\n"
+            return web.Response(status=403, text=text, headers=HEADERS)
+        return await handler(request)
+
+    async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Send the state and then its changes as server-sent events."""
+        response = web.StreamResponse(headers=HEADERS | {"Content-Type": "text/event-stream"})
+        await response.prepare(request)
+        sent: Json = {}
+        while True:
+            try:
+                state = await self._source.next(sent, REFRESH_SECONDS)
+                kind, data = ("change", merge_patch(sent, state)) if sent else ("state", state)
+                await response.write(f"event: {kind}\ndata: {json.dumps(data)}\n\n".encode())
+            except ConnectionError:  # the browser has closed the page, or has to start over
+                return response
+            sent = state
+
+    async def _trace(self, request: web.BaseRequest) -> web.Response:
+        ends = [request.query.get(key, "") for key in ("from", "to")]
+        if not all(0 < len(each) <= MAX_ID for each in ends):
+            return web.Response(status=400, text="A trace needs 'from' and 'to'.", headers=HEADERS)
+        try:
+            async with self._traces:
+                hops = await self._source.trace(*ends)
+        except SwarmError as error:
+            return web.Response(status=409, text=str(error), headers=HEADERS)
+        return web.json_response({"hops": hops}, headers=HEADERS)

@@ -1,0 +1,181 @@
+"""Collects the state of the cluster for the page."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from swarm.client import connect
+from swarm.errors import NotFoundError, SwarmError
+from swarm.facts import Question, StatusFacts, StatusQuestion
+from swarm.model import Node
+from swarm.scheduler import ClusterState, connect_local
+from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.output import as_json
+from swarmctl.diagnose.trace import trace
+from swarmctl.ui.history import History
+from swarmctl.ui.problems import find_problems, with_cause
+from swarmctl.ui.state import Json, NodeReport, PeerReport, describe
+
+NODES_SECONDS: Final = 5.0
+"""Time between two questions to all nodes."""
+
+ANSWER_SECONDS: Final = 4.0
+STATE_SECONDS: Final = 0.5
+"""Time in which changes collect before the page gets them."""
+
+log = structlog.get_logger(component="ui")
+
+
+class Source:
+    """The state of the cluster, kept up to date while :meth:`run` runs.
+
+    Args:
+        path: socket of the daemon on a manager.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._cluster = ClusterState()
+        self._history = History()
+        self._nodes: list[Node] = []
+        self._reports: dict[str, NodeReport] = {}
+        self._received: dict[tuple[str, str], tuple[float, int]] = {}
+        self._server = ""
+        self._state: Json = {"version": 0}
+        self._causes: dict[str, Json] = {}
+        """The hop that has failed, by the id of the problem; empty if the trace has found none."""
+        self._changed = asyncio.Event()  # something was collected
+        self._described = asyncio.Condition()  # the state is new
+
+    async def run(self) -> None:
+        """Collect until cancelled; raise a SwarmError if the managers refuse."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch())
+            group.create_task(self._ask_periodically())
+            group.create_task(self._find_causes())
+            while True:
+                await self._changed.wait()
+                self._changed.clear()
+                await self._describe()
+                await asyncio.sleep(STATE_SECONDS)
+
+    async def next(self, old: Json, seconds: float) -> Json:
+        """Return the state once there is a newer one, or after some time."""
+        version = old.get("version", 0)
+        async with self._described:
+            try:
+                async with asyncio.timeout(seconds if version else None):
+                    await self._described.wait_for(lambda: self._state["version"] > version)
+            except TimeoutError:
+                pass
+        return self._state | {"time": round(time.time())}
+
+    async def trace(self, source: str, target: str) -> list[Json]:
+        """Follow the path between two objects of the page, given their ids."""
+        ends = self._reference(source, target), self._reference(target, source)
+
+        def follow() -> list[Json]:
+            with connect(f"unix://{self._path}") as client:
+                result = trace(client, *ends)
+            return [
+                {key.lower(): value for key, value in as_json(hop).items()} for hop in result.hops
+            ]
+
+        return await asyncio.to_thread(follow)
+
+    def _reference(self, object_id: str, other_id: str) -> str:
+        """Return a name or address by which the nodes know an object, on the network of the other one if they share one."""
+        service = self._cluster.services.get(object_id)
+        if service is not None:
+            return service.spec.annotations.name
+        containers = self._state.get("containers", {})
+        container = containers.get(object_id)
+        if container is None:
+            raise NotFoundError("It is gone.")
+        if not container["addresses"]:
+            raise NotFoundError(f"{container['name']} is on no network.")
+        shared = container["addresses"].keys() & containers.get(other_id, container)["addresses"]
+        return str(container["addresses"][min(shared or container["addresses"])])
+
+    async def _find_causes(self) -> None:
+        """Trace the paths that fail, one after the other, so that the page names the cause by itself."""
+
+        def unexplained() -> Json | None:
+            problems = self._state.get("problems", ())
+            return next(
+                (each for each in problems if "trace" in each and each["id"] not in self._causes),
+                None,
+            )
+
+        while True:
+            async with self._described:
+                await self._described.wait_for(lambda: unexplained() is not None)
+                problem = unexplained()
+            assert problem is not None  # noqa: S101  # for mypy
+            try:
+                hops = await self.trace(*problem["trace"])
+            except SwarmError as error:
+                log.info("ui.cause.unknown", problem=problem["title"], reason=str(error))
+                hops = []
+            failed = (each for each in hops if each["status"] == "failed")
+            self._causes[problem["id"]] = next(failed, {})
+            self._changed.set()
+
+    async def _watch(self) -> None:
+        async with connect_local(self._path) as client:
+            async for update in client.watch():
+                self._cluster.apply(update)
+                if self._cluster.version:
+                    self._changed.set()
+
+    async def _ask_periodically(self) -> None:
+        while True:
+            try:
+                await asyncio.to_thread(self._ask)
+                self._changed.set()
+            except SwarmError as error:  # the watch finds out if it is permanent
+                log.warning("ui.nodes.unknown", reason=str(error))
+            await asyncio.sleep(NODES_SECONDS)
+
+    def _ask(self) -> None:
+        """Ask the managers for the nodes, and the nodes for their containers and paths."""
+        with connect(f"unix://{self._path}") as client:
+            self._server = client.info().hostname
+            nodes = Nodes(client)
+            reports = {
+                each.node_id: NodeReport(error=each.error)
+                if each.facts.status is None
+                else self._report(each.node_id, each.facts.status)
+                for each in nodes.ask(Question(status=StatusQuestion()), timeout=ANSWER_SECONDS)
+            }
+        self._nodes, self._reports = nodes.all, reports
+
+    def _report(self, node_id: str, facts: StatusFacts) -> NodeReport:
+        now, peers = time.monotonic(), []
+        for each in facts.peers:
+            then, received = self._received.get((node_id, each.vtep), (now, each.received_bytes))
+            self._received[node_id, each.vtep] = now, each.received_bytes
+            rate = max(each.received_bytes - received, 0) / (now - then) if now > then else 0.0
+            peers.append(PeerReport(address=each.vtep, silent=each.silent, rate=rate))
+        names = {each.id: each.name for each in facts.containers}
+        return NodeReport(containers=names, peers=tuple(peers))
+
+    async def _describe(self) -> None:
+        if not self._cluster.version or not self._nodes:
+            return
+        state = describe(self._cluster, self._nodes, self._reports)
+        state["server"], state["version"] = self._server, self._state["version"] + 1
+        state["problems"] = [
+            with_cause(each, self._causes.get(each["id"], {})) for each in find_problems(state)
+        ]
+        current = {each["id"] for each in state["problems"]}
+        self._causes = {key: each for key, each in self._causes.items() if key in current}
+        self._history.add(state, time.time())
+        async with self._described:
+            self._state = state
+            self._described.notify_all()

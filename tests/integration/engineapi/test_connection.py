@@ -1,0 +1,109 @@
+"""Requests that are not for the swarm reach the host's engine unchanged, whatever they carry."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from swarmctl.engineapi.server import ApiServer
+
+VERSION = b'{"ApiVersion": "1.41", "MinAPIVersion": "1.12"}'
+
+
+@dataclass
+class Stand:
+    """An engine in place of dockerd that keeps what it receives, and the socket in front of it."""
+
+    path: Path
+    heads: list[str] = field(default_factory=list)
+    received: bytes = b""
+
+    async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = (await reader.readuntil(b"\r\n\r\n")).decode()
+        if "/_ping" in head or "/version" in head:
+            body = VERSION if "/version" in head else b"OK"
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n" % len(body))
+            writer.write(b"Connection: close\r\n\r\n" + body)
+        else:
+            self.heads.append(head)
+            if "Upgrade" in head:
+                self.received = await reader.read()  # until the client has sent everything
+            writer.write(b"HTTP/1.1 101 Upgraded\r\n\r\n" + self.received[::-1])
+        writer.close()
+
+    async def ask(self, head: str, body: bytes = b"") -> bytes:
+        reader, writer = await asyncio.open_unix_connection(self.path)
+        writer.write(head.replace("\n", "\r\n").encode() + b"\r\n\r\n" + body)
+        await writer.drain()
+        if body:
+            writer.write_eof()
+        data = await reader.read()
+        writer.close()
+        return data
+
+
+@pytest.fixture
+async def stand(tmp_path: Path) -> AsyncIterator[Stand]:
+    stand = Stand(tmp_path / "docker.sock")
+    engine = await asyncio.start_unix_server(stand.answer, tmp_path / "engine.sock")
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(stand.path))
+    server = ApiServer(listener, tmp_path / "none.sock", [tmp_path / "engine.sock"])
+    running = asyncio.create_task(server.run())
+    async with asyncio.timeout(20):
+        yield stand
+    running.cancel()
+    await asyncio.wait({running})
+    engine.close()
+
+
+async def test_both_directions_pass_unchanged(stand: Stand) -> None:
+    """Also after the client has sent everything, as in ``echo x | docker run -i``."""
+    body = bytes(range(256)) * 20_000
+    answer = await stand.ask("POST /v1.50/exec/x/start HTTP/1.1\nConnection: Upgrade", body)
+    assert stand.received == body
+    assert answer == b"HTTP/1.1 101 Upgraded\r\n\r\n" + body[::-1]
+
+
+async def test_the_engine_is_asked_in_its_own_version_and_for_one_answer(stand: Stand) -> None:
+    await stand.ask("GET /v1.50/images/json?all=1 HTTP/1.1\nHost: x\nConnection: keep-alive")
+    await stand.ask("GET /images/json HTTP/1.1\nHost: x")
+    first, second = stand.heads
+    assert first.startswith("GET /v1.41/images/json?all=1 HTTP/1.1\r\nHost: x\r\n")
+    assert second.startswith("GET /v1.41/images/json HTTP/1.1\r\n")
+    for head in stand.heads:
+        assert head.lower().count("connection:") == 1
+        assert "\r\nConnection: close\r\n" in head
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "text"),
+    [
+        ("GET /v1.99/info HTTP/1.1", 400, "client version 1.99 is too new. Maximum supported"),
+        ("GET /v1.2/images/json HTTP/1.1", 400, "client version 1.2 is too old. Minimum"),
+        ("GET /services/x/y HTTP/1.1", 404, "page not found"),
+        ("GET /info HTTP/1.1", 503, "failed to connect"),  # to the swarm's daemon
+        ("DELETE /v1.41/%73ervices/x HTTP/1.1", 503, "failed to connect"),
+        (f"GET /{'x' * 70_000} HTTP/1.1", 431, "too large"),
+        ("GET /containers/json", 400, "malformed request line"),
+        ("GET", 400, "malformed request line"),
+    ],
+)
+async def test_refusals_are_json(stand: Stand, line: str, status: int, text: str) -> None:
+    head, _, body = (await stand.ask(f"{line}\nHost: x")).partition(b"\r\n\r\n")
+    assert head.startswith(f"HTTP/1.1 {status}".encode())
+    assert b"\r\nContent-Type: application/json\r\n" in head + b"\r\n"
+    assert text in body.decode()
+    assert not stand.heads
+
+
+async def test_without_an_engine_the_refusal_says_what_to_do(stand: Stand) -> None:
+    (stand.path.parent / "engine.sock").unlink()
+    answer = await stand.ask("GET /images/json HTTP/1.1\nHost: x")
+    assert answer.startswith(b"HTTP/1.1 503")
+    assert b"install Docker or Podman" in answer

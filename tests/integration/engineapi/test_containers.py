@@ -1,0 +1,155 @@
+"""Containers of an old engine, for clients that rely on a later version of its API."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+from yarl import URL
+
+from swarmctl.engineapi.containers import _rename_networks
+from swarmctl.engineapi.server import ApiServer
+
+OURS, THEIRS = "id-in-the-swarm", "id-in-the-engine"
+
+
+class OldEngine:
+    """Remembers what it is asked to do, and refuses the network ``full``."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[str, Any]] = []
+        self.network_lists = 0
+        self.targets: list[str] = []
+
+    async def answer(self, request: web.Request) -> web.Response:
+        path = request.path.removeprefix("/v1.41")
+        self.targets.append(request.raw_path)
+        if request.method != "GET":
+            self.asked.append(
+                (
+                    f"{request.method} {path}",
+                    await request.json() if request.can_read_body else None,
+                )
+            )
+        match path:
+            case "/_ping":
+                return web.Response(text="OK")
+            case "/version":
+                return web.json_response({"ApiVersion": "1.41", "MinAPIVersion": "1.12"})
+            case "/containers/create":
+                return web.json_response({"Id": "c1"}, status=201)
+            case "/networks/full/connect":
+                return web.json_response({"message": "no address is left"}, status=403)
+            case "/networks":
+                self.network_lists += 1
+                ours = {"Id": THEIRS, "Driver": "overswarm", "IPAM": {"Options": {"network": OURS}}}
+                return web.json_response([ours, {"Id": "other", "Driver": "bridge"}])
+            case "/containers/json":
+                networks = {"blue": {"NetworkID": THEIRS}, "own": {"NetworkID": "other"}}
+                return web.json_response([{"NetworkSettings": {"Networks": networks}}])
+        return web.json_response({})
+
+
+@pytest.fixture
+def engine() -> OldEngine:
+    return OldEngine()
+
+
+@pytest.fixture
+async def client(engine: OldEngine, tmp_path: Path) -> AsyncIterator[aiohttp.ClientSession]:
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", engine.answer)
+    runner = web.AppRunner(application, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.UnixSite(runner, str(tmp_path / "engine.sock")).start()
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(tmp_path / "docker.sock"))
+    server = ApiServer(listener, tmp_path / "none.sock", [tmp_path / "engine.sock"])
+    running = asyncio.create_task(server.run())
+    connector = aiohttp.UnixConnector(str(tmp_path / "docker.sock"))
+    async with (
+        asyncio.timeout(20),
+        aiohttp.ClientSession("http://x", connector=connector) as session,
+    ):
+        yield session
+    running.cancel()
+    await asyncio.wait({running})
+    await runner.cleanup()
+
+
+def request(*networks: str) -> dict[str, Any]:
+    endpoints = {name: {"Aliases": [f"in-{name}"]} for name in networks}
+    endpoints[networks[0]]["MacAddress"] = "02:42:00:00:00:01"  # type: ignore[assignment]
+    return {
+        "Image": "nginx",
+        "HostConfig": {"NetworkMode": networks[0]},
+        "NetworkingConfig": {"EndpointsConfig": endpoints},
+    }
+
+
+async def test_a_container_on_several_networks(
+    engine: OldEngine, client: aiohttp.ClientSession
+) -> None:
+    answer = await client.post("/v1.51/containers/create", json=request("blue", "green"))
+    assert (answer.status, await answer.json()) == (201, {"Id": "c1"})
+    (_, created), connected = engine.asked
+    assert list(created["NetworkingConfig"]["EndpointsConfig"]) == ["blue"]
+    assert created["MacAddress"] == "02:42:00:00:00:01"
+    endpoint = {"Aliases": ["in-green"]}
+    assert connected == (
+        "POST /networks/green/connect",
+        {"Container": "c1", "EndpointConfig": endpoint},
+    )
+
+
+async def test_a_container_that_cannot_be_connected_is_removed(
+    engine: OldEngine, client: aiohttp.ClientSession
+) -> None:
+    answer = await client.post("/v1.51/containers/create", json=request("blue", "full"))
+    assert (answer.status, await answer.json()) == (403, {"message": "no address is left"})
+    assert engine.asked[-1] == ("DELETE /containers/c1", None)
+
+
+async def test_networks_have_the_ids_of_the_swarm(
+    engine: OldEngine, client: aiohttp.ClientSession
+) -> None:
+    for _ in range(2):
+        answer = await client.get("/v1.51/containers/json")
+        (container,) = json.loads(await answer.text())
+        networks = container["NetworkSettings"]["Networks"]
+        ids = {name: each["NetworkID"] for name, each in networks.items()}
+        assert ids == {"blue": OURS, "own": "other"}
+    assert engine.network_lists == 1
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        "/containers/json?filters=%7B%22label%22%3A+%5B%22a%3Db%26c%22%5D%7D",
+        "/containers/c1%20x%3Fall%3D1/json",
+        "/containers/json?all=1%20HTTP/1.1%0D%0A%0D%0ADELETE%20/containers/c1",
+    ],
+)
+async def test_the_engine_gets_what_the_client_has_sent(
+    engine: OldEngine, client: aiohttp.ClientSession, target: str
+) -> None:
+    """Decoded, it could be another request than the one that was allowed."""
+    async with client.get(URL(f"http://x/v1.41{target}", encoded=True)) as answer:
+        assert answer.status == 200
+    (found,) = (each for each in engine.targets if "/containers/" in each)
+    assert URL(found, encoded=True) == URL(f"/v1.41{target}", encoded=True)
+    assert engine.asked == []
+
+
+def test_ids_of_networks_become_names() -> None:
+    body = request("1dd3", "green")
+    _rename_networks(body, {"1dd3": "blue"})
+    assert body["HostConfig"]["NetworkMode"] == "blue"
+    assert list(body["NetworkingConfig"]["EndpointsConfig"]) == ["blue", "green"]

@@ -1,0 +1,125 @@
+"""Docker's API over TLS in front of a real manager: who gets in, and how far."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
+from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
+from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET
+from swarm.identity.authority import new_key_and_csr
+from swarm.net.sockets import listen_tcp, listen_unix
+from swarm.net.tls import load_cert_chain
+from swarmctl.engineapi import remote
+from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.server import ApiServer
+
+pytestmark = pytest.mark.slow
+
+Ask = Callable[..., Any]
+
+
+@pytest.fixture
+async def port(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
+    """The API of a manager. There is no daemon, so nobody else can say that this is one."""
+
+    async def info(_: Daemon) -> local_pb2.InfoResponse:
+        return local_pb2.InfoResponse(node_id="m1", manager=True, hostname="m1")
+
+    monkeypatch.setattr(Daemon, "info", info)
+    monkeypatch.setattr(remote, "CHECK_SECONDS", 0.1)
+    socket = swarm.run_dir / MANAGER_SOCKET
+    (listener,) = listen_tcp("127.0.0.1", 0)
+    port: int = listener.getsockname()[1]
+    server = ApiServer(listen_unix(socket.with_name(DOCKER_SOCKET)), socket, [], remote=listener)
+    running = asyncio.create_task(server.run())
+    yield port
+    running.cancel()
+    await asyncio.wait({running})
+
+
+async def certificate(swarm: Any, name: str, **access: Any) -> ssl.SSLContext:
+    """Create a client certificate, and return what a client needs to use it."""
+    key, csr = new_key_and_csr()
+    request = scheduler_pb2.CreateClientCertificateRequest(name=name, csr=csr, **access)
+    answer = await ClientCertificatesStub(swarm.local).CreateClientCertificate(request)
+    context = ssl.create_default_context(cadata=answer.root.decode())
+    load_cert_chain(context, answer.certificate, key)
+    return context
+
+
+async def ask(port: int, context: ssl.SSLContext, request: str) -> str:
+    """Send a request and return the whole answer; ``127.0.0.1`` must be in the server's certificate."""
+    async with asyncio.timeout(20):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+        writer.write(f"{request}\r\nHost: x\r\n\r\n".encode())
+        answer = (await reader.read()).decode()
+        writer.close()
+        return answer
+
+
+async def test_what_each_certificate_allows(swarm: Any, port: int) -> None:
+    reader = await certificate(swarm, "reader", docker="read-only")
+    admin = await certificate(swarm, "admin", docker="full")
+    deployer = await certificate(swarm, "deployer", deploy=True)
+    for context in (reader, admin):
+        assert (await ask(port, context, "GET /nodes HTTP/1.1")).startswith("HTTP/1.1 200 OK")
+        page = await ask(port, context, "GET /ui/ HTTP/1.1")
+        assert page.startswith("HTTP/1.1 200 OK")
+        assert "page.js" in page
+    create = "POST /networks/create HTTP/1.1"
+    assert "read-only" in await ask(port, reader, create)
+    assert "got EOF while reading request body" in await ask(port, admin, create)
+    assert "does not allow to use Docker's API" in await ask(port, deployer, "GET /nodes HTTP/1.1")
+
+    # A second request in the same connection, which an HTTP server could take for a new one
+    smuggled = f"GET /nodes HTTP/1.1\r\nConnection: keep-alive\r\nHost: x\n\n{create}"
+    assert (await ask(port, reader, smuggled)).count("HTTP/1.1") == 1
+
+
+@pytest.mark.parametrize("header", ["Sec-Fetch-Site: cross-site", "origin: https://other.example"])
+async def test_pages_in_a_browser_cannot_change_anything(
+    swarm: Any, port: int, header: str
+) -> None:
+    """The browser sends its user's certificate with the requests of every page."""
+    admin = await certificate(swarm, "admin", docker="full")
+    allowed = await ask(port, admin, f"GET /nodes HTTP/1.1\r\n{header}")
+    assert allowed.startswith("HTTP/1.1 200 OK")
+    refused = await ask(port, admin, f"POST /networks/create HTTP/1.1\r\n{header}")
+    assert refused.startswith("HTTP/1.1 403")
+
+
+async def test_revoked_and_missing_certificates(swarm: Any, port: int) -> None:
+    context = await certificate(swarm, "laptop", docker="full")
+    assert (await ask(port, context, "GET /nodes HTTP/1.1")).startswith("HTTP/1.1 200 OK")
+    await ClientCertificatesStub(swarm.local).RevokeClientCertificate(
+        scheduler_pb2.RevokeClientCertificateRequest(name="laptop")
+    )
+    while "was revoked" not in await ask(port, context, "GET /nodes HTTP/1.1"):
+        pass  # the server looks for changes from time to time; ask() waits for each answer
+    anonymous = ssl.create_default_context()
+    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
+    with pytest.raises(OSError, match=r"certificate required|reset"):
+        await ask(port, anonymous, "GET /nodes HTTP/1.1")
+
+
+async def test_a_server_certificate_is_not_that_of_a_manager(swarm: Any, code_of: Any) -> None:
+    stub = ClientCertificatesStub(swarm.local)
+    _, csr = new_key_and_csr()
+    for names in (["swarm-manager"], ["swarm-ca", "m1"], []):
+        request = scheduler_pb2.IssueServerCertificateRequest(csr=csr, names=names)
+        assert (await code_of(stub.IssueServerCertificate(request)))[0] == "INVALID_ARGUMENT"
+
+
+async def test_access_is_one_of_two(swarm: Any, code_of: Any) -> None:
+    _, csr = new_key_and_csr()
+    for access in ({"docker": "some"}, {"docker": "full", "deploy": True}):
+        request = scheduler_pb2.CreateClientCertificateRequest(name="x", csr=csr, **access)
+        stub = ClientCertificatesStub(swarm.local)
+        code, text = await code_of(stub.CreateClientCertificate(request))
+        assert (code, "'read-only' or 'full'" in text) == ("INVALID_ARGUMENT", True)

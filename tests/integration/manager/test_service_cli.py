@@ -1,0 +1,252 @@
+"""``swarm service`` and the settings of the swarm with a real manager: Docker's messages, columns and JSON."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from swarm.api.docker.swarmkit import dispatcher_pb2, dispatcher_pb2_grpc, types_pb2
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL, SWARM_HOST
+from swarm.net.sockets import listen_unix
+from swarm.scheduler import TaskPlacement, connect_local
+from swarmctl.cli.api import Api, path
+from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.server import ApiServer
+
+pytestmark = pytest.mark.slow
+
+Cli = Callable[..., Awaitable[str]]
+
+
+@pytest.fixture
+async def api(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+    """Docker's API beside the manager's socket. There is no daemon, so nobody else can say that this is a manager."""
+
+    async def info(_: Daemon) -> local_pb2.InfoResponse:
+        return local_pb2.InfoResponse(node_id="m1", manager=True)
+
+    monkeypatch.setattr(Daemon, "info", info)
+    socket = swarm.run_dir / MANAGER_SOCKET
+    server = ApiServer(listen_unix(socket.with_name(DOCKER_SOCKET)), socket, [])
+    running = asyncio.create_task(server.run())
+    yield
+    running.cancel()
+    await asyncio.wait({running})
+
+
+@pytest.fixture
+def attempt(swarm: Any, api: None) -> Callable[..., Awaitable[tuple[int, str, str]]]:
+    """Run a command; return its exit code and output."""
+
+    async def run(*words: str) -> tuple[int, str, str]:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "swarmctl.cli.main", *words),
+            env={**os.environ, SWARM_HOST: f"unix://{swarm.run_dir / MANAGER_SOCKET}"},
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        out, err = await process.communicate()
+        return process.returncode or 0, out.decode(), err.decode()
+
+    return run
+
+
+@pytest.fixture
+def cli(attempt: Callable[..., Awaitable[tuple[int, str, str]]]) -> Cli:
+    """Run ``swarm service ...`` successfully; return its output."""
+
+    async def run(*words: str) -> str:
+        status, out, err = await attempt("service", *words)
+        assert status == 0, err
+        return out
+
+    return run
+
+
+async def test_create_show_change_and_remove(swarm: Any, cli: Cli) -> None:
+    made = await cli(
+        *("create", "--name", "web", "--replicas", "3", "-p", "8080:80", "-p", "53/udp"),
+        *("-p", "target=22,published=2222,mode=host", "-e", "A=1", "-l", "team=blue"),
+        *("--workdir", "/srv", "--hostname", "box", "--", "sleep", "60"),
+    )
+    service_id = made.strip()
+    assert (await cli("ls")).splitlines() == [
+        f"{'ID':<15}{'NAME':<7}{'MODE':<13}{'REPLICAS':<11}{'IMAGE':<8}PORTS",
+        (
+            f"{service_id[:12]:<15}{'web':<7}{'replicated':<13}{'0/3':<11}{'sleep':<8}"
+            "*:8080->80/tcp,*:30000->53/udp"
+        ),
+    ]
+    assert (await cli("ls", "-q", "--filter", "label=team=blue")).strip() == service_id[:12]
+    assert (await cli("ls", "-q", "--filter", "mode=global")) == ""
+    (shown,) = json.loads(await cli("inspect", "web"))
+    assert shown["ID"] == service_id
+    spec = shown["Spec"]
+    assert (spec["Name"], spec["Labels"]) == ("web", {"team": "blue"})
+    assert spec["Mode"] == {"Replicated": {"Replicas": 3}}
+    assert spec["TaskTemplate"]["ContainerSpec"] == {
+        "Image": "sleep",
+        "Args": ["60"],
+        "Hostname": "box",
+        "Env": ["A=1"],
+        "Dir": "/srv",
+        "Isolation": "default",
+    }
+    assert spec["EndpointSpec"]["Mode"] == "vip"
+    assert spec["EndpointSpec"]["Ports"][1] == {
+        "Protocol": "udp",
+        "TargetPort": 53,
+        "PublishMode": "ingress",
+    }
+    assert [each["PublishedPort"] for each in shown["Endpoint"]["Ports"]] == [8080, 30000, 2222]
+    (address,) = shown["Endpoint"]["VirtualIPs"]
+    assert address["Addr"].startswith("10.0.0.")
+    assert "Published on hosts: *:2222->22/tcp" in await cli("inspect", "--pretty", "web")
+
+    assert await cli("scale", "web=5") == "web scaled to 5\n"
+    changes = ("--publish-rm", "80", "--publish-add", "81", "--env-add", "A=2", "--env-rm", "B")
+    assert await cli("update", *changes, "--args", "sleep '1 2'", "web") == "web\n"
+    (shown,) = json.loads(await cli("inspect", "web"))
+    assert [each["PublishedPort"] for each in shown["Endpoint"]["Ports"]] == [30000, 2222, 30000]
+    process = shown["Spec"]["TaskTemplate"]["ContainerSpec"]
+    assert (process["Args"], process["Env"]) == (["1 2"], ["A=2"])
+    assert shown["Spec"]["Mode"] == {"Replicated": {"Replicas": 5}}
+    assert shown["Endpoint"]["SourceAddress"] == {"Client": "kept"}
+    assert await cli("rollback", "--detach", "web") == "web\n"
+    (shown,) = json.loads(await cli("inspect", "web"))
+    assert shown["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"] == ["60"]
+    assert await cli("rm", "web") == "web\n"
+    assert len((await cli("ls")).splitlines()) == 1
+
+
+async def test_tasks_are_listed_with_their_history(swarm: Any, cli: Cli) -> None:
+    engine = await swarm.worker("w7")
+    session = await engine.register()
+    service_id = (
+        await cli(
+            "create",
+            "--name",
+            "web",
+            "--image",
+            "nginx:1",
+            "-p",
+            "target=80,published=80,mode=host",
+        )
+    ).strip()
+    stub = dispatcher_pb2_grpc.DispatcherStub(engine.conn)
+    async with connect_local(swarm.run_dir / "manager" / "control.sock") as client:
+        for state, err in (
+            (types_pb2.TASK_STATE_FAILED, "x" * 40),
+            (types_pb2.TASK_STATE_RUNNING, ""),
+        ):
+            answer = await client.create_tasks(
+                [TaskPlacement(node_id=engine.node_id, service_id=service_id, slot=1)]
+            )
+            request = dispatcher_pb2.UpdateTaskStatusRequest(session_id=session.id)
+            update = request.updates.add(task_id=answer.placed[0].task_id)
+            update.status.state, update.status.err = state, err
+            update.status.timestamp.GetCurrentTime()
+            update.status.port_status.ports.add(
+                target_port=80, published_port=80, publish_mode=types_pb2.PUBLISH_MODE_HOST
+            )
+            await stub.UpdateTaskStatus(request)
+    heading, now, past = (await cli("ps", "web")).splitlines()
+    assert heading.split("  ")[0] == "ID"
+    for word in ("web.1", "nginx:1", "w7", "Running", "ago", "*:80->80/tcp"):
+        assert word in now
+    for word in (" \\_ web.1", "Failed", f'"{"x" * 29}…"'):
+        assert word in past
+    assert "x" * 40 in await cli("ps", "--no-trunc", "web")
+    assert "1/1" in await cli("ls")
+    await session.close()
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "text"),
+    [
+        (("create", "--name", "x"), 1, "COMMAND or --image is required"),
+        (("create", "--mode", "global", "--replicas", "2", "--", "true"), 1, "replicated-job mode"),
+        (("create", "-p", "1.2.3.4:80:80", "--", "true"), 125, "on a single address"),
+        (("create", "--endpoint-mode", "dnsrr", "-p", "80", "--", "true"), 1, "dnsrr"),
+        (("create", "--constraint", "nonsense", "--", "true"), 125, "key==value"),
+        (("create", "-e", "=1", "--", "true"), 125, "KEY=VALUE"),
+        (("create", "-l", "overswarm.weight=99", "--", "true"), 1, "a number from 1 to 16"),
+        (("inspect", "nothing"), 1, "service nothing not found"),
+        (("rm", "nothing"), 1, "service nothing not found"),
+        (("scale", "nothing"), 1, "SERVICE=REPLICAS"),
+        (("update", "nothing"), 1, "nothing to change"),
+    ],
+)
+async def test_refusals_are_one_line(
+    attempt: Callable[..., Awaitable[tuple[int, str, str]]],
+    words: tuple[str, ...],
+    status: int,
+    text: str,
+) -> None:
+    returned, out, err = await attempt("service", *words)
+    assert (returned, out) == (status, "")
+    assert err.startswith("Error: ")
+    assert text in err
+    assert err.count("\n") == 1
+
+
+async def test_scaling_does_not_restart_the_tasks(swarm: Any, cli: Cli) -> None:
+    """Clients send back the whole spec, but do not see all of it."""
+    await cli("create", "--name", "web", "--image", "nginx", "--limit-pids", "9")
+    await cli(
+        "create", "--name", "tick", "--limit-pids", "9", "--user", "nobody", "--", "sleep", "9"
+    )
+    before = {each.id: each.spec for each in swarm.view.services.all()}
+    await cli("scale", "web=3", "tick=3")
+
+    def scale_as_docker() -> None:
+        api = Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}")
+        found = api.get("/services/web")
+        assert found["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] == "nginx"
+        found["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = "nginx:latest"
+        found["Spec"]["Labels"] = {"scaled": "yes"}
+        target = path("services", found["ID"], "update", version=found["Version"]["Index"])
+        api.call("POST", target, found["Spec"])
+
+    await asyncio.to_thread(scale_as_docker)
+    for each in swarm.view.services.all():
+        assert each.spec.replicated.replicas == 3
+        assert each.spec.task == before[each.id].task
+
+
+async def test_tokens_keys_and_settings(
+    swarm: Any, attempt: Callable[..., Awaitable[tuple[int, str, str]]]
+) -> None:
+    async def run(*words: str) -> str:
+        status, out, err = await attempt(*words)
+        assert (status, err) == (0, "")
+        return out.removesuffix("\n")
+
+    tokens = swarm.cluster.root_ca.join_tokens
+    assert await run("join-token", "-q", "worker") == tokens.worker
+    new = await run("join-token", "--rotate", "-q", "worker")
+    assert new != tokens.worker
+    assert swarm.cluster.root_ca.join_tokens == replace(tokens, worker=new)
+
+    assert (await attempt("unlock-key"))[1:] == ("", "Error: no unlock key is set\n")
+    assert (await attempt("unlock-key", "--rotate"))[2].endswith("autolock is not turned on\n")
+    shown = await run("update", "--autolock", "true", "--cert-expiry", "48h")
+    key = await run("unlock-key", "-q")
+    assert f"\n    {key}\n" in shown
+    assert await run("unlock-key", "--rotate", "-q") != key
+
+    assert await run("update", "--scheduler", "false", "--autolock", "true") == "Swarm updated."
+    spec = swarm.cluster.spec
+    assert spec.annotations.labels == {SCHEDULER_LABEL: "external"}
+    assert spec.ca_config.node_cert_expiry == 48 * 3600 * 10**9
+    await run("update", "--scheduler", "true", "--autolock", "false")
+    assert swarm.cluster.spec.annotations.labels == {}
+    assert not swarm.cluster.spec.encryption_config.auto_lock_managers

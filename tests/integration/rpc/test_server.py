@@ -1,0 +1,177 @@
+"""The gRPC server: access, errors and limits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+import pytest
+from grpc_health.v1 import health_pb2 as grpc_health_pb2
+
+from manager.rpc.access import Access, Authorize, Caller, Metadata
+from manager.rpc.server import MAX_REQUEST_BYTES, RpcServer, RpcService
+from swarm import errors
+from swarm.api.docker.swarmkit import (
+    dispatcher_pb2,
+    dispatcher_pb2_grpc,
+    health_pb2,
+    health_pb2_grpc,
+)
+from swarm.errors import InvariantError, PermissionDeniedError, SwarmError
+from swarm.identity.certs import Identity, PeerIdentity, Role
+from swarm.net.pacer import Pacer
+
+HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"]
+
+
+def authorize(access: Access, peer: str, metadata: Metadata) -> Caller:
+    return Caller(peer=PeerIdentity(address="192.0.2.1:1"), local=True)
+
+
+class Handler:
+    """Answers, or raises an error."""
+
+    def __init__(self, error: Exception | None = None) -> None:
+        self.error = error
+        self.callers: list[Caller] = []
+
+    async def Check(self, request: Any, caller: Caller) -> Any:  # noqa: N802
+        self.callers.append(caller)
+        if self.error is not None:
+            raise self.error
+        return health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING)
+
+
+@asynccontextmanager
+async def serving(
+    directory: Path,
+    handler: object | None,
+    on_fatal: Callable[[InvariantError], None],
+    authorize: Authorize = authorize,
+) -> AsyncIterator[health_pb2_grpc.HealthStub]:
+    service = RpcService(descriptor=HEALTH, handler=handler)
+    server = RpcServer(authorize=authorize, on_fatal=on_fatal).build([service])
+    server.add_insecure_port(f"unix:{directory}/s")
+    await server.start()
+    channel = grpc.aio.insecure_channel(f"unix:{directory}/s")
+    try:
+        yield health_pb2_grpc.HealthStub(channel)
+    finally:
+        await channel.close()
+        await server.stop(None)
+
+
+@pytest.fixture
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("e")
+
+
+async def outcome(stub: health_pb2_grpc.HealthStub) -> tuple[str, str]:
+    try:
+        await stub.Check(health_pb2.HealthCheckRequest(), timeout=10)
+    except grpc.aio.AioRpcError as error:
+        return error.code().name, error.details() or ""
+    return "OK", ""
+
+
+OWN_ERRORS = [
+    kind
+    for kind in vars(errors).values()
+    if isinstance(kind, type) and issubclass(kind, SwarmError) and kind is not InvariantError
+]
+
+
+@pytest.mark.parametrize("kind", OWN_ERRORS)
+async def test_errors_keep_their_status_and_text(directory: Path, kind: type[SwarmError]) -> None:
+    async with serving(directory, Handler(kind("what to do, in words: é")), _never) as stub:
+        assert await outcome(stub) == (kind.status, "what to do, in words: é")
+
+
+async def test_unexpected_errors_reveal_no_details(directory: Path) -> None:
+    async with serving(directory, Handler(KeyError("secret")), _never) as stub:
+        assert await outcome(stub) == ("INTERNAL", "internal error: KeyError")
+
+
+async def test_a_broken_invariant_ends_the_process(directory: Path) -> None:
+    seen: list[InvariantError] = []
+    async with serving(directory, Handler(InvariantError("x is 3")), seen.append) as stub:
+        assert (await outcome(stub))[0] == "INTERNAL"
+    assert str(seen[0]) == "x is 3"
+
+
+async def test_a_refused_call_never_reaches_its_handler(directory: Path) -> None:
+    def closed(access: Access, peer: str, metadata: Metadata) -> Caller:
+        raise PermissionDeniedError("no")
+
+    handler = Handler()
+    async with serving(directory, handler, _never, closed) as stub:
+        assert await outcome(stub) == ("PERMISSION_DENIED", "no")
+    assert handler.callers == []
+
+
+async def test_requests_are_bounded(directory: Path) -> None:
+    async with serving(directory, Handler(), _never) as stub:
+        request = health_pb2.HealthCheckRequest(service="x" * MAX_REQUEST_BYTES)
+        with pytest.raises(grpc.aio.AioRpcError) as refusal:
+            await stub.Check(request)
+        assert refusal.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert await outcome(stub) == ("OK", "")
+
+
+async def test_unsupported_services_are_unimplemented(directory: Path) -> None:
+    async with serving(directory, None, _never) as stub:
+        assert (await outcome(stub))[0] == "UNIMPLEMENTED"
+
+
+async def test_a_server_does_not_start_if_an_rpc_has_no_handler_or_access_rule() -> None:
+    server = RpcServer(authorize=authorize, on_fatal=_never)
+    with pytest.raises(InvariantError, match="has no handler"):
+        server.build([RpcService(descriptor=HEALTH, handler=object())])
+    undeclared: Any = grpc_health_pb2.DESCRIPTOR.services_by_name["Health"]
+    with pytest.raises(InvariantError, match="does not declare who may call it"):
+        server.build([RpcService(descriptor=undeclared, handler=object())])
+
+
+class _NoTurns(Pacer):
+    """There is always something else to do first."""
+
+    async def next(self) -> None:
+        await asyncio.Event().wait()
+
+
+class _Heartbeats:
+    """A dispatcher that answers all calls."""
+
+    def __getattr__(self, name: str) -> Any:
+        async def answer(request: Any, caller: Caller) -> Any:
+            return dispatcher_pb2.HeartbeatResponse()
+
+        return answer
+
+
+async def test_heartbeats_do_not_wait_for_other_work_of_nodes(directory: Path) -> None:
+    """A node ends its session if it gets no answer for 5 seconds, and connecting again takes much longer."""
+    identity = Identity(node_id="n1", cluster_id="c1", role=Role.WORKER)
+    peer = PeerIdentity(address="192.0.2.1:1", identity=identity)
+    server = RpcServer(
+        authorize=lambda access, _, metadata: Caller(peer=peer), on_fatal=_never, turns=_NoTurns()
+    )
+    descriptor = dispatcher_pb2.DESCRIPTOR.services_by_name["Dispatcher"]
+    running = server.build([RpcService(descriptor=descriptor, handler=_Heartbeats())])
+    running.add_insecure_port(f"unix:{directory}/s")
+    await running.start()
+    async with grpc.aio.insecure_channel(f"unix:{directory}/s") as channel:
+        stub: Any = dispatcher_pb2_grpc.DispatcherStub(channel)
+        await stub.Heartbeat(dispatcher_pb2.HeartbeatRequest(), timeout=20)
+        with pytest.raises(grpc.aio.AioRpcError, match="Deadline Exceeded"):
+            await stub.UpdateTaskStatus(dispatcher_pb2.UpdateTaskStatusRequest(), timeout=0.1)
+    await running.stop(None)
+
+
+def _never(error: InvariantError) -> None:
+    raise AssertionError(error)
