@@ -9,6 +9,7 @@
 - ``docker``: Docker's JSON, its templates, and a client for container engines.
 - ``linux``: network namespaces, netlink, nftables and the like.
 - ``facts``: what a node reports to the diagnostic commands.
+- ``backoff``, ``lookup``, ``files``, ``ip``, ``log``: small helpers.
 - ``aliases``: deprecated import paths.
 
 ``manager``, ``agent`` and ``swarmctl`` import this package, which imports none of them.

@@ -26,9 +26,10 @@ from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.log_pb2_grpc import LogStub
 from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
-from swarm.contract import EXIT_CODE_KEY, MAX_MESSAGE
+from swarm.contract import EXIT_CODE_KEY
 from swarm.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.model import Cluster, ClusterSpec, Network, Node, Service, Task
+from swarm.net import grpc_options
 
 CALL_TIMEOUT: Final = 30.0
 """Default timeout of unary calls, in seconds."""
@@ -101,11 +102,7 @@ def connect(host: str | None = None) -> Iterator[Client]:
         SwarmError: the daemon refused a call.
     """
     path = socket_path(host)
-    options = [
-        ("grpc.max_receive_message_length", MAX_MESSAGE),
-        ("grpc.max_send_message_length", MAX_MESSAGE),
-        ("grpc.enable_http_proxy", 0),
-    ]
+    options = grpc_options.client()
     with ExitStack() as stack:
         channel = stack.enter_context(grpc.insecure_channel(f"unix:{path}", options=options))
         try:

@@ -28,6 +28,7 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.files import from_json
+from swarm.lookup import lookup
 
 MAX_NETWORKS: Final = 64
 
@@ -149,11 +150,8 @@ class Containers:
         foreign = [entry for entry in networks.attachments() if entry.foreign]
         found = [entry for entry in foreign if entry.container_name == reference]
         if not found:
-            found = [entry for entry in foreign if entry.endpoint_id.startswith(reference)]
-            if len(found) > 1:
-                raise InvalidArgumentError(
-                    f"several endpoints have ids that begin with {reference}"
-                )
+            match = lookup("endpoint", reference, foreign, lambda entry: (entry.endpoint_id, ""))
+            found = [match] if match else []
         if network:
             network_id = networks.find(network).id
             found = [entry for entry in found if entry.network_id == network_id]

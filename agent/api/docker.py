@@ -20,6 +20,7 @@ from typing import Final
 import structlog
 
 from agent import processes
+from swarm.backoff import Backoff
 from swarm.contract import DOCKER_SOCKET, SOCKET_GROUP
 from swarm.errors import HostError
 from swarm.net.sockets import listen_tcp, listen_unix
@@ -92,16 +93,15 @@ class DockerSocket:
                 stack.callback(remote.close)
                 descriptors.append(remote.fileno())
                 command += ["--tls-fd", str(remote.fileno())]
-            pause = RESTART_PAUSE
+            backoff = Backoff(RESTART_PAUSE, MAX_RESTART_PAUSE)
             while True:
                 await processes.readable(*descriptors)
                 process = processes.start(command, self._pid_path, descriptors=descriptors)
                 if not await processes.wait(process, self._pid_path):
-                    pause = RESTART_PAUSE
+                    backoff.reset()
                     continue
-                log.warning("engineapi.failed", retry_in=pause)
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, MAX_RESTART_PAUSE)
+                log.warning("engineapi.failed", retry_in=backoff.pause)
+                await asyncio.sleep(backoff.failed())
 
     def _listen(self) -> socket.socket:
         before = os.umask(0o117)  # other users must not be able to connect at any moment

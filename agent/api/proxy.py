@@ -10,7 +10,8 @@ import grpc
 import grpc.aio
 
 from agent.api.errors import Context
-from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET, MAX_MESSAGE
+from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET
+from swarm.net import grpc_options
 
 PREFIXES: Final = (
     "/docker.swarmkit.v1.Control/",
@@ -111,14 +112,5 @@ class ManagerProxy(grpc.GenericRpcHandler):
     def _connect(self) -> grpc.aio.Channel:
         self._require_manager()
         if self._channel is None:
-            self._channel = grpc.aio.insecure_channel(
-                self._target,
-                options=[
-                    ("grpc.max_receive_message_length", MAX_MESSAGE),
-                    ("grpc.max_send_message_length", MAX_MESSAGE),
-                    # Reconnect quickly to a restarted manager.
-                    ("grpc.initial_reconnect_backoff_ms", 100),
-                    ("grpc.max_reconnect_backoff_ms", 500),
-                ],
-            )
+            self._channel = grpc.aio.insecure_channel(self._target, options=grpc_options.client())
         return self._channel

@@ -16,8 +16,9 @@ from agent.api.errors import ErrorInterceptor
 from agent.api.proxy import ManagerProxy
 from agent.api.service import LocalService
 from swarm.api.overswarm.v1 import local_pb2_grpc
-from swarm.contract import MAX_MESSAGE, SOCKET_GROUP
+from swarm.contract import SOCKET_GROUP
 from swarm.errors import HostError
+from swarm.net import grpc_options
 from swarm.net.sockets import check_unix_path
 
 STOP_GRACE: Final = 0.5
@@ -52,10 +53,7 @@ class ApiServer:
     async def run(self) -> None:
         server = grpc.aio.server(
             interceptors=[ErrorInterceptor()],
-            options=[
-                ("grpc.max_receive_message_length", MAX_MESSAGE),
-                ("grpc.max_send_message_length", MAX_MESSAGE),
-            ],
+            options=grpc_options.message_limits(),
         )
         local_pb2_grpc.add_LocalServicer_to_server(self._service, server)
         server.add_generic_rpc_handlers((self._proxy,))

@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from agent.dataplane.model import IPAddress
 from agent.gossip.records import EndpointRecord
 from swarm.balancing import MAX_WEIGHT, Balancing
+from swarm.ip import IPAddress
 
 LINGER: Final = 60.0
 """Seconds that a service refuses connections after its last backend was removed."""

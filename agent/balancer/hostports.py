@@ -20,8 +20,8 @@ from typing import Final, Self
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
 from agent.balancer.balancer import HOST, Balancer
 from agent.dataplane import names
-from agent.dataplane.model import IPAddress
 from swarm.errors import ConflictError, HostError, InvalidArgumentError
+from swarm.ip import IPAddress
 from swarm.linux import sysctl
 from swarm.linux.rtnetlink import RouteSocket, append_loopback_route
 

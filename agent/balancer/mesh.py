@@ -25,9 +25,10 @@ from agent.balancer.mesh_rules import MACS, IngressTask, MeshNode
 from agent.balancer.nft_tables import Elements, delete_commands, element_commands
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
-from agent.dataplane.model import IPAddress, OverlayNetwork, RemoteEndpoint
+from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
 from agent.gossip.records import EndpointRecord, PeerRecord
 from swarm.errors import HostError, NotFoundError, SwarmError
+from swarm.ip import IPAddress
 from swarm.linux import conntrack
 from swarm.linux.nftables import Nftables
 from swarm.linux.sockets import listeners

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final
 
 from agent.balancer.mesh_rules import NODE_MARK, SUBNET_MASK
-from agent.dataplane.model import IPAddress, IPInterface, IPNetwork
 from agent.dataplane.names import MESH_DEVICE, MESH_PROTOCOL
 from swarm.errors import HostError
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.linux.netlink import Message
 from swarm.linux.netns import open_netns
 from swarm.linux.rtnetlink import (

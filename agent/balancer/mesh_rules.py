@@ -34,9 +34,9 @@ from typing import Final
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort, backend_of_record
 from agent.balancer.nft_tables import Elements, create_commands, delete_commands
-from agent.dataplane.model import IPAddress, IPNetwork
 from agent.dataplane.names import PORT_PREFIX
 from agent.gossip.records import EndpointRecord
+from swarm.ip import IPAddress, IPNetwork
 
 TABLE: Final = "inet overswarm-mesh"
 EGRESS_TABLE: Final = "netdev overswarm-mesh"

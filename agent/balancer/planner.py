@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from agent.balancer.backends import Frontend, PublishedPort, Slots, Target
 from agent.balancer.nft_tables import Elements, create_commands, delete_commands, element_commands
 from agent.balancer.rules import Layout
-from agent.dataplane.model import IPAddress
+from swarm.ip import IPAddress
 
 HASH_SEED: Final = 0x6F76
 """The same on all nodes, so that a client gets the same backend everywhere."""

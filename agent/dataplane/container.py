@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from agent.dataplane.model import IPAddress, IPNetwork
 from agent.dataplane.names import ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
 from agent.dataplane.objects import ContainerInterface
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
+from swarm.ip import IPAddress, IPNetwork
 from swarm.linux.netns import in_netns
 from swarm.linux.rtnetlink import (
     LOOPBACK,

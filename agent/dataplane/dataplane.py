@@ -19,7 +19,6 @@ from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
     EncryptionStatus,
-    IPAddress,
     IpsecKey,
     LocalEndpoint,
     OverlayNetwork,
@@ -36,8 +35,10 @@ from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.path_probe import PathProber, PathResult
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.runner import CheckResult
+from swarm.backoff import Backoff
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PathFacts, PeerFacts, ProbeFacts
+from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
 
 P = ParamSpec("P")
@@ -359,7 +360,7 @@ class Dataplane:
 
     async def _repair_host_rules(self) -> None:
         """Restore our rules on the host, and the IPsec policies, as soon as somebody removes them."""
-        pause = MIN_REPAIR_PAUSE
+        backoff = Backoff(MIN_REPAIR_PAUSE, self._settings.check_interval)
         while True:
             await self._rules_removed.wait()
             self._rules_removed.clear()
@@ -367,9 +368,11 @@ class Dataplane:
             host = await self._check(Reconciler.check_host)
             result = _combined([encryption, host])
             self._report(result)
-            repaired = bool(result.drift or result.failures)
-            pause = min(2 * pause, self._settings.check_interval) if repaired else MIN_REPAIR_PAUSE
-            await asyncio.sleep(pause)
+            if result.drift or result.failures:
+                backoff.failed()
+            else:
+                backoff.reset()
+            await asyncio.sleep(backoff.pause)
 
     # --- examination -------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from agent.dataplane.model import IPAddress
+from swarm.ip import IPAddress
 from swarm.linux.netlink import DATAGRAM, NETLINK_NETFILTER, attributes, split, to_text
 from swarm.linux.nftables import Nftables, NftablesError
 

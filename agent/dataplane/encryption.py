@@ -16,13 +16,7 @@ from dataclasses import replace
 
 from agent.dataplane import examination, firewall, ipsec_keys
 from agent.dataplane.ipsec_keys import IpsecKeyring
-from agent.dataplane.model import (
-    DataplaneSettings,
-    EncryptionStatus,
-    IPAddress,
-    IpsecKey,
-    OverlayNetwork,
-)
+from agent.dataplane.model import DataplaneSettings, EncryptionStatus, IpsecKey, OverlayNetwork
 from agent.dataplane.objects import (
     ENCRYPTION,
     IpsecPolicy,
@@ -36,6 +30,7 @@ from agent.dataplane.planner import plan
 from agent.dataplane.runner import CheckResult, PlanRunner
 from swarm.errors import HostError, SwarmError
 from swarm.facts import DifferenceFacts, KeyFacts
+from swarm.ip import IPAddress
 
 
 class Encryption:

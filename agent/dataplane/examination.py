@@ -8,11 +8,11 @@ from ipaddress import ip_network
 from typing import Final
 
 from agent.dataplane import names, objects
-from agent.dataplane.model import IPAddress
 from agent.dataplane.objects import KernelObject, Operation, Put, ScopeState
 from agent.dataplane.planner import plan
 from agent.dataplane.wanted import WantedNetwork
 from swarm.facts import DifferenceFacts, KeyFacts, PathFacts
+from swarm.ip import IPAddress
 
 _FINGERPRINT: Final = 8
 """Digits of a key's hash that are shown."""

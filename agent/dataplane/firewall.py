@@ -24,7 +24,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from agent.dataplane.model import DataplaneSettings, IPAddress
+from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.names import (
     FORWARD_TABLE,
     IPSEC_REQID,
@@ -37,6 +37,7 @@ from agent.dataplane.names import (
     VXLAN_PREFIX,
 )
 from agent.dataplane.objects import SetElement, Table
+from swarm.ip import IPAddress
 from swarm.linux.nftables import Listing
 
 _DIGEST: Final = "layout-"

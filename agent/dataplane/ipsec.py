@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from agent.dataplane import firewall, ipsec_keys, xfrm
-from agent.dataplane.model import DataplaneSettings, IPAddress, IpsecKey
+from agent.dataplane.model import DataplaneSettings, IpsecKey
 from agent.dataplane.objects import (
     Delete,
     IpsecPolicy,
@@ -17,6 +17,7 @@ from agent.dataplane.objects import (
     SecurityAssociation,
 )
 from swarm.errors import ConflictError, HostError, InvariantError
+from swarm.ip import IPAddress
 from swarm.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.linux.netns import in_new_netns
 from swarm.linux.nftables import Nftables

@@ -18,9 +18,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from agent.dataplane.model import MAX_KEYS, IPAddress, IpsecKey
+from agent.dataplane.model import MAX_KEYS, IpsecKey
 from agent.dataplane.objects import IpsecPolicy, SecurityAssociation
 from swarm.errors import InvalidArgumentError
+from swarm.ip import IPAddress
 
 GRACE: Final = 60.0
 """Seconds for which a withdrawn key still decrypts, because slow nodes still use it."""

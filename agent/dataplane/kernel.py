@@ -8,12 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from agent.dataplane import executor, firewall, firewalld, forwarding, ipsec, iptables, observer
-from agent.dataplane.model import (
-    DataplaneSettings,
-    EncryptionStatus,
-    IPNetwork,
-    VxlanCounters,
-)
+from agent.dataplane.model import DataplaneSettings, EncryptionStatus, VxlanCounters
 from agent.dataplane.names import (
     DEVICE_GROUP,
     IPSEC_TABLE,
@@ -35,6 +30,7 @@ from agent.dataplane.objects import (
 )
 from agent.dataplane.path_probe import ProbeDevice
 from swarm.errors import NotFoundError
+from swarm.ip import IPNetwork
 from swarm.linux.netlink import NetlinkError
 from swarm.linux.netns import (
     NetnsDirectory,

@@ -9,11 +9,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from ipaddress import (
-    IPv4Address,
-    IPv4Interface,
     IPv4Network,
-    IPv6Address,
-    IPv6Interface,
     IPv6Network,
 )
 from pathlib import Path
@@ -21,10 +17,7 @@ from typing import Final, Literal
 
 from swarm.contract import MAX_SUBNETS
 from swarm.errors import InvalidArgumentError
-
-IPAddress = IPv4Address | IPv6Address
-IPNetwork = IPv4Network | IPv6Network
-IPInterface = IPv4Interface | IPv6Interface
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 
 MAX_VNI: Final = (1 << 24) - 1
 MIN_MTU: Final = 576

@@ -9,7 +9,7 @@ import hashlib
 from ipaddress import IPv6Interface
 from typing import Final
 
-from agent.dataplane.model import IPAddress
+from swarm.ip import IPAddress
 
 TABLE: Final = "overswarm"
 """nftables tables of the routers, and of outbound access on the host."""

@@ -12,7 +12,8 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import ClassVar, Final, Literal
 
 from agent.dataplane import names
-from agent.dataplane.model import DataplaneSettings, IPAddress, IPInterface, IPNetwork
+from agent.dataplane.model import DataplaneSettings
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 
 TUNNEL: Final = "/tunnel"
 """Scope: nftables rules for the VXLAN packets of all networks."""

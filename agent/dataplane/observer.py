@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from agent.dataplane import container, firewall, firewalld, forwarding, ipsec, iptables, objects
-from agent.dataplane.model import IPAddress
 from agent.dataplane.names import (
     FORWARD_TABLE,
     IPSEC_TABLE,
@@ -26,6 +25,7 @@ from agent.dataplane.objects import (
     ScopeState,
     keyed,
 )
+from swarm.ip import IPAddress
 from swarm.linux import ethtool
 from swarm.linux.nftables import Nftables
 from swarm.linux.rtnetlink import (

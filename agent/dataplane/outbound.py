@@ -13,12 +13,7 @@ from typing import Final
 
 from agent.dataplane import firewall, names
 from agent.dataplane.host_forwarding import ForwardingControl
-from agent.dataplane.model import (
-    DataplaneSettings,
-    IPAddress,
-    IPNetwork,
-    LocalEndpoint,
-)
+from agent.dataplane.model import DataplaneSettings, LocalEndpoint
 from agent.dataplane.objects import (
     OUTBOUND,
     Address,
@@ -32,6 +27,7 @@ from agent.dataplane.objects import (
 )
 from agent.dataplane.runner import PlanRunner
 from swarm.errors import ConflictError, ExhaustedError, SwarmError
+from swarm.ip import IPAddress, IPNetwork
 
 IFNAME: Final = "gw0"
 """Name of the interface in the container; endpoints never have it."""

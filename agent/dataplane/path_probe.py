@@ -22,9 +22,10 @@ from typing import Final
 
 from agent.dataplane import names
 from agent.dataplane.executor import create_vxlan
-from agent.dataplane.model import DataplaneSettings, IPAddress
+from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import overlay_mtu
 from agent.dataplane.objects import VxlanDevice
+from swarm.ip import IPAddress
 from swarm.linux import rtnetlink
 from swarm.linux.netns import in_new_netns
 from swarm.linux.rtnetlink import RouteSocket, loopback_up

@@ -19,7 +19,6 @@ from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
     EncryptionStatus,
-    IPAddress,
     IpsecKey,
     LocalEndpoint,
     OverlayNetwork,
@@ -47,6 +46,7 @@ from swarm.errors import (
     UnimplementedError,
 )
 from swarm.facts import PathFacts
+from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
 
 MAX_REFUSED: Final = 16

@@ -13,10 +13,11 @@ import ipaddress
 from collections.abc import Iterable
 
 from agent.dataplane import firewall
-from agent.dataplane.model import DataplaneSettings, IPAddress
+from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.objects import TUNNEL, KernelObject, Key, ScopeState, SetElement, keyed
 from agent.dataplane.runner import PlanRunner
 from swarm.errors import HostError, SwarmError
+from swarm.ip import IPAddress
 
 
 class Senders:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from agent.dataplane.kernel import Kernel
-from agent.dataplane.model import DataplaneSettings, IPAddress, OverlayNetwork
+from agent.dataplane.model import DataplaneSettings, OverlayNetwork
 from agent.dataplane.mtu import ETHERNET_MTU, VXLAN_OVERHEAD, network_mtu
 from agent.dataplane.path_probe import PathResult
 from swarm.errors import HostError
+from swarm.ip import IPAddress
 
 
 class Underlay:

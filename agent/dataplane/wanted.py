@@ -14,8 +14,6 @@ from typing import Final
 from agent.dataplane import firewall, names
 from agent.dataplane.model import (
     DataplaneSettings,
-    IPAddress,
-    IPNetwork,
     LocalEndpoint,
     OverlayNetwork,
     OverlaySubnet,
@@ -37,6 +35,7 @@ from agent.dataplane.objects import (
     keyed,
 )
 from swarm.errors import ConflictError, InvalidArgumentError
+from swarm.ip import IPAddress, IPNetwork
 
 _SYSCTLS: Final = (
     ("net/ipv4/ip_forward", "1"),

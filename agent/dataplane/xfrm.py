@@ -13,10 +13,10 @@ import ipaddress
 import struct
 from typing import Final
 
-from agent.dataplane.model import IPAddress
 from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS, IPSEC_REQID
 from agent.dataplane.objects import IpsecPolicy, SecurityAssociation
 from swarm.errors import WireError
+from swarm.ip import IPAddress
 from swarm.linux.netlink import CREATE, NOT_FOUND, Message, attribute, attributes, to_int
 from swarm.linux.rtnetlink import FAMILY
 

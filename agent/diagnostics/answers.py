@@ -14,7 +14,6 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
-from agent.dataplane.model import IPAddress
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.listeners import listeners
 from agent.dns.names import fold
@@ -41,6 +40,7 @@ from swarm.facts import (
     StatusFacts,
 )
 from swarm.identity.certs import certificates_untrusted
+from swarm.ip import IPAddress
 from swarm.release import version
 
 MAX_ITEMS: Final = 1000

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from agent.dataplane.model import IPAddress
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError, WireError
 from swarm.facts import ConnectionFacts, Target
+from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns
 from swarm.linux.rtnetlink import RouteSocket
 

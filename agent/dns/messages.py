@@ -20,8 +20,8 @@ import dns.rdatatype
 import dns.renderer
 import dns.rrset
 
-from agent.dns.names import IPAddress
 from swarm.errors import WireError
+from swarm.ip import IPAddress
 
 MAX_MESSAGE: Final = 65535
 """Maximum size of a message over TCP, in bytes."""

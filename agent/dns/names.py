@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv6Address
 from random import Random
 from typing import Any, Final, Literal
 
-IPAddress = IPv4Address | IPv6Address
+from swarm.ip import IPAddress
+
 Family = Literal["A", "AAAA"]
 
 DEFAULT_TTL: Final = 5

@@ -16,12 +16,12 @@ from typing import Final
 from agent.dataplane.names import OUTBOUND_PREFIX
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.ip import IPAddress
 from swarm.linux.rtnetlink import RouteSocket
 from swarm.net.sockets import join_address
 
 MAX_TEXT: Final = 280
 
-IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _CONTAINER_INTERFACE: Final = re.compile(
     rf"(docker|br-|veth|virbr|cni|podman|{OUTBOUND_PREFIX}[0-9a-f]{{12}}$)"

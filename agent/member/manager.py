@@ -24,6 +24,7 @@ import structlog
 from agent import processes
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
+from swarm.backoff import Backoff
 from swarm.contract import ManagerExit
 from swarm.errors import DeadlineError, HostError
 from swarm.net.sockets import check_unix_path, join_address
@@ -137,7 +138,7 @@ class ManagerProcess:
         """Keep the manager running until cancelled, then stop it. Return if the others have removed it."""
         loop = asyncio.get_running_loop()
         with self._notifications():
-            backoff = 0.0
+            backoff = Backoff(BACKOFF_BASE, BACKOFF_MAX)
             while True:
                 began = loop.time()
                 process = await processes.adopt(self._pid_path)
@@ -155,10 +156,10 @@ class ManagerProcess:
                     await self._unlocked.wait()
                     self._unlocked.clear()
                     continue
-                backoff = 0.0 if loop.time() - began > STABLE_AFTER else backoff
-                backoff = min(max(2 * backoff, BACKOFF_BASE), BACKOFF_MAX)
-                log.warning("manager.restarting", status=self.status, seconds=backoff)
-                await asyncio.sleep(backoff)
+                if loop.time() - began > STABLE_AFTER:
+                    backoff.reset()
+                log.warning("manager.restarting", status=self.status, seconds=backoff.pause)
+                await asyncio.sleep(backoff.failed())
 
     @contextlib.contextmanager
     def _notifications(self) -> Iterator[None]:

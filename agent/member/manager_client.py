@@ -23,6 +23,7 @@ from swarm.api.docker.swarmkit import (
 from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
 from swarm.contract import MANAGER_SOCKET
 from swarm.errors import PreconditionError, SwarmError
+from swarm.net import grpc_options
 
 UNLOCK_KEY_TIMEOUT: Final = 75.0
 """Seconds; a manager on a slow machine may have just started."""
@@ -31,7 +32,7 @@ LIST_TIMEOUT: Final = 15.0
 EXPORT_TIMEOUT: Final = 60.0
 STATUS_TIMEOUT: Final = 3.0
 
-_OPTIONS: Final = (("grpc.max_receive_message_length", -1),)
+_OPTIONS: Final = grpc_options.client(grpc_options.UNLIMITED)
 
 # The texts that dockerd uses for these cases.
 LEAVING: Final = (

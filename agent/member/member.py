@@ -32,6 +32,7 @@ from agent.networks import Networks
 from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
 from agent.session.service import raise_if_cancelled
+from swarm.backoff import Backoff
 from swarm.contract import GOSSIP_PORT
 from swarm.errors import (
     DeadlineError,
@@ -499,7 +500,7 @@ class Member:
 
     async def _keep_running(self, accepted: asyncio.Future[None] | None) -> None:
         """Take part in the cluster until cancelled; after a failure, try again with growing pauses."""
-        pause = RETRY_BASE
+        backoff = Backoff(RETRY_BASE, RETRY_MAX)
         while True:
             try:
                 await self._run_once(accepted)
@@ -510,15 +511,14 @@ class Member:
                 if accepted is not None and not accepted.done():
                     accepted.set_exception(error)
                 self._failure = str(error)
-                log.warning("member.failed", reason=self._failure, retry_in=pause)
+                log.warning("member.failed", reason=self._failure, retry_in=backoff.pause)
             finally:
                 self.running = None
             raise_if_cancelled()
             self._retry.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
+                async with asyncio.timeout(backoff.failed()):
                     await self._retry.wait()
-            pause = min(2 * pause, RETRY_MAX)
 
     async def _run_once(self, accepted: asyncio.Future[None] | None) -> None:
         credentials = await load_credentials(self.settings)

@@ -20,6 +20,7 @@ import grpc.aio
 import structlog
 
 from agent.member.certificate import fetch_root, is_manager, request_certificate
+from swarm.backoff import Backoff
 from swarm.errors import DeadlineError, PermissionDeniedError, SwarmError, UnavailableError
 from swarm.identity.certs import (
     MANAGER_NAME,
@@ -54,24 +55,24 @@ class RenewalSchedule:
 
     def __init__(self, cert_pem: bytes, rng: random.Random) -> None:
         self._rng = rng
+        self._backoff = Backoff(BACKOFF_BASE, BACKOFF_MAX)
         self.renewed(cert_pem)
 
     def renewed(self, cert_pem: bytes) -> None:
         """Plan the next renewal at a random time between half and four fifths of the validity."""
-        self._backoff = 0.0
+        self._backoff.reset()
         self.role: Role | None = None
         self.at = renewal_time(cert_pem, self._rng).timestamp()
 
     def demanded(self, role: Role, now: float) -> None:
         """Renew soon, because a manager demands a certificate for this role."""
-        self._backoff = 0.0
+        self._backoff.reset()
         self.role = role
         self.at = min(self.at, now + DEMAND_DELAY)
 
     def failed(self, now: float) -> None:
         """Try again after 5 s, 10 s, 20 s ... at most an hour."""
-        self._backoff = min(max(2 * self._backoff, BACKOFF_BASE), BACKOFF_MAX)
-        self.at = now + self._backoff
+        self.at = now + self._backoff.failed()
 
 
 class CertificateRenewer:

@@ -13,8 +13,8 @@ from typing import Final
 
 from agent.balancer.hostports import HostPort
 from agent.dataplane import LocalEndpoint, OverlayNetwork
-from agent.dataplane.model import IPAddress
 from swarm.errors import ConflictError, InvalidArgumentError
+from swarm.ip import IPAddress
 from swarm.model import PortConfig, PortProtocol, PublishMode
 
 MAX_ALIASES: Final = 64

@@ -8,12 +8,12 @@ from typing import Final
 
 import structlog
 
-from agent.dataplane.model import IPAddress
 from agent.gossip import LAN, ChangeKind, Gossip, MemberState, TableChange
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
 from agent.networks.attachment import Attachment
 from agent.networks.network import LocalNetwork
 from agent.networks.records import addresses_by_key, endpoint_records, peer_records
+from swarm.ip import IPAddress
 
 NAME_EXPIRY: Final = 5.0
 PEER_EXPIRY: Final = LAN.tombstone_age

@@ -15,13 +15,13 @@ import structlog
 
 from agent.balancer.mesh import RoutingMesh
 from agent.balancer.mesh_links import add_reply_route
-from agent.dataplane.model import IPAddress
 from agent.dataplane.names import ROUTER_LINK_LOCAL
 from agent.gossip.records import PEER_TABLE
 from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
 from swarm.errors import SwarmError
+from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns
 from swarm.model import Network, NetworkAttachment, Node
 

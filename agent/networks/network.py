@@ -11,7 +11,6 @@ from agent.balancer import Balancer
 from agent.balancer.backends import backend_of_record
 from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, OverlayNetwork, OverlaySubnet, overlay_mtu
-from agent.dataplane.model import IPAddress
 from agent.dns.names import NameRecord, NameTable
 from agent.gossip.records import (
     ENDPOINT_TABLE,
@@ -25,6 +24,7 @@ from agent.networks.files import CachedEntry, GossipCache
 from agent.networks.records import addresses_by_key, endpoint_records
 from agent.networks.remote import RemoteEndpoints
 from swarm.errors import InvalidArgumentError, SwarmError, UnimplementedError, WireError
+from swarm.ip import IPAddress
 from swarm.model import Network
 
 DRIVER: Final = "overlay"

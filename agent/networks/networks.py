@@ -18,7 +18,6 @@ from agent.balancer import Balancer
 from agent.balancer.hostports import HostPort, HostPorts
 from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, VxlanCounters, WantedState
-from agent.dataplane.model import IPAddress
 from agent.dns.resolvconf import copied_name_servers, name_servers
 from agent.dns.service import DnsService
 from agent.gossip import Gossip
@@ -41,7 +40,9 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
+from swarm.ip import IPAddress
 from swarm.linux.netns import netns_exists
+from swarm.lookup import lookup
 from swarm.model import Network, NetworkAttachment, Node, NodeAvailability, Task, TaskState
 
 NAMESPACE_CHECK: Final = 60.0
@@ -717,16 +718,10 @@ class Networks:
         if not reference:
             raise InvalidArgumentError("no network was named")
         networks = self._networks.values()
-        for found in (
-            [network for network in networks if network.id == reference],
-            [network for network in networks if network.name == reference],
-            [network for network in networks if network.id.startswith(reference)],
-        ):
-            if len(found) > 1:
-                raise InvalidArgumentError(f"network {reference} is ambiguous")
-            if found:
-                return found[0]
-        raise NotFoundError(f"network {reference} is not in use on this node")
+        found = lookup("network", reference, networks, lambda network: (network.id, network.name))
+        if found is None:
+            raise NotFoundError(f"network {reference} is not in use on this node")
+        return found
 
     async def counters(self, network_id: str) -> VxlanCounters:
         """Return a network's traffic; zero if it has just been removed."""

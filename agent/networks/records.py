@@ -13,10 +13,10 @@ import hashlib
 import ipaddress
 from typing import Final
 
-from agent.dataplane.model import IPAddress
 from agent.gossip.records import EndpointRecord, PeerRecord
 from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
 from swarm.balancing import Balancing
+from swarm.ip import IPAddress
 from swarm.model import PublishMode
 
 SHORT_ID: Final = 12

@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from agent.dataplane import OverlayNetwork, RemoteEndpoint
-from agent.dataplane.model import IPAddress
 from agent.gossip.records import PeerRecord
 from swarm.errors import InvalidArgumentError, WireError
+from swarm.ip import IPAddress
 
 
 class RemoteEndpoints:

@@ -38,6 +38,7 @@ from swarm.errors import (
 )
 from swarm.linux.netns import NetnsDirectory, in_netns
 from swarm.linux.rtnetlink import loopback_up
+from swarm.lookup import lookup
 
 KILL_TIMEOUT: Final = 30.0
 """Seconds to wait for the end after SIGKILL. Only a process stuck in the kernel takes so long."""
@@ -428,15 +429,13 @@ class Runtime:
     def _find(self, reference: str) -> _Container:
         if container := self._containers.get(reference):
             return container
-        for container in self._containers.values():
-            if container.current.spec.name == reference:
-                return container
-        matching = [key for key in self._containers if reference and key.startswith(reference)]
-        if len(matching) > 1:
-            raise InvalidArgumentError(f"several containers have ids that begin with {reference}")
-        if not matching:
+        containers = self._containers
+        found = lookup(
+            "container", reference, containers, lambda id_: (id_, containers[id_].current.spec.name)
+        )
+        if found is None:
             raise NotFoundError(f"no such container: {reference}")
-        return self._containers[matching[0]]
+        return containers[found]
 
     def _refresh(self, container: _Container) -> None:
         """Read a container's state from its files."""

@@ -51,6 +51,7 @@ from swarm.model import (
     Task,
     TaskStatus,
 )
+from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 
 HEARTBEAT_TIMEOUT: Final = 5.0
@@ -58,7 +59,7 @@ STATUS_TIMEOUT: Final = 20.0
 ATTACH_TIMEOUT: Final = 20.0
 """Seconds for AttachNetwork and DetachNetwork, as in Docker engines."""
 
-_CHANNEL_OPTIONS: Final = (("grpc.max_receive_message_length", wire.MAX_MESSAGE),)
+_CHANNEL_OPTIONS: Final = grpc_options.message_limits(wire.MAX_MESSAGE, grpc_options.UNLIMITED)
 _UNREACHABLE: Final = frozenset(
     {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.CANCELLED}
 )

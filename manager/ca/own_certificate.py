@@ -15,6 +15,7 @@ from manager.ca.certificates import sign_node_certificate, trusted_roots
 from manager.clock import Clock, utc
 from manager.cluster.changes import ChangeFeed
 from manager.store import Store
+from swarm.backoff import Backoff
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import (
@@ -106,7 +107,7 @@ class OwnCertificate:
         New credentials are passed to ``on_change``.
         """
         changes = ChangeFeed(self._store, Cluster, Node)
-        retry = RETRY_SECONDS
+        backoff = Backoff(RETRY_SECONDS, MAX_RETRY_SECONDS)
         applied = credentials
         while True:
             assert credentials.cert_pem is not None  # noqa: S101  # load() and renew() return one
@@ -123,13 +124,12 @@ class OwnCertificate:
                     await changes.next(min(max(left, 0), MAX_SLEEP))
                 credentials = await self._renew()
                 on_change(applied := self.with_trusted_roots(credentials))
-                retry = RETRY_SECONDS
+                backoff.reset()
             except InvariantError:
                 raise
             except SwarmError as error:
-                log.warning("certificate.renewal_failed", detail=str(error), retry=retry)
-                await asyncio.sleep(retry)
-                retry = min(retry * 2, MAX_RETRY_SECONDS)
+                log.warning("certificate.renewal_failed", detail=str(error), retry=backoff.pause)
+                await asyncio.sleep(backoff.failed())
 
     def with_trusted_roots(self, credentials: Credentials) -> Credentials:
         """Return credentials that trust all roots which managers trust now."""

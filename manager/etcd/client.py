@@ -14,6 +14,7 @@ from manager.etcd.access import EtcdAccess, EtcdAddress
 from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.api.overswarm.etcd import rpc_pb2_grpc
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
+from swarm.net import grpc_options
 
 MIN_VERSION: Final = (3, 4, 21)
 """Earlier versions can lose acknowledged writes."""
@@ -36,13 +37,12 @@ _METADATA: Final = (("hasleader", "true"),)
 """Members without a leader then say so, instead of being silent."""
 
 _OPTIONS: Final = (
-    ("grpc.max_receive_message_length", -1),  # a few large entries exceed the default
-    ("grpc.keepalive_time_ms", 6_000),  # etcd hangs up if pings come more often than every 5 s
-    ("grpc.keepalive_timeout_ms", 4_000),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.use_local_subchannel_pool", 1),
+    # A few large entries exceed the default limit.
+    *grpc_options.message_limits(grpc_options.UNLIMITED, grpc_options.UNLIMITED),
+    # etcd hangs up if pings come more often than every 5 s.
+    *grpc_options.keepalive(interval=6, timeout=4),
+    *grpc_options.reconnect(connect_timeout=1),
+    *grpc_options.OWN_CONNECTIONS,
 )
 
 _TEMPORARY: Final = frozenset(

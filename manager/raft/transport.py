@@ -19,6 +19,7 @@ from manager.raft.codec import from_wire_untrusted, to_wire
 from manager.raft.messages import Append, Body, RaftMessage, SnapshotChunk
 from manager.replication import LogMember
 from swarm.api.overswarm.v1 import raft_pb2
+from swarm.backoff import Backoff
 from swarm.errors import SwarmError, UnavailableError, WireError
 
 log = structlog.get_logger("manager.raft.transport")
@@ -193,7 +194,7 @@ class RaftTransport:
         next message, maybe a vote, then goes to a new stream without delay.
         """
         clock = asyncio.get_running_loop().time
-        delay, reason = RETRY_SECONDS[0], ""
+        backoff, reason = Backoff(*RETRY_SECONDS), ""
         while True:
             await peer.first()
             opened = clock()
@@ -213,15 +214,14 @@ class RaftTransport:
             if written and clock() - opened >= STABLE_SECONDS:
                 continue
             if written:
-                delay = RETRY_SECONDS[0]
+                backoff.reset()
             self._unreachable(peer.raft_id)
             peer.heard.clear()
             await asyncio.sleep(RETRY_SECONDS[0])
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay - RETRY_SECONDS[0]):
+                async with asyncio.timeout(backoff.failed() - RETRY_SECONDS[0]):
                     await peer.heard.wait()
             peer.clear()  # Raft has newer messages by now.
-            delay = min(2 * delay, RETRY_SECONDS[1])
 
     @contextlib.asynccontextmanager
     async def _open_stream(

@@ -23,6 +23,7 @@ from manager.rpc.access import Caller, forwarding_metadata
 from manager.rpc.leader import Leader, LeaderTracker
 from swarm.contract import FROM_MANAGER_KEY, REQUEST_ID_KEY
 from swarm.errors import StaleError, SwarmError
+from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 
 MAX_WAIT: Final = 8.0
@@ -40,7 +41,7 @@ LEADER_CHANGED: Final = (NotLeaderError, QuorumLostError, DroppedError)
 OWN_METADATA: Final = "overswarm-"
 """Metadata with this prefix is forwarded."""
 
-MAX_MESSAGE: Final = (1 << 31) - 1
+MAX_MESSAGE: Final = grpc_options.UNLIMITED
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 
@@ -186,13 +187,7 @@ class Forwarder:
     def _channel(self, addr: str) -> grpc.aio.Channel:
         if addr not in self._channels:
             self._channels[addr] = self._dialer.channel(
-                addr,
-                options=(
-                    ("grpc.max_receive_message_length", MAX_MESSAGE),
-                    ("grpc.max_send_message_length", MAX_MESSAGE),
-                    ("grpc.initial_reconnect_backoff_ms", 100),
-                    ("grpc.max_reconnect_backoff_ms", 500),
-                ),
+                addr, options=grpc_options.client(MAX_MESSAGE)
             )
         return self._channels[addr]
 

@@ -35,6 +35,7 @@ from swarm.errors import (
     UnimplementedError,
 )
 from swarm.identity.certs import Role
+from swarm.net import grpc_options
 from swarm.net.pacer import Pacer
 
 MAX_REQUEST_BYTES: Final = 4 * 1024 * 1024
@@ -45,14 +46,8 @@ STOP_SECONDS: Final = 0.5
 
 HEARTBEAT: Final = "Heartbeat"
 
-OPTIONS: Final[tuple[tuple[str, int], ...]] = (
-    ("grpc.max_send_message_length", -1),
-    ("grpc.max_metadata_size", 16 * 1024),
-    # Engines ping idle sessions. The default limits would end them with "too many pings".
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", 1_000),
-    ("grpc.http2.max_ping_strikes", 0),
-)
+MAX_METADATA: Final = 16 * 1024
+OPTIONS: Final = grpc_options.ACCEPT_PINGS
 
 log = structlog.get_logger(__name__)
 
@@ -110,8 +105,8 @@ class RpcServer:
         """Return a server, or raise if an RPC has no access rule or no handler."""
         options = (
             *OPTIONS,
-            ("grpc.max_concurrent_streams", limits.calls),
-            ("grpc.max_receive_message_length", limits.request_bytes),
+            *grpc_options.call_limits(limits.calls, MAX_METADATA),
+            *grpc_options.message_limits(limits.request_bytes, grpc_options.UNLIMITED),
         )
         server = grpc.aio.server(options=options)
         for service in services:

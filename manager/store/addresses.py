@@ -5,16 +5,17 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
 from manager.store.undo import UndoLog
 from swarm.errors import InvalidArgumentError
+from swarm.ip import IPAddress, IPNetwork
 from swarm.model import IPAMConfig
 
-Address: TypeAlias = IPv4Address | IPv6Address
-Subnet: TypeAlias = IPv4Network | IPv6Network
+Address: TypeAlias = IPAddress
+Subnet: TypeAlias = IPNetwork
 
 REST_NS = 60_000_000_000
 """How long a freed address is not used again (nanoseconds), if others are free. Other hosts and their

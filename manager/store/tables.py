@@ -6,7 +6,8 @@ from collections.abc import Hashable, Iterator
 from enum import IntEnum
 from typing import Generic, TypeAlias, TypeVar
 
-from swarm.errors import InvalidArgumentError, NotFoundError
+from swarm.errors import NotFoundError
+from swarm.lookup import lookup
 from swarm.model import (
     Cluster,
     Config,
@@ -102,12 +103,8 @@ class Table(Generic[T]):
         found = self.get(argument) or self.find(argument)
         if found is not None:
             return found
-        matches = [each for each in self._objects if each.startswith(argument)]
-        if len(matches) > 1:
-            raise InvalidArgumentError(
-                f"{self.id.noun} {argument} is ambiguous ({len(matches)} matches found)"
-            )
-        return self.require(matches[0] if matches else argument)
+        match = lookup(self.id.noun, argument, self._objects, lambda id_: (id_, ""))
+        return self.require(match or argument)
 
     def replace(self, old: T | None, new: T | None) -> None:
         """Replace an object; None stands for absence. Only the store calls this."""

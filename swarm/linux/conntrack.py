@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from swarm.ip import IPAddress
 from swarm.linux.netlink import (
     NETLINK_NETFILTER,
     NOT_FOUND,
@@ -22,8 +23,6 @@ from swarm.linux.netlink import (
     attributes,
     nested,
 )
-
-IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
 _TUPLE_ORIG, _TUPLE_REPLY, _PROTOINFO, _MARK, _ID, _ZONE = 1, 2, 4, 8, 12, 18

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.linux.netlink import (
     CREATE,
     CREATE_OR_REPLACE,
@@ -31,10 +32,6 @@ from swarm.linux.netlink import (
     to_int,
     to_text,
 )
-
-IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
-IPInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
-IPNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 LOOPBACK: Final = 1
 """Index of ``lo`` in every namespace."""

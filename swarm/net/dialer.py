@@ -27,6 +27,7 @@ import structlog
 from swarm.errors import ExhaustedError, PreconditionError, UnavailableError
 from swarm.files import private_directory
 from swarm.identity.certs import MANAGER_NAME, CertificateError, Credentials
+from swarm.net import grpc_options
 from swarm.net.relay import RelayConnection, TlsConnection, relay
 from swarm.net.sockets import listen_unix, serve, split_target
 from swarm.net.tls import (
@@ -50,15 +51,13 @@ CONNECT_TIMEOUT: Final = 5.0
 
 HANDSHAKE_TIMEOUT: Final = 10.0
 
-CHANNEL_OPTIONS: Final[dict[str, int | str]] = {
-    # Channels must not share connections, because callers open a new channel to use new credentials.
-    "grpc.use_local_subchannel_pool": 1,
-    # Callers have their own backoff; without these settings, gRPC would add up to two minutes.
-    "grpc.initial_reconnect_backoff_ms": 200,
-    "grpc.min_reconnect_backoff_ms": 20_000,
-    "grpc.max_reconnect_backoff_ms": 4_000,
-    "grpc.max_receive_message_length": (1 << 31) - 1,
-}
+CHANNEL_OPTIONS: Final[dict[str, int | str]] = dict(
+    (
+        *grpc_options.OWN_CONNECTIONS,
+        *grpc_options.reconnect(first=0.2, longest=4),
+        *grpc_options.message_limits(grpc_options.UNLIMITED, grpc_options.UNLIMITED),
+    )
+)
 
 _NO_ROOT: Final = "no root CA is known yet to verify a manager with"
 _DIAL_ERRORS: Final = (OSError, ValueError, CertificateError)  # ValueError: IDNA rejects the name

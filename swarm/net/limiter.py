@@ -6,12 +6,13 @@ import ipaddress
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final, Generic, TypeVar
+
+from swarm.ip import IPAddress
 
 _SUBNET_BITS: Final = {4: 24, 6: 48}
 """Prefix length of a subnet by IP version. Anybody can have all addresses of one."""
 
-_Address: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 T = TypeVar("T", bound=Hashable)
 
@@ -90,7 +91,7 @@ class ConnectionLimiter(Generic[T]):
 
 def _keys(host: str) -> tuple[Hashable, Hashable]:
     """Return what identifies the address and the subnet of a client."""
-    address: _Address = ipaddress.ip_address(host.partition("%")[0])
+    address: IPAddress = ipaddress.ip_address(host.partition("%")[0])
     if address.is_loopback:
         return None, None
     subnet = int(address) >> (address.max_prefixlen - _SUBNET_BITS[address.version])

@@ -22,9 +22,11 @@ from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.control_pb2_grpc import ControlStub
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import SchedulerStub
-from swarm.contract import MAX_MESSAGE, REQUEST_ID_KEY
+from swarm.backoff import Backoff
+from swarm.contract import REQUEST_ID_KEY
 from swarm.identity.certs import Credentials
 from swarm.model import Network, Node, Service, ServiceSpec, TaskState, Version
+from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 from swarm.scheduler.codec import (
     decode_create_tasks,
@@ -59,13 +61,7 @@ _RETRYABLE: Final = frozenset(
         grpc.StatusCode.CANCELLED,
     }
 )
-_CHANNEL_OPTIONS: Final = (
-    ("grpc.max_receive_message_length", MAX_MESSAGE),
-    ("grpc.max_send_message_length", MAX_MESSAGE),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 1_000),
-    ("grpc.enable_http_proxy", 0),
-)
+_CHANNEL_OPTIONS: Final = grpc_options.client()
 
 
 class SchedulerClient:
@@ -161,7 +157,8 @@ class SchedulerClient:
         Raises:
             SwarmError: the managers refuse the watch.
         """
-        kinds, services, pause = tuple(kinds), tuple(services), MIN_PAUSE
+        kinds, services = tuple(kinds), tuple(services)
+        backoff = Backoff(MIN_PAUSE, MAX_PAUSE)
         while True:
             request = scheduler_pb2.WatchRequest(
                 since=since,
@@ -175,7 +172,7 @@ class SchedulerClient:
                     update = decode_update(message)
                     # A watch can only resume after a complete reset.
                     since = update.version or (0 if update.reset else since)
-                    pause = MIN_PAUSE
+                    backoff.reset()
                     yield update
             except grpc.aio.AioRpcError as error:
                 if error.code() not in _RETRYABLE:
@@ -183,8 +180,7 @@ class SchedulerClient:
             finally:
                 call.cancel()
             self._use_next(turn)
-            await asyncio.sleep(pause)
-            pause = min(pause * 2, MAX_PAUSE)
+            await asyncio.sleep(backoff.failed())
 
     # Services
 
@@ -253,7 +249,7 @@ class SchedulerClient:
         self, stub: Callable[[grpc.aio.Channel], Any], method: str, request: Any
     ) -> Any:
         loop = asyncio.get_running_loop()
-        deadline, pause = loop.time() + self._call_timeout, MIN_PAUSE
+        deadline, backoff = loop.time() + self._call_timeout, Backoff(MIN_PAUSE, MAX_PAUSE)
         metadata = ((REQUEST_ID_KEY, secrets.token_hex(12)),)
         while True:
             left = deadline - loop.time()
@@ -263,11 +259,10 @@ class SchedulerClient:
                 return await call(request, timeout=min(ATTEMPT_TIMEOUT, left), metadata=metadata)
             except grpc.aio.AioRpcError as error:
                 left = deadline - loop.time()
-                if error.code() not in _RETRYABLE or left <= pause:
+                if error.code() not in _RETRYABLE or left <= backoff.pause:
                     raise _translated(error) from error
             self._use_next(turn)
-            await asyncio.sleep(pause)
-            pause = min(pause * 2, MAX_PAUSE)
+            await asyncio.sleep(backoff.failed())
 
 
 @asynccontextmanager

@@ -7,7 +7,8 @@ from typing import TypeVar
 
 from swarm.client import Client
 from swarm.contract import PREDEFINED_LABEL
-from swarm.errors import ConflictError, NotFoundError
+from swarm.errors import NotFoundError
+from swarm.lookup import lookup
 from swarm.model import Network, Service
 from swarmctl.cli.output import natural
 
@@ -19,20 +20,12 @@ def find(kind: str, text: str, objects: Sequence[T], names: Callable[[T], tuple[
 
     Raises:
         NotFoundError: there is none.
-        ConflictError: there are several.
+        InvalidArgumentError: there are several.
     """
-    for found in (
-        [each for each in objects if names(each)[0] == text],
-        [each for each in objects if names(each)[1] == text],
-        [each for each in objects if text and names(each)[0].startswith(text)],
-    ):
-        if len(found) > 1:
-            raise ConflictError(
-                f"{kind} {text} is ambiguous ({len(found)} matches found on ID prefix)"
-            )
-        if found:
-            return found[0]
-    raise NotFoundError(f"{kind} {text} not found")
+    found = lookup(kind, text, objects, names)
+    if found is None:
+        raise NotFoundError(f"{kind} {text} not found")
+    return found
 
 
 def all_networks(client: Client) -> list[Network]:

@@ -17,9 +17,9 @@ from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogsStub
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
-from swarm.contract import MAX_MESSAGE
+from swarm.lookup import lookup
+from swarm.net import grpc_options
 from swarmctl.engineapi.errors import (
-    RefusedError,
     manager_refusal,
     not_found,
     refusal,
@@ -29,21 +29,12 @@ CALL_TIMEOUT: Final = 30.0
 JOIN_TIMEOUT: Final = 120.0
 """For calls that start or stop a manager."""
 
-_OPTIONS: Final = (
-    ("grpc.max_receive_message_length", MAX_MESSAGE),
-    ("grpc.max_send_message_length", MAX_MESSAGE),
-    ("grpc.enable_http_proxy", 0),
-    # Reconnect quickly to a restarted daemon.
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 500),
-)
-
 
 class Daemon:
     """The daemon behind ``path``. All methods raise RefusedError."""
 
     def __init__(self, path: Path) -> None:
-        self._channel = grpc.aio.insecure_channel(f"unix:{path}", options=_OPTIONS)
+        self._channel = grpc.aio.insecure_channel(f"unix:{path}", options=grpc_options.client())
         self._local: Any = LocalStub(self._channel)
         self._control: Any = ControlStub(self._channel)
         self._ca: Any = CAStub(self._channel)
@@ -110,10 +101,12 @@ class Daemon:
     async def find(self, kind: str, text: str) -> Any:
         """Return the object with this id, else with this name, else whose id begins so."""
         by_prefix = await self.list(kind, id_prefixes=[text])
-        exact = [each for each in by_prefix if each.id == text]
-        found = exact or await self.list(kind, names=[text]) or by_prefix
-        if not found:
+        if exact := [each for each in by_prefix if each.id == text]:
+            return exact[0]
+        # The managers match names: nodes have several, and case is ignored.
+        by_name = await self.list(kind, names=[text])
+        name = text if by_name else ""
+        found = lookup(kind, text, by_name or by_prefix, lambda each: (each.id, name))
+        if found is None:
             raise not_found(kind, text)
-        if len(found) > 1:
-            raise RefusedError(400, f"{kind} {text} is ambiguous ({len(found)} matches found)")
-        return found[0]
+        return found

@@ -13,6 +13,7 @@ from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
+from swarm.lookup import lookup
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import network_json, network_spec
 from swarmctl.engineapi.request import Call, answer, labels_of
@@ -112,16 +113,7 @@ async def swarm_networks(call: Call) -> list[objects_pb2.Network]:
 
 def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.Network | None:
     """Return the network with this id, else with this name, else whose id begins so."""
-    for found in (
-        [each for each in networks if each.id == text],
-        [each for each in networks if each.spec.annotations.name == text],
-        [each for each in networks if each.id.startswith(text)],
-    ):
-        if len(found) > 1:
-            raise RefusedError(400, f"network {text} is ambiguous ({len(found)} matches found)")
-        if found:
-            return found[0]
-    return None
+    return lookup("network", text, networks, lambda each: (each.id, each.spec.annotations.name))
 
 
 def swarm_id(network: Json) -> str:

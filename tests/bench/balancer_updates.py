@@ -18,8 +18,8 @@ from collections.abc import Callable
 from agent.balancer.backends import Backend, BackendTable
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import VIRTUAL_ADDRESSES
-from agent.dataplane.model import IPAddress
 from bench.table import Row
+from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
 
 SIZES = (10, 1000, 5000)

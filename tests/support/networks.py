@@ -12,7 +12,6 @@ from typing import Any
 
 from agent.balancer.balancer import HOST
 from agent.dataplane.model import (
-    IPAddress,
     LocalEndpoint,
     OverlayNetwork,
     ReconcileFailure,
@@ -38,6 +37,7 @@ from swarm.errors import (
     NotFoundError,
     SwarmError,
 )
+from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
 from swarm.model import (
     Annotations,

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agent.balancer import Backend, Balancer, balancer
-from agent.dataplane.model import IPAddress
+from swarm.ip import IPAddress
 from swarm.linux import conntrack
 from swarm.linux.nftables import NftablesError
 

@@ -12,7 +12,7 @@ from agent.balancer.backends import Frontend, Slots
 from agent.balancer.nft_tables import Elements, element_commands
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import VIRTUAL_ADDRESSES
-from agent.dataplane.model import IPAddress
+from swarm.ip import IPAddress
 
 TABLE = VIRTUAL_ADDRESSES.table
 VIPS: list[IPAddress] = [

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.dns.names import Family, IPAddress, NameRecord, NameTable, _Network, fold
+from agent.dns.names import Family, NameRecord, NameTable, _Network, fold
+from swarm.ip import IPAddress
 
 NETWORKS = ("n1", "n2")
 

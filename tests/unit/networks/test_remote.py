@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.dataplane import OverlayNetwork, OverlaySubnet, RemoteEndpoint
-from agent.dataplane.model import IPAddress
 from agent.gossip.records import PeerRecord
 from agent.networks.remote import RemoteEndpoints
 from swarm.errors import WireError
+from swarm.ip import IPAddress
 
 VTEP = ipaddress.ip_address("192.0.2.10")
 IP = ipaddress.ip_address("10.0.1.9")

@@ -1,0 +1,22 @@
+"""Exponential backoff."""
+
+from __future__ import annotations
+
+
+class Backoff:
+    """Pauses between attempts, in seconds: ``first``, then twice as long each time, up to ``longest``."""
+
+    def __init__(self, first: float, longest: float) -> None:
+        self._first = min(first, longest)
+        self._longest = longest
+        self.pause = self._first
+        """The pause after the next failure."""
+
+    def failed(self) -> float:
+        """Count a failure, and return how long to wait before the next attempt."""
+        pause, self.pause = self.pause, min(2 * self.pause, self._longest)
+        return pause
+
+    def reset(self) -> None:
+        """Start again with the shortest pause."""
+        self.pause = self._first
