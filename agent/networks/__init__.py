@@ -20,7 +20,16 @@ converts an endpoint into gossip records, ``operations`` completes what a discon
 """
 
 from agent.networks.attachment import Attachment, AttachRequest, ServiceConfig, Stage
+from agent.networks.gate import NetworksGate
 from agent.networks.network import LocalNetwork
 from agent.networks.networks import Networks
 
-__all__ = ["AttachRequest", "Attachment", "LocalNetwork", "Networks", "ServiceConfig", "Stage"]
+__all__ = [
+    "AttachRequest",
+    "Attachment",
+    "LocalNetwork",
+    "Networks",
+    "NetworksGate",
+    "ServiceConfig",
+    "Stage",
+]
