@@ -21,11 +21,11 @@ from swarm.facts import (
     Target,
 )
 from swarm.net.sockets import split_target
-from swarmctl.cli.output import natural
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import ClusterFacts, Connection, judge_cluster
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.nodes import Nodes
+from swarmctl.text import natural
 
 QUICK_TIMEOUT: Final = 4.0
 """Seconds for questions that need no packets."""

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import click
 
-from swarmctl.cli.output import natural, printable
 from swarmctl.diagnose.check import Check, Status, first_failure
 from swarmctl.diagnose.connectivity import DESCRIPTIONS, Connectivity, Result
+from swarmctl.text import natural, printable
 
 FIRST_CELL: Final = "from / to"
 MAX_FAILURES: Final = 10
