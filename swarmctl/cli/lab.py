@@ -19,6 +19,7 @@ from swarmctl.lab import enter, podman, processes
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, require_engine, start_engines
 from swarmctl.lab.faults import PacketLoss, Partition
+from swarmctl.lab.state import Nat
 
 if TYPE_CHECKING:
     from swarmctl.lab.demo import Demo
@@ -59,15 +60,16 @@ def lab(ctx: click.Context, name: str) -> None:
 @option("--managers", "Number of managers", default=1)
 @option("--workers", "Number of workers", default=2)
 @option("--mtu", "MTU of the network between the hosts", default=1500)
+@flag("--ipv6-only", "Give the hosts no IPv4 address")
 @flag("--engines", "Start a Docker engine on every host")
 @click.pass_obj
-def up(name: str, managers: int, workers: int, mtu: int, *, engines: bool) -> None:
+def up(name: str, managers: int, workers: int, mtu: int, *, ipv6_only: bool, engines: bool) -> None:
     """Create the hosts m1, w1, ... and a cluster of them."""
     with ProgressLine() as progress, _interruptible():
         lab = Lab(name, progress=progress.step)
         if engines:
             require_engine()
-        lab.up(managers=managers, workers=workers, mtu=mtu)
+        lab.up(managers=managers, workers=workers, mtu=mtu, ipv6_only=ipv6_only)
         if engines:
             progress.step("Starting the Docker engines")
             try:
@@ -219,6 +221,33 @@ def loss(name: str, host: str, percent: float) -> None:
 def heal(name: str) -> None:
     """End all partitions and packet loss."""
     Lab(name).set_faults([])
+
+
+@lab.command()
+@_host_argument
+@click.argument("kind", type=click.Choice([each.value for each in Nat]))
+@click.pass_obj
+def nat(name: str, host: str, kind: str) -> None:
+    """Put a host behind NAT, as in a cloud (one-to-one) or at home (masquerade).
+
+    A router takes over the host's address, and the host gets a private one.
+    """
+    changed = Lab(name).set_nat(host, kind)
+    click.echo(f"{host} has {changed.local_address} on eth0; other hosts see {changed.address}.")
+
+
+@lab.command()
+@_host_argument
+@option(
+    "--number",
+    "Last part of the new address (default: the lowest unused one)",
+    type=int,
+    default=None,
+)
+@click.pass_obj
+def readdress(name: str, host: str, number: int | None) -> None:
+    """Give a host a new address, as DHCP would."""
+    click.echo(f"{host} now has the address {Lab(name).readdress(host, number).address}.")
 
 
 @lab.group()

@@ -5,8 +5,10 @@ namespace, ``<lab>-underlay``, so the machine's own network is not affected. Fil
 ``/var/lib/swarm-lab``. Labs with different names can run at the same time.
 
 - ``cluster`` has the class :class:`~swarmctl.lab.cluster.Lab`, ``state`` its hosts and paths.
-- ``hosts`` creates namespaces and links, ``processes`` starts and finds processes, ``enter`` runs a command on a host.
+- ``hosts`` creates namespaces and NAT routers, ``links`` their interfaces.
+- ``processes`` starts and finds processes, ``enter`` runs a command on a host.
 - ``faults`` drops packets, ``capture`` counts them, ``leftovers`` finds what a lab did not remove.
-- ``engine`` runs a Docker engine on a host, ``workloads`` are programs for containers.
+- ``engine`` runs a Docker engine on a host, ``podman`` configures Podman, ``image`` is their image.
+- ``workloads`` are programs for containers.
 - ``demo``, ``demo_encrypted`` and ``demo_docker`` are the demos.
 """

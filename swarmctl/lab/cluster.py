@@ -24,7 +24,17 @@ from swarm.errors import (
 )
 from swarm.model import NodeState
 from swarmctl.lab import faults, hosts, podman, processes
-from swarmctl.lab.state import DEFAULT_NAME, Host, LabState, check_host_name, load, locked
+from swarmctl.lab.state import (
+    DEFAULT_NAME,
+    MAX_HOSTS,
+    Host,
+    LabState,
+    Nat,
+    check_host_name,
+    load,
+    locked,
+    with_port,
+)
 
 MAX_MANAGERS: Final = 7
 DAEMON_TIMEOUT: Final = 30.0
@@ -50,7 +60,9 @@ class Lab:
 
     # Create and remove
 
-    def up(self, *, managers: int = 1, workers: int = 2, mtu: int = 1500) -> LabState:
+    def up(
+        self, *, managers: int = 1, workers: int = 2, mtu: int = 1500, ipv6_only: bool = False
+    ) -> LabState:
         """Create hosts and a cluster of them; if that fails, remove everything again.
 
         Raises:
@@ -64,7 +76,7 @@ class Lab:
             raise InvalidArgumentError(f"--workers must not be negative, but it is {workers}")
         names = [f"m{number}" for number in range(1, managers + 1)]
         names += [f"w{number}" for number in range(1, workers + 1)]
-        self.build(names, mtu=mtu)
+        self.build(names, mtu=mtu, ipv6_only=ipv6_only)
         try:
             self.form(names)
         except BaseException:
@@ -72,7 +84,7 @@ class Lab:
             raise
         return self.state
 
-    def build(self, names: Sequence[str], *, mtu: int = 1500) -> LabState:
+    def build(self, names: Sequence[str], *, mtu: int = 1500, ipv6_only: bool = False) -> LabState:
         """Create hosts with daemons, but without a cluster. Raises as :meth:`up`."""
         hosts.require_root()
         with locked(self.name):
@@ -86,7 +98,12 @@ class Lab:
                 self._progress(f"Creating {len(names)} hosts")
                 hosts.create_underlay(lab)
                 for name in names:
-                    self._add(lab, name, "manager" if name.startswith("m") else "worker")
+                    self._add(
+                        lab,
+                        name,
+                        "manager" if name.startswith("m") else "worker",
+                        ipv6_only=ipv6_only,
+                    )
                 self._progress(f"Starting {len(names)} daemons")
                 for name in names:
                     self._start_daemon(lab, name)
@@ -97,23 +114,26 @@ class Lab:
                 raise
             return lab
 
-    def form(self, names: Sequence[str], *, log: str = "") -> None:
-        """Create a cluster on the first host, and let the others join; ``log`` is as in ``swarm init``."""
+    def form(self, names: Sequence[str], *, log: str = "", detect: bool = False) -> None:
+        """Create a cluster on the first host, and let the others join.
+
+        Args:
+            names: the hosts.
+            log: as in ``swarm init``.
+            detect: give the nodes no addresses, so that they detect their own.
+        """
         lab = self.state
         first = lab.hosts[names[0]]
         self._progress(f"Initializing the swarm on {first.name}")
         with self.client(first.name) as client:
-            request = local_pb2.InitRequest(
-                listen_addr=f"{first.address}:{MANAGER_PORT}",
-                advertise_addr=first.address,
-                data_path_addr=first.address,
-                log=log,
-            )
+            request = local_pb2.InitRequest(log=log)
+            if not detect:
+                _choose_addresses(request, first)
             client.local.Init(request, timeout=READY_TIMEOUT)
         tokens = self.tokens(first.name)
         for name in names[1:]:
             self._progress(f"{name} is joining the swarm")
-            self.join(name, first.address, tokens[lab.hosts[name].role])
+            self.join(name, first.address, tokens[lab.hosts[name].role], detect=detect)
         self._progress("Waiting until all nodes are ready")
         self.await_ready(first.name, len(names))
 
@@ -140,7 +160,8 @@ class Lab:
             lab = self._existing()
             if name in lab.hosts:
                 raise ConflictError(f"the lab has a host {name!r} already")
-            return self._add(lab, name, "bare")
+            ipv6_only = all(host.ipv6_only for host in lab.hosts.values())
+            return self._add(lab, name, "bare", ipv6_only=ipv6_only)
 
     def remove_bare(self, name: str) -> None:
         """Remove a host without a daemon, and its processes.
@@ -160,6 +181,54 @@ class Lab:
             hosts.remove_host(lab, name)
             del lab.hosts[name]
             lab.save()
+
+    # Addresses
+
+    def set_nat(self, name: str, nat: Nat | str) -> Host:
+        """Put a host behind a NAT router, which takes over its IPv4 address, or remove the router.
+
+        The host then has a private IPv4 address and no IPv6 address. Its processes keep running.
+
+        Raises:
+            NotFoundError: the host does not exist.
+            InvalidArgumentError: it has no IPv4 address.
+        """
+        with locked(self.name):
+            lab = self.state
+            old = lab.require(name)
+            new = dataclasses.replace(old, nat=Nat(nat))
+            if new == old:
+                return old
+            if old.ipv6_only:
+                raise InvalidArgumentError(f"{name} has only IPv6, and the lab's NAT is for IPv4")
+            if old.nat is not Nat.NONE:
+                hosts.remove_router(lab, name)
+            if new.nat is not Nat.NONE:
+                hosts.add_router(lab, name)
+            return self._configure(lab, new)
+
+    def readdress(self, name: str, number: int | None = None) -> Host:
+        """Give a host new addresses, as DHCP would. Its processes keep running.
+
+        Args:
+            name: the host.
+            number: host part of the new addresses; by default the lowest unused one.
+
+        Raises:
+            NotFoundError: the host does not exist.
+            InvalidArgumentError: the number is out of range.
+            ConflictError: another host has it.
+        """
+        with locked(self.name):
+            lab = self.state
+            old = lab.require(name)
+            number = lab.next_number() if number is None else number
+            if not 1 <= number <= MAX_HOSTS:
+                raise InvalidArgumentError(f"the number must be 1 to {MAX_HOSTS}, not {number}")
+            for other in lab.hosts.values():
+                if other.number == number and other is not old:
+                    raise ConflictError(f"{other.name} already has the address {other.address}")
+            return self._configure(lab, dataclasses.replace(old, number=number))
 
     # Use
 
@@ -204,16 +273,14 @@ class Lab:
             tokens = client.cluster().root_ca.join_tokens
         return {"worker": tokens.worker, "manager": tokens.manager}
 
-    def join(self, name: str, manager_address: str, token: str) -> None:
+    def join(self, name: str, manager_address: str, token: str, *, detect: bool = False) -> None:
         host = self.state.require(name)
         with self.client(name) as client:
             request = local_pb2.JoinRequest(
-                remote_addrs=[f"{manager_address}:{MANAGER_PORT}"],
-                token=token,
-                listen_addr=f"{host.address}:{MANAGER_PORT}",
-                advertise_addr=host.address,
-                data_path_addr=host.address,
+                remote_addrs=[with_port(manager_address, MANAGER_PORT)], token=token
             )
+            if not detect:
+                _choose_addresses(request, host)
             client.local.Join(request, timeout=READY_TIMEOUT)
 
     def await_ready(self, manager: str, count: int) -> None:
@@ -321,12 +388,18 @@ class Lab:
             raise PreconditionError("there is no lab: create one with 'swarm lab up'")
         return lab
 
-    def _add(self, lab: LabState, name: str, role: str) -> Host:
-        host = Host(name=name, role=role, number=lab.next_number())
+    def _add(self, lab: LabState, name: str, role: str, *, ipv6_only: bool) -> Host:
+        host = Host(name=name, role=role, number=lab.next_number(), ipv6_only=ipv6_only)
         lab.hosts[name] = host
         lab.save()
         hosts.create_host(lab, host)
         podman.configure(lab, name)
+        return host
+
+    def _configure(self, lab: LabState, host: Host) -> Host:
+        lab.hosts[host.name] = host
+        lab.save()
+        hosts.set_addresses(lab, host)
         return host
 
     def _start_daemon(self, lab: LabState, name: str) -> None:
@@ -367,6 +440,12 @@ class Lab:
         for name in names:
             hosts.remove_host(lab, name)
         hosts.remove_underlay(lab)
+
+
+def _choose_addresses(request: local_pb2.InitRequest | local_pb2.JoinRequest, host: Host) -> None:
+    public = host.local_address if host.nat is Nat.MASQUERADE else host.address
+    request.listen_addr = with_port(host.local_address, MANAGER_PORT)
+    request.advertise_addr = request.data_path_addr = public
 
 
 def _last_line(log: Path) -> str:

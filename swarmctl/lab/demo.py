@@ -21,7 +21,7 @@ from swarmctl.lab.cluster import Lab
 from swarmctl.lab.leftovers import find_leftovers
 from swarmctl.lab.processes import TIMEOUT_FACTOR, wait_until
 
-PROGRAM: Final = (sys.executable, "-m", "swarmctl.lab.workloads")
+PROGRAM: Final = (sys.executable, "-P", "-m", "swarmctl.lab.workloads")
 STEP_TIMEOUT: Final = 30.0
 INIT_ATTEMPTS: Final = 4
 SERVICE_PORT: Final = 8090

@@ -7,13 +7,12 @@ engines can run on one machine, and killing the first process of the PID namespa
 from __future__ import annotations
 
 import contextlib
-import io
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
-import tarfile
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,12 +20,20 @@ from typing import Final
 
 from swarm.errors import HostError, SwarmError
 from swarmctl.lab.cluster import Lab
+from swarmctl.lab.image import BUSYBOX, IMAGE, busybox_image
 from swarmctl.lab.processes import wait_until
 
-IMAGE: Final = "overswarm/busybox"
-"""An image that every engine has. It is built from the static busybox of this machine, without a registry."""
+__all__ = [
+    "BUSYBOX",
+    "IMAGE",
+    "DockerEngine",
+    "busybox_image",
+    "destroy_engines",
+    "missing_programs",
+    "require_engine",
+    "start_engines",
+]
 
-BUSYBOX: Final = Path("/bin/busybox")
 PACKAGES: Final = ("docker.io", "iptables", "busybox-static")
 DIAGNOSTIC_PORT: Final = 2000
 """Port on the engine's loopback interface for NetworkDB's diagnostic server, which starts with a reload."""
@@ -44,28 +51,16 @@ _PROGRAMS: Final = [
     "nsenter",
     "mount",
 ]
-_APPLETS: Final = [
-    "sh",
-    "cat",
-    "echo",
-    "grep",
-    "head",
-    "hostname",
-    "httpd",
-    "ip",
-    "ls",
-    "nslookup",
-    "ping",
-    "sha256sum",
-    "sleep",
-    "wget",
-]
 _INIT: Final = (
-    'mount --bind "$1" /etc/resolv.conf && '
-    "mount -t tmpfs -o mode=755 tmpfs /run && mkdir /run/lock && : >/run/ready && "
+    'mount --bind "$1" /etc/resolv.conf && mkdir -p "$2" && cd "$2" && '
+    'mount -t tmpfs -o mode=755 tmpfs /run && mkdir -p /run/lock "$2" && '
+    'mount --no-canonicalize --bind . "$2" && cd / && : >/run/ready && '
     "while :; do sleep 3600 & wait $!; done"
 )
-"""First process of the PID namespace: prepares the mounts, then collects orphans."""
+"""First process of the PID namespace: prepares the mounts, then collects orphans.
+
+The daemon's run directory stays visible, so that containers can mount its sockets as on a real host.
+"""
 
 
 def missing_programs() -> list[str]:
@@ -283,10 +278,10 @@ class DockerEngine:
             # The engine asks a registry before each task, and this name server for unknown names. On an unreachable
             # address both would wait for a timeout; here, nobody listens and the connection is refused at once.
             resolver = self.folder / "resolv.conf"
-            resolver.write_text(f"nameserver {self.address}\n")
+            resolver.write_text(_resolv_conf(self.lab.state.require(self.host).local_address))
             self._init = self._spawn(
                 ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc",
-                 "sh", "-c", _INIT, "sh", str(resolver)]
+                 "sh", "-c", _INIT, "sh", str(resolver), str(self.lab.state.run_dir(self.host))]
             )  # fmt: skip
         init = self._init
 
@@ -309,23 +304,16 @@ class DockerEngine:
         )
 
 
-def busybox_image(page: str) -> bytes:
-    """Return the root file system of an image, as a tar archive, with a page for its web server in ``/www``."""
-    content = io.BytesIO()
-    with tarfile.open(fileobj=content, mode="w") as archive:
-        for name in ("bin", "www"):  # else Docker creates them for root only
-            directory = tarfile.TarInfo(name)
-            directory.type, directory.mode = tarfile.DIRTYPE, 0o755
-            archive.addfile(directory)
-        archive.add(BUSYBOX, "bin/busybox")
-        for name in _APPLETS:
-            link = tarfile.TarInfo(f"bin/{name}")
-            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
-            archive.addfile(link)
-        index = tarfile.TarInfo("www/index.html")
-        index.size = len(page) + 1
-        archive.addfile(index, io.BytesIO(f"{page}\n".encode()))
-    return content.getvalue()
+def _resolv_conf(address: str) -> str:
+    """Return this machine's resolver settings, with ``address`` in place of name servers that a lab cannot reach."""
+    try:
+        lines = Path("/etc/resolv.conf").read_text(errors="replace").splitlines()
+    except OSError:
+        lines = []
+    kept = [
+        each for each in lines if re.match(r"(search|domain|options)\s|nameserver\s+127\.", each)
+    ]
+    return "\n".join([*kept, f"nameserver {address}", ""])
 
 
 def _run(

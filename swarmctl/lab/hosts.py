@@ -11,28 +11,19 @@ import shutil
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from ipaddress import ip_interface, ip_network
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from swarm.errors import HostError
 from swarm.files import memory_dir
+from swarm.ip import IPNetwork
 from swarm.linux import libc
 from swarm.linux.netns import in_netns, open_netns
-from swarm.linux.rtnetlink import (
-    RouteSocket,
-    create_bridge,
-    create_veth,
-    loopback_up,
-    put_address,
-    put_route,
-    set_link,
-)
-from swarmctl.lab.state import BRIDGE, SUBNET, SUBNET6, Host, LabState
+from swarm.linux.nftables import Nftables
+from swarmctl.lab import links
+from swarmctl.lab.state import BRIDGE, GATEWAY, PRIVATE_SUBNET, SUBNET, SUBNET6, Host, LabState, Nat
 
 T = TypeVar("T")
-
-_RTPROT_BOOT: Final = 3  # linux/rtnetlink.h; what "ip route add" uses
 
 
 def require_root() -> None:
@@ -43,8 +34,12 @@ def require_root() -> None:
 def create_underlay(lab: LabState) -> None:
     """Create the namespace with the bridge that connects the hosts."""
     _share_directory(lab.underlay_netns.parent)
-    _create_namespace(lab.underlay_netns, libc.CLONE_NEWNET)
-    run_in_netns(lab.underlay_netns, lambda: _create_bridge(lab.mtu))
+    _create_namespace(lab.underlay_netns, libc.CLONE_NEWNET, links.prepare)
+    run_in_netns(lab.underlay_netns, lambda: links.add_bridge(BRIDGE, lab.mtu))
+    run_in_netns(
+        lab.underlay_netns,
+        lambda: links.configure(BRIDGE, [_on(SUBNET, GATEWAY), _on(SUBNET6, GATEWAY)]),
+    )
 
 
 def create_host(lab: LabState, host: Host) -> None:
@@ -52,19 +47,55 @@ def create_host(lab: LabState, host: Host) -> None:
     netns = lab.netns(host.name)
     lab.uts(host.name).parent.mkdir(parents=True, exist_ok=True)
     lab.log(host.name).parent.mkdir(parents=True, exist_ok=True)
-    _create_namespace(netns, libc.CLONE_NEWNET)
+    _create_namespace(netns, libc.CLONE_NEWNET, links.prepare)
     _create_namespace(lab.uts(host.name), libc.CLONE_NEWUTS, lambda: socket.sethostname(host.name))
-    descriptor = open_netns(netns)
-    try:
-        run_in_netns(lab.underlay_netns, lambda: _connect(host.name, descriptor, lab.mtu))
-    finally:
-        os.close(descriptor)
-    run_in_netns(netns, lambda: _configure(host))
+    _connect(lab, host.name, netns)
+    set_addresses(lab, host)
+
+
+def set_addresses(lab: LabState, host: Host) -> None:
+    """Give a host, and its NAT router if it has one, the addresses that ``host`` describes."""
+    public = _on(SUBNET, host.number)
+    if host.ipv6_only:
+        addresses, gateway = [_on(SUBNET6, host.number)], str(SUBNET6[GATEWAY])
+    elif host.nat is Nat.NONE:
+        addresses, gateway = [public, _on(SUBNET6, host.number)], str(SUBNET[GATEWAY])
+    else:
+        addresses, gateway = [_on(PRIVATE_SUBNET, host.number)], str(PRIVATE_SUBNET[GATEWAY])
+        run_in_netns(
+            lab.router_netns(host.name),
+            lambda: links.configure("eth0", [public], str(SUBNET[GATEWAY])),
+        )
+        run_in_netns(
+            lab.router_netns(host.name),
+            lambda: links.configure(port_name(host.name), [_on(PRIVATE_SUBNET, GATEWAY)]),
+        )
+        run_in_netns(lab.router_netns(host.name), lambda: _translate(host))
+    run_in_netns(lab.netns(host.name), lambda: links.configure("eth0", addresses, gateway))
+
+
+def add_router(lab: LabState, name: str) -> None:
+    """Put a router between a host and the bridge. The host keeps its ``eth0``."""
+    router = lab.router_netns(name)
+    _create_namespace(router, libc.CLONE_NEWNET, links.prepare)
+    _move_port(name, lab.underlay_netns, router)
+    # With the host's MAC address, the ARP caches of the other hosts stay valid.
+    _connect(lab, name, router, run_in_netns(lab.netns(name), lambda: links.mac("eth0")))
+
+
+def remove_router(lab: LabState, name: str) -> None:
+    """Connect a host directly to the bridge again."""
+    router = lab.router_netns(name)
+    run_in_netns(lab.underlay_netns, lambda: links.delete(port_name(name)))
+    _move_port(name, router, lab.underlay_netns)
+    run_in_netns(lab.underlay_netns, lambda: links.plug(port_name(name), BRIDGE))
+    _remove_namespace(router)
 
 
 def remove_host(lab: LabState, name: str) -> None:
     """Remove the namespaces and files of a host whose processes have ended."""
     _remove_namespace(lab.netns(name))
+    _remove_namespace(lab.router_netns(name))
     unmount_below(lab.run_root / name)
     unmount_below(lab.state_root / name)
     _remove_namespace(lab.uts(name))
@@ -151,43 +182,56 @@ def _remove_namespace(path: Path) -> None:
     path.unlink(missing_ok=True)
 
 
-def _create_bridge(mtu: int) -> None:
-    _prepare_netns()
-    with RouteSocket() as netlink:
-        netlink.request(create_bridge(BRIDGE))
-        bridge = netlink.index(BRIDGE)
-        netlink.request(
-            put_address(bridge, ip_interface(f"{SUBNET[254]}/{SUBNET.prefixlen}")),
-            put_address(bridge, ip_interface(f"{SUBNET6[254]}/{SUBNET6.prefixlen}")),
-            set_link(bridge, mtu=mtu, up=True),
+def _on(subnet: IPNetwork, number: int) -> str:
+    return f"{subnet[number]}/{subnet.prefixlen}"
+
+
+def _connect(lab: LabState, name: str, netns: Path, mac: str = "") -> None:
+    """Create ``eth0`` in a namespace, with the bridge port of a host at its other end."""
+    descriptor = open_netns(netns)
+    try:
+        run_in_netns(
+            lab.underlay_netns,
+            lambda: links.add_veth(port_name(name), "eth0", descriptor, lab.mtu, mac),
         )
+        run_in_netns(lab.underlay_netns, lambda: links.plug(port_name(name), BRIDGE))
+    finally:
+        os.close(descriptor)
 
 
-def _connect(host: str, netns: int, mtu: int) -> None:
-    port = port_name(host)
-    with RouteSocket() as netlink:
-        netlink.request(create_veth(port, peer="eth0", peer_netns=netns, mtu=mtu))
-        netlink.request(set_link(netlink.index(port), master=netlink.index(BRIDGE), up=True))
+def _move_port(name: str, source: Path, target: Path) -> None:
+    descriptor = open_netns(target)
+    try:
+        run_in_netns(source, lambda: links.move(port_name(name), descriptor))
+    finally:
+        os.close(descriptor)
 
 
-def _configure(host: Host) -> None:
-    _prepare_netns()
-    with RouteSocket() as netlink:
-        index = netlink.index("eth0")
-        default = ip_network("0.0.0.0/0")
-        netlink.request(
-            put_address(index, ip_interface(f"{host.address}/{SUBNET.prefixlen}")),
-            put_address(index, ip_interface(f"{host.address6}/{SUBNET6.prefixlen}")),
-            set_link(index, up=True),
-            put_route(default, protocol=_RTPROT_BOOT, index=index, via=SUBNET[254]),
+def _translate(host: Host) -> None:
+    """Make this namespace the NAT router of a host."""
+    Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+    if host.nat is Nat.ONE_TO_ONE:
+        # Stateless, as in a cloud, so that every protocol passes and no port changes.
+        inbound = f'iifname "eth0" ip daddr {host.address} ip daddr set {host.local_address}'
+        outbound = f'oifname "eth0" ip saddr {host.local_address} ip saddr set {host.address}'
+        before, after = "filter hook prerouting priority raw", "filter hook postrouting priority 0"
+    else:
+        inbound, outbound = "", 'oifname "eth0" masquerade'
+        before, after = (
+            "nat hook prerouting priority dstnat",
+            "nat hook postrouting priority srcnat",
         )
-
-
-def _prepare_netns() -> None:
-    loopback_up()
-    # Without duplicate address detection, IPv6 addresses are usable at once.
-    for scope in ("all", "default"):
-        Path(f"/proc/sys/net/ipv6/conf/{scope}/accept_dad").write_text("0")
+    with Nftables() as nft:
+        nft.run(f"""
+            flush ruleset
+            table ip lab_nat {{
+                chain inbound {{ type {before}; {inbound}
+                }}
+                chain outbound {{ type {after}; {outbound}
+                }}
+                chain router {{ type filter hook input priority 0; ip daddr {host.address} drop
+                }}
+            }}""")
 
 
 def port_name(host: str) -> str:

@@ -14,6 +14,7 @@ from typing import Final
 from swarm.errors import HostError
 from swarm.files import replace_file
 from swarmctl.lab import processes
+from swarmctl.lab.image import IMAGE, busybox_image
 from swarmctl.lab.state import LabState
 
 TIMEOUT: Final = 60.0
@@ -69,11 +70,6 @@ def load_image(lab: LabState, host: str) -> None:
     Raises:
         HostError: Podman failed.
     """
-    from swarmctl.lab.engine import (
-        IMAGE,
-        busybox_image,
-    )  # it imports the lab, which imports this module
-
     _run(lab, host, ["import", "-", IMAGE], busybox_image("hello from podman"))
 
 

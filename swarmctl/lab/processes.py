@@ -19,7 +19,7 @@ from typing import Final
 
 from swarm.contract import DOCKER_SOCKET, SWARM_HOST, SWARM_LAB
 from swarm.errors import DeadlineError, HostError
-from swarmctl.lab.state import LabState
+from swarmctl.lab.state import LabState, with_port
 
 HOST_VARIABLE: Final = "SWARM_LAB_HOST"
 TIMEOUT_FACTOR: Final = float(os.environ.get("SWARM_LAB_TIMEOUT_FACTOR") or 1)
@@ -51,7 +51,15 @@ def environment(lab: LabState, host: str) -> dict[str, str]:
 
 def command(lab: LabState, host: str, argv: Sequence[str]) -> list[str]:
     """Return the arguments that run a command in the namespaces of a host."""
-    enter = [sys.executable, "-m", "swarmctl.lab.enter", str(lab.netns(host)), str(lab.uts(host))]
+    # -P: modules in the current directory must not run, least of all as root.
+    enter = [
+        sys.executable,
+        "-P",
+        "-m",
+        "swarmctl.lab.enter",
+        str(lab.netns(host)),
+        str(lab.uts(host)),
+    ]
     return [*enter, "--", *argv]
 
 
@@ -70,8 +78,8 @@ def start_daemon(lab: LabState, host: str) -> int:
     options = (
         *directories,
         *("--engine", str(lab.engine_socket(host))),
-        *("--metrics-addr", f"{lab.require(host).address}:{METRICS_PORT}"),
-        *("--api-addr", f"{lab.require(host).address}:{API_PORT}"),
+        *("--metrics-addr", with_port(lab.require(host).local_address, METRICS_PORT)),
+        *("--api-addr", with_port(lab.require(host).local_address, API_PORT)),
         *(word for path in sorted(shared) for word in ("--share", path)),
     )
     argv = command(lab, host, [sys.executable, "-P", "-m", "agent", *options])

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from enum import StrEnum
 from ipaddress import IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,10 @@ from swarm.files import read_json, write_json
 DEFAULT_NAME: Final = "lab"
 SUBNET: Final = IPv4Network("192.0.2.0/24")  # TEST-NET-1, RFC 5737
 SUBNET6: Final = IPv6Network("2001:db8::/64")  # documentation prefix, RFC 3849
+PRIVATE_SUBNET: Final = IPv4Network("198.51.100.0/24")  # TEST-NET-2; behind every NAT router
+GATEWAY: Final = 254
+"""Host part of the gateway's address in each subnet."""
+
 BRIDGE: Final = "lab0"
 MAX_HOSTS: Final = 200
 
@@ -28,6 +33,16 @@ _RUN = Path("/run/swarm-lab")
 _STATE = Path("/var/lib/swarm-lab")
 _LAB_NAME = re.compile(r"[a-z][a-z0-9]{0,11}")
 _HOST_NAME = re.compile(r"[a-z][a-z0-9]{0,7}")
+
+
+class Nat(StrEnum):
+    """What the router in front of a host does."""
+
+    NONE = "none"
+    ONE_TO_ONE = "one-to-one"
+    """As in a cloud: all traffic to the public address reaches the host, except its own."""
+    MASQUERADE = "masquerade"
+    """As a home router: only replies reach the host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +54,8 @@ class Host:
         number: host part of the addresses.
         pid: the daemon's process id, or 0.
         started: the daemon's start time in clock ticks since boot.
+        nat: the router between the host and the bridge.
+        ipv6_only: the host has no IPv4 address.
     """
 
     name: str
@@ -46,10 +63,18 @@ class Host:
     number: int
     pid: int = 0
     started: int = 0
+    nat: Nat = Nat.NONE
+    ipv6_only: bool = False
 
     @property
     def address(self) -> str:
-        return str(SUBNET[self.number])
+        """The address under which other hosts see this one."""
+        return self.address6 if self.ipv6_only else str(SUBNET[self.number])
+
+    @property
+    def local_address(self) -> str:
+        """The address on ``eth0``, which differs from :attr:`address` behind NAT."""
+        return self.address if self.nat is Nat.NONE else str(PRIVATE_SUBNET[self.number])
 
     @property
     def address6(self) -> str:
@@ -80,6 +105,10 @@ class LabState:
 
     def netns(self, host: str) -> Path:
         return _NETNS / f"{self.name}-{host}"
+
+    def router_netns(self, host: str) -> Path:
+        """Return the namespace of the NAT router in front of a host."""
+        return _NETNS / f"{self.name}-{host}-nat"
 
     def uts(self, host: str) -> Path:
         return self.run_root / host / "uts"
@@ -124,7 +153,15 @@ class LabState:
 
     def save(self) -> None:
         self.run_root.mkdir(parents=True, exist_ok=True)
-        hosts = [dataclasses.asdict(host) for host in self.hosts.values()]
+        # Without empty values, earlier releases can still use a lab that needs nothing new.
+        hosts = [
+            {
+                key: value
+                for key, value in dataclasses.asdict(host).items()
+                if value and value is not Nat.NONE
+            }
+            for host in self.hosts.values()
+        ]
         write_json(self.run_root / "lab.json", {"mtu": self.mtu, "hosts": hosts})
 
     def describe(self) -> dict[str, Any]:
@@ -143,7 +180,9 @@ class LabState:
                     "name": host.name,
                     "netns": self.netns(host.name).name,
                     "address": host.address,
-                    "address6": host.address6,
+                    "address6": host.address6 if host.nat is Nat.NONE else "",
+                    "local_address": host.local_address,
+                    "nat": host.nat.value,
                     "socket": self.socket(host.name) if host.role != "bare" else "",
                     "state_dir": str(self.state_dir(host.name)) if host.role != "bare" else "",
                     "role": host.role,
@@ -160,8 +199,15 @@ def load(name: str) -> LabState:
     content = read_json(state.run_root / "lab.json")
     if content is not None:
         state.mtu = content["mtu"]
-        state.hosts = {entry["name"]: Host(**entry) for entry in content["hosts"]}
+        state.hosts = {
+            entry["name"]: Host(**{**entry, "nat": Nat(entry.get("nat", Nat.NONE))})
+            for entry in content["hosts"]
+        }
     return state
+
+
+def with_port(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 def check_host_name(name: str) -> None:

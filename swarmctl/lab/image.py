@@ -1,0 +1,48 @@
+"""The container image of a lab."""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from pathlib import Path
+from typing import Final
+
+IMAGE: Final = "overswarm/busybox"
+"""An image that every engine has. It is built from the static busybox of this machine, without a registry."""
+
+BUSYBOX: Final = Path("/bin/busybox")
+_APPLETS: Final = [
+    "sh",
+    "cat",
+    "echo",
+    "grep",
+    "head",
+    "hostname",
+    "httpd",
+    "ip",
+    "ls",
+    "nslookup",
+    "ping",
+    "sha256sum",
+    "sleep",
+    "wget",
+]
+
+
+def busybox_image(page: str) -> bytes:
+    """Return the root file system of an image, as a tar archive, with a page for its web server in ``/www``."""
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        for name in ("bin", "www"):  # else Docker creates them for root only
+            directory = tarfile.TarInfo(name)
+            directory.type, directory.mode = tarfile.DIRTYPE, 0o755
+            archive.addfile(directory)
+        archive.add(BUSYBOX, "bin/busybox")
+        for name in _APPLETS:
+            link = tarfile.TarInfo(f"bin/{name}")
+            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            archive.addfile(link)
+        index = tarfile.TarInfo("www/index.html")
+        index.size = len(page) + 1
+        archive.addfile(index, io.BytesIO(f"{page}\n".encode()))
+    return content.getvalue()

@@ -1,0 +1,94 @@
+"""The links, addresses and routes of a lab. Every function works in the calling thread's network namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from swarm.errors import HostError
+
+_RT_SCOPE_UNIVERSE: Final = 0
+
+
+def prepare() -> None:
+    """Prepare a new namespace."""
+    with _netlink() as netlink:
+        netlink.link("set", index=1, state="up")
+    # Without duplicate address detection, IPv6 addresses are usable at once.
+    for scope in ("all", "default"):
+        Path(f"/proc/sys/net/ipv6/conf/{scope}/accept_dad").write_text("0")
+
+
+def add_bridge(name: str, mtu: int) -> None:
+    with _netlink() as netlink:
+        netlink.link("add", ifname=name, kind="bridge")
+        netlink.link("set", index=_index(netlink, name), mtu=mtu)
+
+
+def add_veth(name: str, peer: str, peer_netns: int, mtu: int, peer_mac: str = "") -> None:
+    """Create a veth pair whose other end is in the namespace with the descriptor ``peer_netns``."""
+    other = {"ifname": peer, "net_ns_fd": peer_netns, "mtu": mtu}
+    if peer_mac:
+        other["address"] = peer_mac
+    with _netlink() as netlink:
+        netlink.link("add", ifname=name, kind="veth", mtu=mtu, peer=other)
+
+
+def plug(name: str, bridge: str) -> None:
+    with _netlink() as netlink:
+        netlink.link("set", index=_index(netlink, name), master=_index(netlink, bridge), state="up")
+
+
+def move(name: str, netns: int) -> None:
+    with _netlink() as netlink:
+        netlink.link("set", index=_index(netlink, name), net_ns_fd=netns)
+
+
+def delete(name: str) -> None:
+    with _netlink() as netlink:
+        netlink.link("del", index=_index(netlink, name))
+
+
+def mac(name: str) -> str:
+    with _netlink() as netlink:
+        (link,) = netlink.get_links(_index(netlink, name))
+        return str(link.get("address"))
+
+
+def configure(name: str, addresses: Sequence[str], gateway: str = "") -> None:
+    """Bring a link up with exactly these global addresses (``ADDRESS/LENGTH``) and a default route."""
+    with _netlink() as netlink:
+        index = _index(netlink, name)
+        # Old ones first: Linux removes secondary IPv4 addresses together with the primary one.
+        for old in list(netlink.get_addr(index=index)):
+            if old["scope"] == _RT_SCOPE_UNIVERSE:
+                netlink.addr(
+                    "del", index=index, address=old.get("address"), prefixlen=old["prefixlen"]
+                )
+        for new in addresses:
+            address, _, length = new.partition("/")
+            netlink.addr("add", index=index, address=address, prefixlen=int(length))
+        netlink.link("set", index=index, state="up")
+        if gateway:
+            everything = "::/0" if ":" in gateway else "0.0.0.0/0"
+            netlink.route("replace", dst=everything, gateway=gateway, oif=index, proto="boot")
+
+
+def _index(netlink: Any, name: str) -> int:
+    found = netlink.link_lookup(ifname=name)
+    if not found:
+        raise HostError(f"the lab's interface {name} is missing: run 'swarm lab down'")
+    return int(found[0])
+
+
+@contextmanager
+def _netlink() -> Iterator[Any]:
+    from pyroute2 import IPRoute, NetlinkError  # slow to import, and 'swarm lab exec' needs none
+
+    try:
+        with IPRoute() as netlink:
+            yield netlink
+    except NetlinkError as error:
+        raise HostError(f"cannot set up the lab's network: {error.args[1]}") from error
