@@ -30,7 +30,7 @@ def main() -> None:
 
     name, seconds = sys.argv[1:]
     module, _, target = name.partition(".")
-    with atheris.instrument_imports(include=["agent", "manager", "swarm"], exclude=GENERATED):
+    with atheris.instrument_imports(include=list(corpus.PACKAGES), exclude=GENERATED):
         targets = importlib.import_module(f"fuzz.{module}")
     run = getattr(targets, target)
     inputs = corpus.unpack(name, getattr(targets, "EXAMPLES", {}).get(target, []))
