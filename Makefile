@@ -7,13 +7,14 @@ STAMP := $(VENV)/.installed
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted test test-all check soak bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-all check soak bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
 	@echo "  make demo            see it work: three hosts on this machine, one network (1 minute)"
 	@echo "  make demo-docker     the same with stock Docker engines"
 	@echo "  make demo-encrypted  an encrypted network, under a stock kernel in an emulated machine"
+	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
 	@echo "  make test            the tests for every change (5 minutes); ARGS='-k name' is passed to pytest"
 	@echo "  make test-all        all other tests: failures, long partitions, Docker engines, stock kernel (45 minutes)"
@@ -42,6 +43,10 @@ demo-docker: $(STAMP)
 	@bash deploy/packages.sh engine
 	@$(BIN)/swarm lab demo-docker
 
+demo-migrate: $(STAMP)
+	@bash deploy/packages.sh engine
+	@$(BIN)/swarm lab demo-migrate
+
 # HERE=1 uses this machine's own kernel.
 demo-encrypted: $(STAMP)
 	@if [ -n "$(HERE)" ]; then $(BIN)/swarm lab demo --encrypted; \
@@ -63,7 +68,7 @@ test: $(STAMP)
 
 # Most of these tests wait for daemons. The emulated machine runs beside them.
 test-all: $(STAMP)
-	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring kernel
+	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring hosts wireguard kernel
 	@echo "==> this takes about 40 minutes on two cores"
 	$(BIN)/pytest -m long --numprocesses 3 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
 

@@ -33,11 +33,11 @@ for version in 3.11 3.12 3.13; do
   "$venv/bin/python" -W error - <<'IMPORTS'
 import importlib, pkgutil, sys
 
-import agent, manager, swarm
+import agent, manager, swarm, swarmctl
 
 names = [
     module.name
-    for package in (swarm, manager, agent)
+    for package in (swarm, swarmctl, manager, agent)
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     if not module.name.endswith("__main__")
 ]

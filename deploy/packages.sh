@@ -10,6 +10,8 @@
 #   test    tools that the tests call
 #   bench   tools that the benchmarks compare against
 #   monitoring  Prometheus, for the test of the alerting rules
+#   hosts   containers that boot systemd, for the tests of reboots
+#   wireguard  WireGuard in user space, for its test
 #   browser a browser for the tests of the web page
 #   kernel  an emulated machine for the tests that need a stock kernel
 #
@@ -69,6 +71,16 @@ for group in "$@"; do
       need procps program sysctl
       need etcd-server program etcd
       need etcd-client program etcdctl
+      need curl program curl
+      need zstd program zstd
+      ;;
+    hosts)
+      need systemd-container program systemd-nspawn
+      need debootstrap program debootstrap
+      ;;
+    wireguard)
+      need wireguard-go program wireguard-go
+      need wireguard-tools program wg
       ;;
     monitoring) need prometheus program prometheus ;;
     browser) need chromium program chromium ;;
