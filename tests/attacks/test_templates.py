@@ -41,7 +41,7 @@ def test_expensive_templates_are_refused(attack: str) -> None:
 
 
 def test_half_a_character_is_refused() -> None:
-    with pytest.raises(InvalidArgumentError, match="not a valid text"):
+    with pytest.raises(InvalidArgumentError, match="not a valid string"):
         environment('{{"\\ud800"}}')
 
 

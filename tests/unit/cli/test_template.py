@@ -57,6 +57,22 @@ VALUE = {
         ("{{truncate .Name 2}}{{pad .Name 1 2}}.{{slice .Name 1}}", "we web  .eb"),
         ("{{if gt (len .Ports) 1}}many{{end}}", "many"),
         ("{{.Name | printf `%s!`}}", "web!"),
+        ('{{"{{"}}a{{"}}"}}{{`}}`}}{{/* }} " */}}', "{{a}}}}"),
+        ("a {{-3}} {{1.5}}", "a -3 1.5"),
+        ('{{"\\x41\\101\\u00e9\\t"}}', "AAé\t"),
+        ('{{$a := "x"}}{{if .Up}}{{$a = "y"}}{{end}}{{$a}}', "y"),
+        ('{{$a := "x"}}{{if .Up}}{{$a := "y"}}{{end}}{{$a}}', "x"),
+        ("{{if\n.Up}}a{{end}}{{if(.Up)}}b{{end}}", "ab"),
+        ("{{with .Empty}}a{{else with .Name}}{{.}}{{end}}", "web"),
+        (
+            "{{range 5}}{{if eq . 1}}{{continue}}{{else if eq . 3}}{{break}}{{end}}{{.}}{{end}}",
+            "02",
+        ),
+        ('{{define "p"}}<{{.Port}}>{{end}}{{range .Ports}}{{template "p" .}}{{end}}', "<80><443>"),
+        ('{{block "n" .Name}}{{.}}!{{end}}', "web!"),
+        ("{{and .Empty (index .Empty 0)}} {{or .Name .Nmae | upper}}", "[] WEB"),
+        ('{{print 1 2 "a" 3}}', "1 2a3"),
+        ('{{urlquery "a b/c"}} {{html "<\\"&"}} {{js "\'<"}}', "a+b%2Fc &lt;&#34;&amp; \\'\\u003C"),
     ],
 )
 def test_render(template: str, text: str) -> None:
@@ -84,6 +100,11 @@ def test_render(template: str, text: str) -> None:
         ("{{.Name .Up}}", "is not a function"),
         ('{{printf "%y" .Up}}', "not supported"),
         ("{{$a, $b := .Up}}", "two variables"),
+        ("{{$a = 1}}", "undefined variable"),
+        ("{{range .Empty}}{{else}}{{break}}{{end}}", "outside of a {{range}}"),
+        ('{{template "absent"}}', "is not defined"),
+        ('{{define "a"}}{{template "a"}}{{end}}{{template "a"}}', "too deeply"),
+        ('{{"\\q"}}', "not a valid string"),
     ],
 )
 def test_errors(template: str, message: str) -> None:

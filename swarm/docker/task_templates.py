@@ -1,0 +1,172 @@
+"""Templates in services, secrets and configs, such as ``{{.Task.Slot}}``.
+
+Agents expand them for each task. Managers expand them for a sample task, so that a mistake is reported when the service is created.
+
+Source: SwarmKit's ``template`` package, and ``validateContainerSpec`` in its control API.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, MutableMapping
+from functools import partial
+from typing import Any, Final
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.template import MAX_COST, Budget, TemplateError, render
+from swarm.errors import PreconditionError
+from swarm.model import Annotations, Driver, NodeDescription, Platform, Task
+
+DRIVER: Final = "golang"
+"""The only template driver for secrets and configs."""
+MAX_PAYLOAD_COST: Final = 8 * MAX_COST
+"""The budget for one secret or config, which may include others."""
+
+_SAMPLE_NODE: Final = NodeDescription(
+    hostname="node", platform=Platform(architecture="x86_64", os="linux")
+)
+
+
+def task_name(task: Task) -> str:
+    """Return ``SERVICE.SLOT.TASK``, or ``SERVICE.NODE.TASK`` for a task without a slot."""
+    parts = (task.service_annotations.name, str(task.slot or task.node_id), task.id)
+    return task.annotations.name or ".".join(filter(None, parts))
+
+
+def context(task: Task, node: NodeDescription) -> dict[str, Any]:
+    """Return the fields that the templates of a task can use."""
+    service, platform = task.service_annotations, node.platform or Platform()
+    return {
+        "Service": {
+            "ID": task.service_id,
+            "Name": service.name,
+            "Labels": dict(sorted(service.labels.items())),
+        },
+        "Node": {
+            "ID": task.node_id,
+            "Hostname": node.hostname,
+            "Platform": {"Architecture": platform.architecture, "OS": platform.os},
+        },
+        "Task": {"ID": task.id, "Name": task_name(task), "Slot": str(task.slot or task.node_id)},
+    }
+
+
+def expand_container(
+    spec: specs_pb2.ContainerSpec, task: Task, node: NodeDescription
+) -> specs_pb2.ContainerSpec:
+    """Return a copy of a container spec with its templates expanded.
+
+    Templates are expanded in the hostname, in the values of environment variables, and in the sources, targets, volume labels and
+    volume driver options of mounts.
+
+    Raises:
+        TemplateError: a template is invalid; the message names its field.
+    """
+    spec, values, budget = copy.deepcopy(spec), context(task, node), Budget()
+
+    def expand(field: str, text: str) -> str:
+        if "{{" not in text:
+            return text
+        try:
+            return render(text, values, budget, {"join": _join})
+        except TemplateError as error:
+            raise TemplateError(f"expanding {field:.200} failed: {error}") from error
+
+    def expand_values(field: str, entries: MutableMapping[str, str]) -> None:
+        for key in list(entries):
+            entries[key] = expand(f"{field} {key}", entries[key])
+
+    for index, entry in enumerate(spec.env):
+        name, equals, value = entry.partition("=")
+        spec.env[index] = name + equals + expand(f"env {name}", value)
+    for mount in spec.mounts:
+        mount.source = expand("mount source", mount.source)
+        mount.target = expand("mount target", mount.target)
+        expand_values("volume label", mount.volume_options.labels)
+        expand_values("volume option", mount.volume_options.driver_config.options)
+    spec.hostname = expand("hostname", spec.hostname)
+    return spec
+
+
+def expand_sample(spec: specs_pb2.ContainerSpec, service: Annotations) -> specs_pb2.ContainerSpec:
+    """Expand a container spec for a sample task of a service, so that managers can validate the result.
+
+    Raises:
+        TemplateError: a template is invalid.
+    """
+    task = Task(
+        id="task", service_id="service", node_id="node", slot=1, service_annotations=service
+    )
+    return expand_container(spec, task, _SAMPLE_NODE)
+
+
+def check_driver(templating: Driver | None) -> None:
+    """Check the template driver of a secret or config.
+
+    Raises:
+        TemplateError: the driver is unknown.
+    """
+    if templating is not None and templating.name != DRIVER:
+        raise TemplateError(f"unrecognized template driver {templating.name!r:.80}: use {DRIVER!r}")
+
+
+def expand_payload(
+    data: bytes,
+    templating: Driver | None,
+    *,
+    spec: specs_pb2.ContainerSpec,
+    task: Task,
+    node: NodeDescription,
+    read: Callable[[str, str], bytes | None],
+) -> bytes:
+    """Return the content of a secret or config for a task. The result may contain secrets: keep it off the disk.
+
+    Args:
+        data: the stored content.
+        templating: its template driver; without one, ``data`` is returned unchanged.
+        spec: the task's container *before* expansion, as in Docker. ``secret`` and ``config`` look up their argument among
+            its targets, and ``env`` in its environment.
+        task: the task.
+        node: the node that runs the task.
+        read: takes ``"secret"`` or ``"config"`` and an ID; returns the stored content, or None if this node does not have it.
+
+    Raises:
+        TemplateError: the template or its driver is invalid.
+        PreconditionError: this node does not have a secret or config that the template includes.
+    """
+    check_driver(templating)
+    if templating is None:
+        return data
+    budget = Budget(MAX_PAYLOAD_COST)
+    ids = {
+        "secret": {secret.file.name: secret.secret_id for secret in spec.secrets},
+        "config": {config.file.name: config.config_id for config in spec.configs},
+    }
+    env = dict(entry.split("=", 1) for entry in reversed(spec.env) if "=" in entry)
+
+    def include(kind: str, target: str) -> str:
+        if target not in ids[kind]:
+            raise TemplateError(f"{kind} target {target:.200} not found: add it to the service")
+        content = read(kind, ids[kind][target])
+        if content is None:
+            raise PreconditionError(f"{kind} {target} is not available on this node")
+        budget.spend(len(content))
+        return content.decode(errors="surrogateescape")
+
+    functions: dict[str, Callable[..., str]] = {
+        "join": _join,
+        "secret": partial(include, "secret"),
+        "config": partial(include, "config"),
+        "env": lambda name: env.get(name, ""),
+    }
+    text = render(data.decode(errors="surrogateescape"), context(task, node), budget, functions)
+    return text.encode(errors="surrogateescape")
+
+
+def _join(separator: Any, *strings: Any) -> str:
+    """``join SEPARATOR STRING...``. The form of ``--format``, ``join LIST SEPARATOR``, works too."""
+    if isinstance(separator, list) and len(strings) == 1:
+        separator, strings = strings[0], tuple(separator)
+    if not all(isinstance(value, str) for value in (separator, *strings)):
+        raise TypeError("the arguments of join must be strings")
+    return str(separator).join(strings)
