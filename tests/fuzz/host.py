@@ -20,7 +20,7 @@ from agent.balancer import hostports
 from agent.diagnostics import answers
 from agent.engines import driver
 from agent.engines.cni import requests, server
-from agent.networks import Networks
+from agent.networks import Networks, NetworksGate
 from agent.runtime.spec import decode_spec, encode_spec, validate
 from agent.tasks import image_spec
 from fuzz.source import JSON_TEXTS, Source
@@ -194,7 +194,9 @@ def cni(data: bytes) -> None:
     request = f"{head}\0\0{body}".encode(errors="surrogatepass")
 
     async def use(networks: Networks) -> None:
-        answer = await _attempt(server.CniServer(Path("/nowhere"), networks).answer(request))
+        gate = NetworksGate()
+        with gate.open(networks):
+            answer = await _attempt(server.CniServer(Path("/nowhere"), gate).answer(request))
         assert answer is None or b"internal error" not in answer, answer
 
     with (

@@ -93,6 +93,11 @@ def test_the_life_of_a_container_in_calls_of_cni(runtime: Runtime) -> None:
             serving.kill()
     assert " 0% packet loss" in runtime.inside("ping", "-c1", "-W2", manager)
 
+    runtime.inside("ip", "addr", "flush", "dev", "eth0")
+    assert f"lacks the address {address}/24" in runtime.call("CHECK")["msg"]
+    runtime.inside("ip", "link", "set", "eth0", "down")
+    assert "eth0 is down" in runtime.call("CHECK")["msg"]
+
     assert runtime.call("DEL", netns="") == {}, "containerd does not always know the namespace"
     assert runtime.call("DEL") == {}, "twice"
     assert "no interface eth0" in runtime.call("CHECK")["msg"]

@@ -84,8 +84,8 @@ class RuntimeFiles:
         self._shared = run_dir == Path(RUN_DIR)
         self._root = ROOT if self._shared else run_dir / "runtimes"
 
-    def write(self, networks: Iterable[Network]) -> None:
-        """Install the plugin, and bring the configurations into line with these networks.
+    def write(self, networks: Iterable[Network], *, prune: bool = True) -> None:
+        """Install the plugin and write the configurations of these networks; with ``prune``, remove those of others.
 
         Raises:
             HostError: a file cannot be written.
@@ -107,7 +107,7 @@ class RuntimeFiles:
                 f"{_PREFIX}{name}.conflist": cni_network(name)
                 for name in usable.keys() - _names_of_others(directory)
             }
-            _replace_all(directory, wanted, _our_cni_files(directory))
+            _replace_all(directory, wanted, _our_cni_files(directory) if prune else ())
         for directory in self._existing(NETAVARK_NETWORKS):
             ours = set(_our_netavark_files(directory))
             others = {path for path in directory.glob("*.json") if path not in ours}
@@ -116,7 +116,7 @@ class RuntimeFiles:
                 for name, network in usable.items()
                 if name != _PODMANS_OWN and directory / f"{name}.json" not in others
             }
-            _replace_all(directory, wanted, ours)
+            _replace_all(directory, wanted, ours if prune else ())
 
     def remove(self) -> None:
         """Remove everything that :meth:`write` has written."""

@@ -23,18 +23,19 @@ def main() -> int:
     fields = [f"{name}={value}" for name, value in os.environ.items() if name.startswith("CNI_")]
     fields += [f"{number}={word}" for number, word in enumerate(sys.argv[1:], 1)]
     request = b"\0".join([*map(os.fsencode, fields), b"", sys.stdin.buffer.read()])
-    deadline = time.monotonic() + PATIENCE
+    is_status = os.environ.get("CNI_COMMAND") == "STATUS"
+    deadline = time.monotonic() + (0 if is_status else PATIENCE)
     while True:
         try:
             answer = ask(request)
             break
         except OSError as error:
-            if isinstance(error, PermissionError) or time.monotonic() > deadline:
-                text = f"the swarm daemon does not answer at {SOCKET}: {error.strerror or error}"
-                # 11 is CNI's code for "try again later"; netavark reads only "error".
-                answer = b'1{"cniVersion": "1.0.0", "code": 11, "msg": "%b", "error": "%b"}' % (
-                    (text.encode(),) * 2
-                )
+            if isinstance(error, PermissionError) or time.monotonic() >= deadline:
+                text = f"the swarm daemon is not responding at {SOCKET}: {error.strerror or error}"
+                # CNI's codes for "not available" and "try again later"; netavark reads only "error".
+                version, code = (b"1.1.0", 50) if is_status else (b"1.0.0", 11)
+                form = b'1{"cniVersion": "%b", "code": %d, "msg": "%b", "error": "%b"}'
+                answer = form % (version, code, text.encode(), text.encode())
                 break
             time.sleep(0.1)
     sys.stdout.buffer.write(answer[1:])
@@ -55,7 +56,7 @@ def ask(request: bytes) -> bytes:
     finally:
         connection.close()
     if not answer:
-        raise OSError(0, "it ended during the call")
+        raise OSError(0, "it exited during the call")
     return answer
 
 

@@ -1,6 +1,6 @@
 """Requests of container runtimes, as the plugin forwards them, and their answers. Pure.
 
-Two protocols say the same things in different words. CNI uses environment variables and a configuration; Podman 5
+There are two protocols. CNI uses environment variables and a configuration; Podman 5
 uses netavark's protocol: arguments and one JSON object.
 """
 
@@ -10,13 +10,14 @@ import hashlib
 import ipaddress
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
 from agent.balancer.hostports import MAX_PORTS
 from agent.networks import Attachment, AttachRequest
 from swarm.errors import InvalidArgumentError, SwarmError, WireError
+from swarm.ip import IPInterface
 from swarm.untrusted import json_untrusted
 
 MAX_REQUEST: Final = 1 << 20
@@ -35,7 +36,7 @@ _ID: Final = re.compile(r"[0-9a-f]{64}")
 _NAMES: Final = ("K8S_POD_NAME", "NOMAD_JOB_ID", "NERDCTL_CNI_DHCP_HOSTNAME")
 """Arguments that can hold a container's name: of Podman, CRI-O and containerd; of Nomad; of nerdctl."""
 
-_INVALID_VERSION, _INVALID_CONFIG, _TRY_AGAIN, _FAILED = 1, 7, 11, 100
+_INVALID_VERSION, _INVALID_CONFIG, _TRY_AGAIN, _NOT_AVAILABLE, _FAILED = 1, 7, 11, 50, 100
 """Error codes of CNI; from 100 on they are the plugin's own."""
 
 
@@ -53,6 +54,7 @@ class Request:
         container_id: 64 hex digits.
         interface: its name in the container.
         attach: only for ``ADD``.
+        previous: CNI's ``prevResult``: for ``ADD``, the result of the preceding plugins; for ``CHECK``, that of the whole chain.
         network: only for ``create``: the network that Podman is about to create.
     """
 
@@ -61,6 +63,7 @@ class Request:
     container_id: str = ""
     interface: str = ""
     attach: AttachRequest | None = None
+    previous: Mapping[str, Any] = field(default_factory=dict)
     network: Mapping[str, Any] | None = None
 
 
@@ -140,7 +143,22 @@ def _cni(fields: Mapping[str, str], config: Mapping[str, Any]) -> Request:
         container_id=container_id(container),
         interface=interface,
         attach=attach,
+        previous=_previous(config) if command in {"ADD", "CHECK"} else {},
     )
+
+
+def _previous(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``prevResult``, after checking the parts that we read or extend."""
+    previous = {key: value for key, value in (config.get("prevResult") or {}).items() if value}
+    for key in ("interfaces", "ips"):
+        entries = previous.get(key, [])
+        if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
+            raise TypeError(f"prevResult.{key} must be a list of objects")
+    for entry in previous.get("ips", ()):
+        ipaddress.ip_interface(str(entry["address"]))
+    if not isinstance(previous.get("dns", {}).get("nameservers") or [], list):
+        raise TypeError("prevResult.dns.nameservers must be a list")
+    return previous
 
 
 def _netavark(arguments: Mapping[str, str], content: Mapping[str, Any]) -> Request:
@@ -197,9 +215,11 @@ def _attach_request(
     aliases = tuple(aliases)
     for text in (network, container, name, netns, interface, mac, *aliases):
         if not isinstance(text, str):
-            raise TypeError(f"{text!r} is not a text")
+            raise TypeError(f"{text!r} must be a string")
     if not netns.startswith("/") or not interface or not container:
-        raise InvalidArgumentError("the runtime named no container, namespace or interface")
+        raise InvalidArgumentError(
+            "the request lacks a container ID, a network namespace or an interface name"
+        )
     wanted = {4: "", 6: ""}
     for address in filter(None, addresses):
         ip = ipaddress.ip_address(address.partition("/")[0])
@@ -241,8 +261,10 @@ def container_id(text: str) -> str:
 # --- answers ---------------------------------------------------------------------------------
 
 
-def result(version: str, attachment: Attachment) -> dict[str, Any]:
-    """Return the answer to ``ADD``: of CNI, or without a version that of netavark."""
+def result(
+    version: str, attachment: Attachment, previous: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """Return the answer to ``ADD``: the previous result extended by our interface, or netavark's answer if there is no version."""
     if not version:
         subnets = [{"ipnet": address} for address in attachment.addresses]
         return {
@@ -251,24 +273,43 @@ def result(version: str, attachment: Attachment) -> dict[str, Any]:
                 attachment.interface: {"mac_address": attachment.mac, "subnets": subnets}
             },
         }
+    previous = previous or {}
+    interfaces, dns = previous.get("interfaces", []), previous.get("dns", {})
+    ours = {"name": attachment.interface, "mac": attachment.mac, "sandbox": attachment.netns}
+    ips = [{"address": address, "interface": len(interfaces)} for address in attachment.addresses]
+    # Ours comes first: resolvers do not ask a second server about a name that the first does not know.
+    servers = [server for server in dns.get("nameservers") or () if server != NAME_SERVER]
     return {
+        **previous,
         "cniVersion": version,
-        "interfaces": [
-            {"name": attachment.interface, "mac": attachment.mac, "sandbox": attachment.netns}
-        ],
-        "ips": [{"address": address, "interface": 0} for address in attachment.addresses],
-        "dns": {"nameservers": [NAME_SERVER]},
+        "interfaces": [*interfaces, ours],
+        "ips": [*previous.get("ips", ()), *ips],
+        "dns": {**dns, "nameservers": [NAME_SERVER, *servers]},
     }
 
 
-def failure(fields: Mapping[str, str], error: SwarmError) -> dict[str, Any]:
-    """Return the answer to a request that failed."""
+def expected_addresses(request: Request, attachment: Attachment) -> set[IPInterface]:
+    """Return the addresses that ``CHECK`` requires on our interface. Later plugins may have added some."""
+    indexes = [
+        index
+        for index, interface in enumerate(request.previous.get("interfaces", ()))
+        if interface.get("name") == attachment.interface and interface.get("sandbox")
+    ]
+    listed = [
+        ip["address"] for ip in request.previous.get("ips", ()) if ip.get("interface") in indexes
+    ]
+    return {ipaddress.ip_interface(str(text)) for text in (*attachment.addresses, *listed)}
+
+
+def failure(fields: Mapping[str, str], error: SwarmError, version: object = None) -> dict[str, Any]:
+    """Return the answer to a request that failed; ``version`` is the request's ``cniVersion``."""
     if "CNI_COMMAND" not in fields:
         return {"error": str(error)}
     if isinstance(error, VersionError):
         code = _INVALID_VERSION
     elif error.retryable:
-        code = _TRY_AGAIN
+        code = _NOT_AVAILABLE if fields["CNI_COMMAND"] == "STATUS" else _TRY_AGAIN
     else:
         code = _INVALID_CONFIG if isinstance(error, InvalidArgumentError) else _FAILED
-    return {"cniVersion": VERSIONS[0], "code": code, "msg": str(error)}
+    version = version if version in VERSIONS else VERSIONS[0]
+    return {"cniVersion": version, "code": code, "msg": str(error)}

@@ -13,15 +13,17 @@ import structlog
 
 from agent.engines.cni import requests
 from agent.engines.cni.requests import Request
-from agent.networks import Attachment, AttachRequest, Networks
+from agent.networks import Attachment, AttachRequest, Networks, NetworksGate
 from swarm.errors import (
     HostError,
     InvalidArgumentError,
     InvariantError,
     NotFoundError,
     SwarmError,
+    UnavailableError,
     first_error,
 )
+from swarm.ip import IPInterface
 from swarm.linux.netns import in_netns
 from swarm.linux.rtnetlink import RouteSocket
 from swarm.net.sockets import check_unix_path
@@ -39,12 +41,12 @@ class CniServer:
 
     Args:
         path: of the socket.
-        networks: are ready.
+        gate: provides the node's networks while they are running.
     """
 
-    def __init__(self, path: Path, networks: Networks) -> None:
+    def __init__(self, path: Path, gate: NetworksGate) -> None:
         self._path = path
-        self._networks = networks
+        self._gate = gate
         self._calls = asyncio.Semaphore(MAX_CALLS)
 
     async def run(self) -> None:
@@ -83,6 +85,7 @@ class CniServer:
     async def answer(self, data: bytes) -> bytes:
         """Return the answer to a request, which begins with the plugin's exit code."""
         fields: Mapping[str, str] = {}
+        content: Mapping[str, Any] = {}
         try:
             fields, content = requests.parse_untrusted(data)
             answer = await self._perform(requests.read_untrusted(fields, content))
@@ -94,23 +97,32 @@ class CniServer:
             else:
                 command = fields.get("CNI_COMMAND") or fields.get("1")
                 log.info("cni.request.refused", reason=str(error), command=command)
-            return b"1" + json.dumps(requests.failure(fields, error)).encode()
+            refusal = requests.failure(fields, error, content.get("cniVersion"))
+            return b"1" + json.dumps(refusal).encode()
         return b"0" + (b"" if answer is None else json.dumps(answer).encode())
 
     async def _perform(self, request: Request) -> Mapping[str, Any] | None:
         match request.command:
             case "ADD" if request.attach is not None:
-                attachment = await _attach(self._networks, request.attach)
-                return requests.result(request.version, attachment)
+                attachment = await _attach(await self._gate.require(), request.attach)
+                return requests.result(request.version, attachment, request.previous)
             case "DEL":
-                await self._networks.detach_interface(request.container_id, request.interface)
+                # Without networks, the endpoint is released later, when its namespace is found to be gone.
+                if networks := await self._gate.wait():
+                    await networks.detach_interface(request.container_id, request.interface)
             case "CHECK":
-                _find(self._networks, request.container_id, request.interface)
+                networks = await self._gate.require()
+                attachment = _find(networks, request.container_id, request.interface)
+                addresses = requests.expected_addresses(request, attachment)
+                await asyncio.to_thread(_check, attachment, addresses)
             case "GC":
                 # Other runtimes on this host may use the same network, so only what vanished is removed.
-                await self._networks.detach_vanished()
+                if networks := await self._gate.wait():
+                    await networks.detach_vanished()
             case "STATUS":
-                pass
+                if self._gate.current is None:
+                    problem = self._gate.problem()
+                    raise UnavailableError(f"the swarm's networks are not available: {problem}")
             case "create":
                 return request.network
             case _:
@@ -146,7 +158,21 @@ def _find(networks: Networks, container_id: str, interface: str) -> Attachment:
     for attachment in networks.attachments(container_id):
         if attachment.interface == interface:
             return attachment
-    raise NotFoundError(f"the container has no interface {interface} of ours")
+    raise NotFoundError(f"the container has no interface {interface} on a swarm network")
+
+
+def _check(attachment: Attachment, addresses: set[IPInterface]) -> None:
+    """Check that a container's interface is as ``ADD`` left it. Later plugins may change its MAC, MTU and default route."""
+    name = attachment.interface
+    with in_netns(attachment.netns), RouteSocket() as netlink:
+        link = netlink.link(name)
+        if link is None:
+            raise NotFoundError(f"interface {name} is missing from the container")
+        if not link.up:
+            raise HostError(f"interface {name} is down")
+        found = {address for index, address in netlink.addresses() if index == link.index}
+    if missing := sorted(map(str, addresses - found)):
+        raise HostError(f"interface {name} lacks the address {', '.join(missing)}")
 
 
 def _has_default_route(netns: str) -> bool:

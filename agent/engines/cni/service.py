@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -10,7 +11,7 @@ import structlog
 
 from agent.engines.cni.files import RuntimeFiles
 from agent.engines.cni.server import CniServer
-from agent.networks import Networks
+from agent.networks import Networks, NetworksGate
 from agent.session.service import Session
 from swarm.errors import HostError, SwarmError, UnimplementedError
 from swarm.model import Network
@@ -31,21 +32,39 @@ def runtime_files(run_dir: Path) -> RuntimeFiles:
 
 
 class CniService:
-    """Answers the plugin, and keeps the configurations of all attachable networks up to date."""
+    """Keeps the runtimes' configuration files up to date, for all attachable networks and those that tasks use.
 
-    def __init__(self, run_dir: Path, session: Session, networks: Networks) -> None:
+    With ``networks``, it also answers the plugin.
+    """
+
+    def __init__(self, run_dir: Path, session: Session, networks: Networks | None = None) -> None:
         self._session = session
-        self._server = CniServer(run_dir / SOCKET, networks)
+        self._socket = run_dir / SOCKET
+        self._networks = networks
         self._files = runtime_files(run_dir)
         self._attachable: tuple[Network, ...] | None = None
+        self._provided: tuple[Network, ...] = ()
         self._changed = asyncio.Event()
+        self._writing = asyncio.Lock()
 
     async def run(self) -> None:
-        """Serve until cancelled; the files stay."""
+        """Run until cancelled; the files stay."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._server.run())
             group.create_task(self._follow())
-            group.create_task(self._write())
+            group.create_task(self._keep_files())
+            if self._networks is not None:
+                gate = NetworksGate()
+                with gate.open(self._networks):
+                    await CniServer(self._socket, gate).run()
+
+    async def provide(self, networks: Sequence[Network]) -> None:
+        """Make these networks known to runtimes, attachable or not, in place of those of the previous call.
+
+        Raises:
+            HostError: a file cannot be written.
+        """
+        self._provided = tuple(networks)
+        await self._write()
 
     async def _follow(self) -> None:
         while True:
@@ -63,7 +82,7 @@ class CniService:
                 log.info("networks.unfollowed", reason=str(error))
             await asyncio.sleep(RETRY)
 
-    async def _write(self) -> None:
+    async def _keep_files(self) -> None:
         while True:
             try:
                 async with asyncio.timeout(CHECK_INTERVAL):
@@ -73,6 +92,16 @@ class CniService:
             self._changed.clear()
             if self._attachable is not None:
                 try:
-                    await asyncio.to_thread(self._files.write, self._attachable)
-                except (HostError, OSError) as error:  # such as a read-only file system
+                    await self._write()
+                except HostError as error:
                     log.warning("runtime.files.failed", reason=str(error))
+
+    async def _write(self) -> None:
+        async with self._writing:
+            networks = (*(self._attachable or ()), *self._provided)
+            # Until the managers have listed the attachable networks, their files must stay.
+            prune = self._attachable is not None
+            try:
+                await asyncio.to_thread(self._files.write, networks, prune=prune)
+            except OSError as error:  # such as a read-only file system
+                raise HostError(f"cannot write the runtimes' network files: {error}") from error

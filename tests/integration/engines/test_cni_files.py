@@ -12,6 +12,7 @@ from support.networks import network
 
 from agent.engines.cni import files
 from agent.engines.cni.files import CNI_NETWORKS, CNI_PLUGINS, RuntimeFiles
+from agent.engines.cni.service import CniService
 from swarm.model import Annotations, Network, NetworkSpec
 
 NET_D, BIN = CNI_NETWORKS[0], CNI_PLUGINS[0]
@@ -142,3 +143,24 @@ def test_the_plugin_answers_for_itself(host: Path, runtime_files: RuntimeFiles) 
 
     assert ask(CNI_COMMAND="VERSION")["supportedVersions"] == ["1.0.0", "1.1.0"]
     assert ask("info")["api_version"] == "1.0.0"
+
+
+def test_status_without_a_daemon_is_not_available(tmp_path: Path) -> None:
+    RuntimeFiles(tmp_path, tmp_path / "cni.sock").write([])
+    result = subprocess.run(
+        [tmp_path / "runtimes" / BIN / "overswarm"],
+        env={"CNI_COMMAND": "STATUS"},
+        input=b'{"cniVersion": "1.1.0"}',
+        capture_output=True,
+        check=False,
+    )
+    assert (result.returncode, json.loads(result.stdout)["code"]) == (1, 50)
+
+
+async def test_networks_of_tasks_are_added_before_the_managers_list_the_others(
+    host: Path, runtime_files: RuntimeFiles
+) -> None:
+    runtime_files.write([named("attachable")])
+    await CniService(Path(files.RUN_DIR), session=None).provide([named("private")])
+    found = {path.name for path in (host / NET_D).iterdir()}
+    assert found == {"zz-overswarm-attachable.conflist", "zz-overswarm-private.conflist"}

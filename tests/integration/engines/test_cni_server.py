@@ -17,7 +17,7 @@ from agent.balancer import hostports
 from agent.engines.cni import server
 from agent.engines.cni.requests import MAX_REQUEST
 from agent.engines.cni.server import CniServer
-from agent.networks import Networks
+from agent.networks import Networks, NetworksGate, gate
 from swarm.errors import UnavailableError
 
 NETNS = "/run/netns/one"
@@ -31,12 +31,20 @@ async def running(
     monkeypatch.setattr(hostports, "_enable_loopback", lambda *_: None)
     world, path = World(tmp_path), tmp_path / "cni.sock"
     async with world.start() as networks:
-        serving = asyncio.ensure_future(CniServer(path, networks).run())
-        await until(lambda: path.exists() and stat.S_IMODE(path.stat().st_mode) == 0o600)
-        yield world, networks, path
-        serving.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await serving
+        opened = NetworksGate()
+        with opened.open(networks):
+            async with serving(path, opened):
+                yield world, networks, path
+
+
+@contextlib.asynccontextmanager
+async def serving(path: Path, networks: NetworksGate) -> AsyncIterator[None]:
+    task = asyncio.ensure_future(CniServer(path, networks).run())
+    await until(lambda: path.exists() and stat.S_IMODE(path.stat().st_mode) == 0o600)
+    yield
+    task.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await task
 
 
 async def send(path: Path, data: bytes) -> bytes:
@@ -109,3 +117,37 @@ async def test_hostile_requests_are_answered(running: Any) -> None:
     for data in (b"", b"\0" * 100, b"\xff\0\0\xff", b"CNI_COMMAND=ADD\0\0" + b"[" * MAX_REQUEST):
         assert (await send(path, data)).startswith(b"1{")
     assert await call(path, "STATUS") == {}
+
+
+async def test_add_extends_the_result_of_earlier_plugins(running: Any) -> None:
+    previous = {
+        "cniVersion": "1.0.0",
+        "interfaces": [{"name": "br0"}, {"name": "net1", "sandbox": NETNS}],
+        "ips": [{"address": "192.0.2.5/24", "interface": 1}],
+        "routes": [{"dst": "0.0.0.0/0"}],
+        "dns": {"nameservers": ["192.0.2.1"], "search": ["example.com"]},
+    }
+    result = await call(running[2], "ADD", prevResult=previous)
+    assert [interface["name"] for interface in result["interfaces"]] == ["br0", "net1", "eth0"]
+    assert [ip["interface"] for ip in result["ips"]] == [1, 2]
+    assert result["routes"] == previous["routes"]
+    assert result["dns"] == {"nameservers": ["127.0.0.11", "192.0.2.1"], "search": ["example.com"]}
+
+
+@pytest.mark.parametrize("previous", [7, {"ips": "x"}, {"ips": [{}]}, {"dns": {"nameservers": 1}}])
+async def test_a_malformed_previous_result_attaches_nothing(running: Any, previous: Any) -> None:
+    _, networks, path = running
+    refused = await call(path, "ADD", prevResult=previous, cniVersion="1.1.0")
+    assert (refused["code"], refused["cniVersion"]) == (7, "1.1.0")
+    assert networks.attachments() == []
+
+
+async def test_without_networks_only_releases_succeed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gate, "WAIT_SECONDS", 0)
+    path = tmp_path / "cni.sock"
+    async with serving(path, NetworksGate(lambda: "the swarm is locked")):
+        answers = {name: await call(path, name) for name in ("ADD", "CHECK", "STATUS", "DEL", "GC")}
+    assert [answer.get("code") for answer in answers.values()] == [11, 11, 50, None, None]
+    assert answers["STATUS"]["msg"].endswith("the swarm is locked")
