@@ -10,6 +10,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Self
 
+from swarmctl.text import natural as natural  # noqa: PLC0414
+from swarmctl.text import printable as printable  # noqa: PLC0414
+
 Row = Mapping[str, Any]
 FilterTest = Callable[[str], bool]
 
@@ -86,11 +89,6 @@ def print_properties(properties: Iterable[tuple[str, str]]) -> None:
         print(f"{name:<{width}}{text}")
 
 
-def printable(text: str) -> str:
-    """Return a text of another node without control characters, which could change the terminal."""
-    return "".join(each if each.isprintable() else "?" for each in text)
-
-
 def harmless(data: bytes) -> bytes:
     """Return output of a container or another node in which colours are the only commands to the terminal."""
     return re.sub(_CONTROL, b"?", data)
@@ -123,15 +121,6 @@ def _print_table(rows: Iterable[Iterable[str]]) -> None:
     for line in lines:
         cells = [text.ljust(widths[i] + _COLUMN_GAP) for i, text in enumerate(line[:-1])]
         print("".join([*cells, line[-1]]).rstrip())
-
-
-def natural(text: str) -> list[tuple[int, int | str]]:
-    """Return a sort key that puts ``w2`` before ``w10``."""
-    return [
-        (0, int(part)) if part.isdigit() else (1, part.lower())
-        for part in re.split(r"(\d+)", text)
-        if part
-    ]
 
 
 def rfc3339(nanoseconds: int | None) -> str:

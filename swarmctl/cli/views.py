@@ -48,10 +48,12 @@ def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
             "ManagerStatus": _manager_status(each),
             "TLSStatus": _tls_status(each, cluster),
             "EngineVersion": _engine_version(each),
+            "Message": each["Status"].get("Message", ""),
         }
         for each in sorted(nodes, key=lambda each: natural(hostname(each)))
     ]
-    options.print(rows, _NODE_COLUMNS)
+    explain = any(row["Status"] == "Disconnected" for row in rows)
+    options.print(rows, _NODE_COLUMNS | (columns("Message") if explain else {}))
 
 
 def show_nodes(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
@@ -65,6 +67,7 @@ def show_nodes(api: Api, names: Sequence[str], *, form: str = "", pretty: bool =
                 ("Hostname", hostname(each)),
                 ("Joined at", each["CreatedAt"]),
                 ("State", each["Status"]["State"].capitalize()),
+                ("Message", each["Status"].get("Message", "")),
                 ("Availability", each["Spec"]["Availability"].capitalize()),
                 ("Address", each["Status"].get("Addr", "")),
                 ("Role", each["Spec"]["Role"]),
