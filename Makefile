@@ -19,7 +19,7 @@ help:
 	@echo "  make test            the tests for every change (5 minutes); ARGS='-k name' is passed to pytest"
 	@echo "  make test-all        all other tests: failures, long partitions, Docker engines, stock kernel (45 minutes)"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
-	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: Raft only)"
+	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
 	@echo "  make bench           measurements against a baseline: ONLY='traffic encrypted' selects some"
 	@echo
 	@echo "  make package         build a Debian package in dist/"
@@ -77,7 +77,7 @@ FIRST ?= 0
 CORES ?=
 
 soak: $(STAMP)
-	@PYTHONPATH=tests $(BIN)/python -m support.managers.soak --seeds $(SEEDS) --first $(FIRST) $(if $(CORES),--cores)
+	@PYTHONPATH=tests $(BIN)/python -m support.managers.soak --seeds $(SEEDS) --first $(FIRST) $(if $(CORES),--cores) $(if $(SCHEDULER),--scheduler)
 
 ONLY ?=
 
