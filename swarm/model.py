@@ -5,7 +5,7 @@ A spec is what users ask for; the cluster copies it and never edits it. The mana
 cluster made of it. ``swarm.api.codec`` converts to and from protobuf.
 
 Times are nanoseconds since the epoch and durations are nanoseconds; both are None when absent. ``bytes``
-in place of a message are the serialized message: nothing here needs its content.
+in place of a message are the serialized message; :mod:`swarm.specs` has typed accessors for those of a spec.
 """
 
 from __future__ import annotations
@@ -185,9 +185,30 @@ class NodeTLSInfo:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NamedGenericResource:
+    kind: str = ""
+    value: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiscreteGenericResource:
+    kind: str = ""
+    value: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GenericResource:
+    """A user-defined resource: one with a name (``GPU=uuid``), or a quantity (``SSD=3``)."""
+
+    named_resource_spec: NamedGenericResource | None = None
+    discrete_resource_spec: DiscreteGenericResource | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Resources:
     nano_cpus: int = 0
     memory_bytes: int = 0
+    generic: tuple[GenericResource, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -659,7 +680,7 @@ class Secret:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """A file for containers that is no secret."""
+    """Non-sensitive data that is mounted into containers."""
 
     id: str = ""
     meta: Meta = Meta()

@@ -131,5 +131,5 @@ def test_times_that_nothing_can_show_are_refused() -> None:
     """One in the status of a task would break the lists of all clients."""
     message = dispatcher_pb2.UpdateTaskStatusRequest.TaskStatusUpdate()
     message.status.timestamp.seconds = 1 << 40
-    with pytest.raises(WireError, match="no valid time"):
+    with pytest.raises(WireError, match="out of range"):
         codec.decode(model.TaskStatus, message.status)

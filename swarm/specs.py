@@ -1,0 +1,161 @@
+"""Typed access to the parts of a spec that :mod:`swarm.model` keeps as protobuf bytes.
+
+The bytes preserve fields that this release does not know. These functions are the only place that parses them, and
+they apply Docker's defaults. Durations are nanoseconds. All raise :class:`~swarm.errors.WireError` for malformed bytes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from swarm.api import codec
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.errors import WireError
+from swarm.model import GenericResource, Platform, Resources, ServiceSpec, Task, TaskSpec
+
+DEFAULT_RESTART_DELAY: Final = 5_000_000_000
+DEFAULT_MONITOR: Final = 5_000_000_000
+
+M = TypeVar("M", bound=Message)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResourceRequirements:
+    """What a task may use and what it reserves; 0 is no limit or no reservation."""
+
+    limits: Resources
+    reservations: Resources
+    swap_bytes: int | None = None
+    memory_swappiness: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestartPolicy:
+    """When an ended task is replaced; 0 is no limit for ``max_attempts`` and ``window``."""
+
+    after_failure: bool = True
+    after_success: bool = True
+    delay: int = DEFAULT_RESTART_DELAY
+    max_attempts: int = 0
+    window: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Placement:
+    """Where tasks may run; ``spread`` has the keys of the placement preferences."""
+
+    constraints: tuple[str, ...] = ()
+    spread: tuple[str, ...] = ()
+    platforms: tuple[Platform, ...] = ()
+    max_replicas: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpdateConfig:
+    """How tasks are replaced; ``failure_action`` is ``pause``, ``continue`` or ``rollback``."""
+
+    parallelism: int = 1
+    delay: int = 0
+    failure_action: str = "pause"
+    monitor: int = DEFAULT_MONITOR
+    max_failure_ratio: float = 0.0
+    start_first: bool = False
+
+
+def parse(message: M, data: bytes | None) -> M:
+    """Fill an empty protobuf message from bytes, and return it."""
+    try:
+        message.ParseFromString(data or b"")
+    except DecodeError as error:
+        raise WireError(f"not a {message.DESCRIPTOR.name} message: {error}") from error
+    return message
+
+
+def container_of(spec: TaskSpec) -> specs_pb2.ContainerSpec:
+    """Return the container as a new message that the caller may change; empty if the task has none."""
+    return parse(specs_pb2.ContainerSpec(), spec.container)
+
+
+def resources_of(spec: TaskSpec) -> ResourceRequirements:
+    """Return the limits and reservations of a task."""
+    return _resources(spec.resources)
+
+
+def restart_policy_of(spec: TaskSpec) -> RestartPolicy:
+    """Return the restart policy of a task."""
+    return _restart_policy(spec.restart)
+
+
+def placement_of(spec: TaskSpec) -> Placement:
+    """Return the placement rules of a task."""
+    return parse_placement(spec.placement)
+
+
+def update_config_of(spec: ServiceSpec, *, rollback: bool = False) -> UpdateConfig:
+    """Return the settings for updates of a service, or for its rollbacks."""
+    return _update_config(spec.rollback if rollback else spec.update)
+
+
+def assigned_resources_of(task: Task) -> tuple[GenericResource, ...]:
+    """Return the generic resources, such as GPUs, that the scheduler gave to a task."""
+    return tuple(codec.loads(GenericResource, data) for data in task.assigned_generic_resources)
+
+
+@lru_cache(maxsize=1024)
+def parse_placement(data: bytes | None) -> Placement:
+    """Return the placement rules in ``TaskSpec.placement``."""
+    message = parse(specs_pb2.Placement(), data)
+    return Placement(
+        constraints=tuple(message.constraints),
+        spread=tuple(preference.spread.spread_descriptor for preference in message.preferences),
+        platforms=tuple(codec.decode(Platform, platform) for platform in message.platforms),
+        max_replicas=message.max_replicas,
+    )
+
+
+@lru_cache(maxsize=1024)
+def _resources(data: bytes | None) -> ResourceRequirements:
+    message = parse(types_pb2.ResourceRequirements(), data)
+    has_swappiness = message.HasField("memory_swappiness")
+    return ResourceRequirements(
+        limits=codec.decode(Resources, message.limits),
+        reservations=codec.decode(Resources, message.reservations),
+        swap_bytes=message.swap_bytes.value if message.HasField("swap_bytes") else None,
+        memory_swappiness=message.memory_swappiness.value if has_swappiness else None,
+    )
+
+
+@lru_cache(maxsize=1024)
+def _restart_policy(data: bytes | None) -> RestartPolicy:
+    if data is None:
+        return RestartPolicy()
+    message = parse(specs_pb2.RestartPolicy(), data)
+    return RestartPolicy(
+        after_failure=message.condition != specs_pb2.RESTART_CONDITION_NONE,
+        after_success=message.condition == specs_pb2.RESTART_CONDITION_ANY,
+        delay=message.delay.ToNanoseconds() if message.HasField("delay") else DEFAULT_RESTART_DELAY,
+        max_attempts=message.max_attempts,
+        window=message.window.ToNanoseconds(),
+    )
+
+
+@lru_cache(maxsize=1024)
+def _update_config(data: bytes | None) -> UpdateConfig:
+    if data is None:
+        return UpdateConfig()
+    message = parse(specs_pb2.UpdateConfig(), data)
+    return UpdateConfig(
+        parallelism=message.parallelism,
+        delay=message.delay.ToNanoseconds(),
+        failure_action={
+            specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE: "continue",
+            specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK: "rollback",
+        }.get(message.failure_action, "pause"),
+        monitor=message.monitor.ToNanoseconds() if message.HasField("monitor") else DEFAULT_MONITOR,
+        max_failure_ratio=message.max_failure_ratio,
+        start_first=message.order == specs_pb2.UPDATE_ORDER_START_FIRST,
+    )
