@@ -688,6 +688,22 @@ class Config:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SlotState:
+    """What the built-in scheduler remembers about a slot; ``objects.proto`` describes the fields."""
+
+    node_id: str = ""
+    start_at: int | None = None
+    restarts: int = 0
+    restarted_at: tuple[int, ...] = ()
+    quick_failures: int = 0
+    update: int | None = None
+    paced: bool = False
+    settled_at: int | None = None
+    failed_task: str = ""
+    evicted_task: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Task:
     """A workload on a node, or an existing container attached to networks."""
 
@@ -708,6 +724,7 @@ class Task:
     assigned_generic_resources: tuple[bytes, ...] = ()
     job_iteration: Version | None = None
     volumes: tuple[bytes, ...] = ()
+    slot_state: SlotState | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
