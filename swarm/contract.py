@@ -19,6 +19,7 @@ VXLAN_PORT: Final = 4789
 
 STATE_DIR: Final = "/var/lib/swarm"
 RUN_DIR: Final = "/run/swarm"
+DAEMON_CONFIG: Final = "/etc/swarm/daemon.toml"
 DAEMON_SOCKET: Final = "swarm.sock"
 """The daemon's local API, in the run directory."""
 
@@ -64,6 +65,8 @@ class ManagerExit(IntEnum):
 
 SWARM_HOST: Final = "SWARM_HOST"
 """Address of the daemon that the command line talks to."""
+SWARM_CONFIG: Final = "SWARM_CONFIG"
+"""The daemon's configuration file, if it is not ``DAEMON_CONFIG``."""
 
 SWARM_LAB: Final = "SWARM_LAB"
 """Name of the lab that ``swarm lab`` uses."""
