@@ -5,7 +5,10 @@ Docker calls a *network driver* when it connects a container. The agent is this 
     docker run --network blue   ->   dockerd   ->   plugin   ->   driver   ->   agent.networks
 
 - :mod:`~agent.engines.detect`: finds the engine.
-- :mod:`~agent.engines.service`: runs the other parts while there is one.
+- :mod:`~agent.engines.plugins`: serves the sockets in every state of the node. Start reading here.
+- :mod:`~agent.engines.docker_plugin`: runs the parts for Docker, and follows its restarts.
+- :mod:`~agent.engines.networks`: creates and removes Docker's copies of the swarm's networks.
+- :mod:`~agent.engines.restarts`: starts containers that Docker gave up on while no manager answered.
 - :mod:`~agent.engines.plugin`: the HTTP server that dockerd calls.
 - :mod:`~agent.engines.driver`: carries out the calls.
 - :mod:`~agent.engines.docker`: what we ask Docker: names of containers, and its list of networks.

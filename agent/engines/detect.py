@@ -13,6 +13,12 @@ PODMAN: Final = Path("/run/podman/podman.sock")
 SOCKETS: Final = (DOCKER, PODMAN)
 """Where Docker and Podman serve the Engine API, the preferred one first."""
 
+TASK_LABEL: Final = "com.docker.swarm.task.id"
+"""Label of the containers that belong to service tasks."""
+
+TASK_OPTION: Final = "overswarm.task"
+"""Driver option by which a task's container claims the task's addresses."""
+
 
 def find_engine(chosen: Path | None = None) -> Path | None:
     """Return the socket of this host's engine, None if there is none now.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ipaddress
 import json
 import os
 import socket
@@ -12,12 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from agent.engines.detect import TASK_LABEL
 from agent.engines.plugin import NAME
 from agent.networks.attachment import MAX_ALIASES, MAX_NAME
-from agent.networks.network import overlay_network
+from agent.networks.network import is_overlay, overlay_network
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
-from swarm.model import Network
+from swarm.ip import IPNetwork
+from swarm.model import Driver, IPAMOptions, Network
 
 JOIN_SECONDS: Final = 0.25
 """Time for questions from inside a call of dockerd. While it starts the containers of its last run, it answers none."""
@@ -29,6 +33,9 @@ NETWORK_OPTION: Final = "network"
 """IPAM option with the id of our network, because the driver is told neither its name nor its id."""
 
 SHORT_ID: Final = 12
+
+_ENDPOINT_SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
+"""What a user can set when connecting a container."""
 
 T = TypeVar("T")
 
@@ -46,6 +53,21 @@ class Container:
     id: str
     name: str
     aliases: Mapping[str, tuple[str, ...]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineNetwork:
+    """A network as Docker knows it.
+
+    Attributes:
+        swarm_id: id of the overlay network that it stands for; empty with other drivers.
+    """
+
+    id: str
+    name: str
+    driver: str
+    swarm_id: str
+    subnets: frozenset[IPNetwork]
 
 
 class Docker:
@@ -119,6 +141,37 @@ class Docker:
         path = f"/containers/{container_id}/json"
         return await self._get(path, _read_container, timeout=INSPECT_SECONDS)
 
+    async def _stopped(self, network: str = "") -> list[Any]:
+        """Describe the stopped containers that no service owns, or only those on a network."""
+        ids = await self._get(
+            "/containers/json",
+            lambda found: [
+                str(each["Id"])
+                for each in found
+                if TASK_LABEL not in (each["Labels"] or ())
+                and (not network or network in each["NetworkSettings"]["Networks"])
+            ],
+            filters={"status": ["exited", "created"]},
+        )
+        containers = []
+        for container_id in ids:
+            with contextlib.suppress(EngineError):  # it has been removed
+                containers.append(await self._get(f"/containers/{container_id}/json", dict))
+        return containers
+
+    async def failed_restarts(self) -> dict[str, str]:
+        """Return why containers with a restart policy that have run before could not start again, by id."""
+        return {
+            each["Id"]: each["State"]["Error"]
+            for each in await self._stopped()
+            if each["State"]["Status"] == "exited"
+            and each["HostConfig"]["RestartPolicy"]["Name"] not in {"", "no"}
+        }
+
+    async def start(self, container_id: str) -> None:
+        path = f"/containers/{container_id}/start"
+        await self._engine.call("POST", path, timeout=INSPECT_SECONDS)
+
     async def events(self, since: float) -> AsyncIterator[tuple[str, str, str]]:
         """Yield type, action and id of what happens to networks, and of containers that are renamed."""
         wanted = {"type": ["container", "network"], "event": ["rename", "destroy", "create"]}
@@ -138,50 +191,100 @@ class Docker:
         state = await self._get("/info", lambda found: found["Swarm"]["LocalNodeState"])
         return bool(state == "inactive")
 
-    async def networks(self) -> dict[str, str]:
-        """Return the ids of Docker's networks with our driver, by the id of our network."""
-        return await self._get(
-            "/networks",
-            lambda found: {
-                str((each["IPAM"]["Options"] or {}).get(NETWORK_OPTION, "")): str(each["Id"])
-                for each in found
-            },
-            filters={"driver": [NAME]},
-        )
+    async def networks(self) -> list[EngineNetwork]:
+        return await self._get("/networks", lambda found: [_read_network(each) for each in found])
 
-    async def create_network(self, network: Network) -> None:
-        """Make one of our networks known to Docker."""
-        overlay = overlay_network(network)
-        await self._engine.call(
-            "POST",
-            "/networks/create",
-            {
-                "Name": overlay.name,
-                "Driver": NAME,
-                "CheckDuplicate": True,
-                "Internal": overlay.internal,
-                "EnableIPv6": overlay.has_ipv6,
-                "IPAM": {
-                    "Driver": NAME,
-                    "Options": {NETWORK_OPTION: network.id},
-                    "Config": [
-                        {"Subnet": str(subnet.cidr), "Gateway": str(subnet.gateway)}
-                        for subnet in overlay.subnets
-                    ],
-                },
-            },
-        )
+    async def create_network(self, network: Network, name: str) -> str:
+        """Make one of the swarm's networks known to Docker; return its id there."""
+        request = _overlay_request(network) if is_overlay(network) else _local_request(network)
+        request |= {"Name": name, "CheckDuplicate": True}
+        return str((await self._engine.call("POST", "/networks/create", request))["Id"])
 
-    async def remove_network(self, network_id: str, *, force: bool = False) -> None:
-        """Remove one of Docker's networks; with ``force``, disconnect its containers first."""
-        if force:
-            for container_id in (await self.endpoints(network_id)).values():
-                await self._engine.call(
-                    "POST",
-                    f"/networks/{network_id}/disconnect",
-                    {"Container": container_id, "Force": True},
-                )
+    async def reconnect_stopped(self, name: str, network_id: str) -> None:
+        """Move stopped containers to a network that was created again, as after ``docker network prune``.
+
+        They remember the id of the old one, and would fail to start.
+        """
+        for container in await self._stopped(name):
+            settings = container["NetworkSettings"]["Networks"].get(name)
+            if not settings or settings["NetworkID"] in {"", network_id}:
+                continue
+            kept = {key: settings.get(key) for key in _ENDPOINT_SETTINGS}
+            path, request = f"/networks/{name}", {"Container": container["Id"]}
+            await self._engine.call("POST", f"{path}/disconnect", {**request, "Force": True})
+            await self._engine.call("POST", f"{path}/connect", {**request, "EndpointConfig": kept})
+
+    async def disconnect_all(self, network_id: str) -> None:
+        for container_id in (await self.endpoints(network_id)).values():
+            await self._engine.call(
+                "POST",
+                f"/networks/{network_id}/disconnect",
+                {"Container": container_id, "Force": True},
+            )
+
+    async def remove_network(self, network_id: str) -> None:
         await self._engine.call("DELETE", f"/networks/{network_id}")
+
+
+def _overlay_request(network: Network) -> dict[str, Any]:
+    overlay = overlay_network(network)
+    return {
+        "Driver": NAME,
+        "Internal": overlay.internal,
+        "EnableIPv6": overlay.has_ipv6,
+        "IPAM": {
+            "Driver": NAME,
+            "Options": {NETWORK_OPTION: network.id},
+            "Config": [
+                {"Subnet": str(subnet.cidr), "Gateway": str(subnet.gateway)}
+                for subnet in overlay.subnets
+            ],
+        },
+    }
+
+
+def _local_request(network: Network) -> dict[str, Any]:
+    """Return the request for a node-local network, such as a macvlan."""
+    spec = network.spec
+    request: dict[str, Any] = {
+        "Driver": (network.driver_state or Driver()).name,
+        "Internal": spec.internal,
+    }
+    if spec.network:  # Docker refuses other settings beside this one
+        return {**request, "ConfigFrom": {"Network": spec.network}}
+    ipam = spec.ipam or IPAMOptions()
+    allocator = ipam.driver or Driver()
+    return {
+        **request,
+        "Options": dict((spec.driver_config or Driver()).options),
+        "Labels": dict(spec.annotations.labels),
+        "EnableIPv6": spec.ipv6_enabled,
+        "IPAM": {
+            "Driver": allocator.name or "default",
+            "Options": dict(allocator.options),
+            "Config": [
+                {
+                    "Subnet": config.subnet,
+                    "IPRange": config.range,
+                    "Gateway": config.gateway,
+                    "AuxiliaryAddresses": dict(config.reserved),
+                }
+                for config in ipam.configs
+            ],
+        },
+    }
+
+
+def _read_network(found: Any) -> EngineNetwork:
+    ipam = found["IPAM"]
+    subnets = filter(None, (config.get("Subnet") for config in ipam.get("Config") or ()))
+    return EngineNetwork(
+        id=str(found["Id"]),
+        name=str(found["Name"]),
+        driver=str(found["Driver"]),
+        swarm_id=str((ipam.get("Options") or {}).get(NETWORK_OPTION, "")),
+        subnets=frozenset(ipaddress.ip_network(subnet, strict=False) for subnet in subnets),
+    )
 
 
 def _read_container(found: Any) -> Container:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import ipaddress
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,11 +21,20 @@ from typing import Any, Final
 import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
+from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import SHORT_ID
 from agent.engines.plugin import NAME, Call
-from agent.networks import AttachRequest, Networks
+from agent.networks import AttachRequest, Networks, NetworksGate
 from agent.networks.attachment import Attachment
-from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError
+from agent.networks.expected import TaskEndpoint
+from swarm.errors import (
+    DeadlineError,
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    SwarmError,
+    UnavailableError,
+)
 from swarm.linux.netns import in_netns, netns_exists
 from swarm.linux.rtnetlink import RouteSocket
 
@@ -34,6 +44,8 @@ START_SECONDS: Final = 300.0
 POLL: Final = 0.01
 INTERFACE_PREFIX: Final = "ov"
 MAX_TEXT: Final = 4096
+MAX_LEFT: Final = 4096
+"""Endpoints that are remembered as removed while the networks do not run; the engine's list tells the rest."""
 
 _CONSTANT: Final[Mapping[str, Mapping[str, Any]]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
@@ -62,10 +74,14 @@ class _Lease:
     """Addresses that dockerd has requested for one endpoint.
 
     Attributes:
+        id: empty for a task, which has its addresses already.
+        networks: that gave the addresses.
         endpoint_id: once dockerd has created it.
     """
 
     id: str
+    networks: Networks
+    task: TaskEndpoint | None = None
     network_id: str
     mac: str
     addresses: tuple[str, ...]
@@ -81,7 +97,7 @@ class Driver:
     """The driver ``overswarm`` of one engine.
 
     Args:
-        networks: of this node.
+        gate: has the networks of this node while they run. Only new addresses need them.
         joining: returns id and name of a container that is being connected, given the ids of Docker's network
             and endpoint; empty if they are not known yet.
         settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
@@ -89,18 +105,24 @@ class Driver:
 
     Attributes:
         root: dockerd's root directory.
+        turned_away: set when a container got no address because no manager answered.
     """
 
     def __init__(
         self,
-        networks: Networks,
+        gate: NetworksGate | Networks,
         *,
         joining: Callable[[str, str], Awaitable[tuple[str, str]]],
         settled: Callable[[str, str], Awaitable[None]],
         group: asyncio.TaskGroup,
     ) -> None:
         self.root = Path("/")
-        self._networks = networks
+        self.turned_away = asyncio.Event()
+        if isinstance(gate, Networks):
+            networks, gate = gate, NetworksGate()
+            gate.current = networks
+        self._gate: NetworksGate = gate
+        self._left: deque[str] = deque(maxlen=MAX_LEFT)
         self._joining = joining
         self._settled = settled
         self._group = group
@@ -140,29 +162,48 @@ class Driver:
         if _text(options, "RequestAddressType") == "com.docker.network.gateway":
             return {"Address": f"{wanted or subnet[1]}/{subnet.prefixlen}", "Data": {}}
         mac = _text(options, "com.docker.network.endpoint.macaddress").lower()
-        # One attachment has the addresses of both IP versions, and dockerd asks for each.
-        lease = self._find_lease(
-            lambda each: mac != "" and (each.network_id, each.mac) == (network_id, mac)
-        )
-        leases = self._networks.leases
-        if lease is None:
-            found = await leases.obtain(network_id, (wanted,) if wanted else ())
-        else:
-            address = lease.address(subnet.version)
-            if address and wanted in {"", address.partition("/")[0]}:
-                return {"Address": address, "Data": {}}
-            # dockerd has the other address already, so that one has to stay.
-            other = lease.address(10 - subnet.version).partition("/")[0]
-            self._leases.remove(lease)
-            found = await leases.replace(lease.id, network_id, tuple(filter(None, (other, wanted))))
-        lease_id, addresses = found
-        lease = _Lease(id=lease_id, network_id=network_id, mac=mac, addresses=addresses)
-        self._leases.append(lease)
+        try:
+            lease = await self._lease(network_id, subnet.version, wanted, mac)
+        except (UnavailableError, DeadlineError):
+            self.turned_away.set()
+            raise
         address = lease.address(subnet.version)
         if not address:
             self._drop(lease)
             raise NotFoundError(f"the network has no IPv{subnet.version} addresses")
         return {"Address": address, "Data": {}}
+
+    async def _lease(self, network_id: str, version: int, wanted: str, mac: str) -> _Lease:
+        """Return the lease for a request. It has the addresses of both IP versions, and dockerd asks for each."""
+        networks = await self._gate.require()
+        lease = self._find_lease(
+            lambda each: mac != "" and (each.network_id, each.mac) == (network_id, mac)
+        )
+        task = None
+        if lease is not None:
+            address = lease.address(version)
+            if lease.task or (address and wanted in {"", address.partition("/")[0]}):
+                return lease
+            # dockerd has the other address already, so that one has to stay.
+            other = lease.address(10 - version).partition("/")[0]
+            self._leases.remove(lease)
+            both = tuple(filter(None, (other, wanted)))
+            lease_id, addresses = await networks.leases.replace(lease.id, network_id, both)
+        elif (task := networks.expected.with_address(network_id, wanted)) is not None:
+            lease_id, addresses = "", task.addresses
+        else:
+            fixed = (wanted,) if wanted else ()
+            lease_id, addresses = await networks.leases.obtain(network_id, fixed)
+        lease = _Lease(
+            id=lease_id,
+            networks=networks,
+            task=task,
+            network_id=network_id,
+            mac=mac,
+            addresses=addresses,
+        )
+        self._leases.append(lease)
+        return lease
 
     async def _release_address(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         network_id, subnet = _pool(request)
@@ -178,11 +219,13 @@ class Driver:
         return {}
 
     def _find_lease(self, condition: Callable[[_Lease], bool]) -> _Lease | None:
+        # Leases end with the networks that gave them.
+        self._leases = [lease for lease in self._leases if lease.networks is self._gate.current]
         return next((lease for lease in self._leases if condition(lease)), None)
 
     def _drop(self, lease: _Lease) -> None:
         self._leases.remove(lease)
-        self._networks.leases.release(lease.id)
+        lease.networks.leases.release(lease.id)
 
     # -- endpoints -----------------------------------------------------------------------------
 
@@ -194,7 +237,9 @@ class Driver:
             lambda each: addresses <= set(each.addresses) and mac in {"", each.mac}
         )
         if lease is None or not addresses:
-            raise NotFoundError("the container's address is no longer reserved: start it again")
+            raise self._lease_lost()
+        if lease.task and _text(request.get("Options") or {}, TASK_OPTION) != lease.task.task_id:
+            raise PermissionDeniedError(f"the address belongs to task {lease.task.task_id}")
         lease.endpoint_id = _text(request, "EndpointID")
         return {"Interface": {} if mac else {"MacAddress": lease.mac}}
 
@@ -203,36 +248,50 @@ class Driver:
         docker_network = _text(request, "NetworkID")
         lease = self._find_lease(lambda each: each.endpoint_id == endpoint_id)
         if lease is None:
-            raise NotFoundError("the container's address is no longer reserved: start it again")
+            raise self._lease_lost()
         # Below another root, /var/run would lead back to ours.
         sandbox = _text(request, "SandboxKey").replace("/var/run/", "/run/", 1)
         netns = str(self.root / sandbox.lstrip("/"))
-        container_id, name = await self._container(netns, docker_network, endpoint_id)
+        networks, task = lease.networks, lease.task
         interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]
-        attachment = await self._networks.attach_leased(
-            AttachRequest(
+        if task is None:
+            container_id, name = await self._container(networks, netns, docker_network, endpoint_id)
+            wanted = AttachRequest(
                 target=lease.network_id,
                 container_id=container_id,
                 container_name=name or endpoint_id[:SHORT_ID],
                 netns=netns,
-                interface=interface,
-                mac=lease.mac,
-                foreign=True,
                 outbound=False,
-                upstreams=(ENGINE_RESOLVER,),
-                endpoint_id=endpoint_id,
-            ),
-            lease.id,
+            )
+        else:
+            wanted = task.request
+        wanted = replace(
+            wanted,
+            netns=netns,
+            interface=interface,
+            mac=lease.mac,
+            foreign=True,
+            upstreams=(ENGINE_RESOLVER,),
+            endpoint_id=endpoint_id,
         )
-        self._leases.remove(lease)
-        self.await_interface(docker_network, attachment)
-        return {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}, "StaticRoutes": []}
+        if task is None:
+            attachment = await networks.attach_leased(wanted, lease.id)
+        else:
+            attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
+        self._leases = [each for each in self._leases if each is not lease]
+        self.await_interface(networks, docker_network, attachment)
+        answer = {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}, "StaticRoutes": []}
+        return {**answer, "DisableGatewayService": wanted.outbound}
+
+    def _lease_lost(self) -> SwarmError:
+        self.turned_away.set()
+        return NotFoundError("the container's address is no longer reserved: start it again")
 
     async def _container(
-        self, netns: str, docker_network: str, endpoint_id: str
+        self, networks: Networks, netns: str, docker_network: str, endpoint_id: str
     ) -> tuple[str, str]:
         """Return id and name of the container with this namespace. All its endpoints have the same."""
-        for attachment in self._networks.attachments():
+        for attachment in networks.attachments():
             if attachment.engine and attachment.netns == netns:
                 return attachment.container_id, attachment.container_name
         container_id, name = await self._joining(docker_network, endpoint_id)
@@ -242,8 +301,16 @@ class Driver:
         endpoint_id = _text(request, "EndpointID")
         if (waiting := self._waiting.get(endpoint_id)) is not None:
             waiting.cancel()
-        await self._networks.detach(endpoint_id)
+        if self._gate.current is None:
+            self._left.append(endpoint_id)
+        else:
+            await self._gate.current.detach(endpoint_id)
         return {}
+
+    async def detach_left(self, networks: Networks) -> None:
+        """Detach the endpoints that dockerd removed while the networks did not run."""
+        while self._left:
+            await networks.detach(self._left.popleft())
 
     def relocate(self, netns: str) -> str:
         """Return the path of a container's namespace after a restart of dockerd, whose root may have moved."""
@@ -252,29 +319,35 @@ class Driver:
 
     # -- interfaces ----------------------------------------------------------------------------
 
-    def await_interface(self, docker_network: str, attachment: Attachment) -> None:
+    def await_interface(
+        self, networks: Networks, docker_network: str, attachment: Attachment
+    ) -> None:
         """Complete an endpoint as soon as dockerd has moved its interface into the container."""
         endpoint_id = attachment.endpoint_id
         if endpoint_id not in self._waiting:
-            task = self._group.create_task(self._settle(docker_network, attachment))
+            task = self._group.create_task(self._settle(networks, docker_network, attachment))
             self._waiting[endpoint_id] = task
             task.add_done_callback(lambda _: self._waiting.pop(endpoint_id))
 
-    async def _settle(self, docker_network: str, attachment: Attachment) -> None:
+    async def _settle(
+        self, networks: Networks, docker_network: str, attachment: Attachment
+    ) -> None:
         try:
             async with asyncio.timeout(START_SECONDS):
                 while not netns_exists(netns := self.relocate(attachment.netns)):  # noqa: ASYNC110  # nobody tells
                     await asyncio.sleep(POLL)
                 if netns != attachment.netns:  # it joined before we noticed a restart of dockerd
-                    await self._networks.change(attachment.endpoint_id, netns=netns)
+                    await networks.change(attachment.endpoint_id, netns=netns)
                     attachment = replace(attachment, netns=netns)
-                await self._networks.refresh_dns(attachment.container_id)
+                await networks.refresh_dns(attachment.container_id)
+                await networks.attach_expected(attachment.container_id)
                 while not (  # noqa: ASYNC110  # nobody tells
                     name := await asyncio.to_thread(_find_interface, attachment)
                 ):
                     await asyncio.sleep(POLL)
-            await self._networks.change(attachment.endpoint_id, waiting=False, interface=name)
-            await self._settled(docker_network, attachment.endpoint_id)
+            await networks.change(attachment.endpoint_id, waiting=False, interface=name)
+            if attachment.service is None:  # a task's names are known
+                await self._settled(docker_network, attachment.endpoint_id)
         except (SwarmError, TimeoutError) as error:
             log.warning(
                 "endpoint.unfinished", container=attachment.container_name, reason=str(error)
@@ -308,8 +381,8 @@ def _pool(request: Mapping[str, Any]) -> tuple[str, ipaddress.IPv4Network | ipad
 
 
 def _text(request: object, key: str) -> str:
-    """Return a text of a request, or of an object in it; empty if it is missing."""
+    """Return a string of a request, or of an object in it; empty if it is missing."""
     value = (request.get(key) or "") if isinstance(request, Mapping) else None
     if not isinstance(value, str) or len(value) > MAX_TEXT:
-        raise InvalidArgumentError(f"{key} is not a text")
+        raise InvalidArgumentError(f"{key} must be a string")
     return value

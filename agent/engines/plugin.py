@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import structlog
-from aiohttp import web
 
 from swarm.errors import SwarmError
 from swarm.untrusted import json_untrusted
@@ -76,6 +75,7 @@ async def serve(sock: socket.socket, calls: Mapping[str, Call]) -> None:
         sock: is closed at the end.
         calls: by name, such as ``NetworkDriver.Join``. If one raises a SwarmError, the user reads its text.
     """
+    from aiohttp import web  # hosts without Docker never load it
 
     async def answer(request: web.Request) -> web.Response:
         name = request.match_info["name"]
@@ -91,7 +91,7 @@ async def serve(sock: socket.socket, calls: Mapping[str, Call]) -> None:
             raise web.HTTPBadRequest(text=f"the request is not JSON: {error}") from error
         except SwarmError as error:
             log.warning("engine.call.failed", call=name, reason=str(error))
-            return web.json_response({"Err": str(error), "Error": str(error)})
+            return web.json_response(dict.fromkeys(("Err", "Error"), f"{NAME}: {error}"))
 
     application = web.Application(client_max_size=MAX_REQUEST)
     application.add_routes([web.post("/{name}", answer)])

@@ -173,7 +173,7 @@ class Attachment:
             ifname=self.interface,
             mac=self.mac,
             addresses=tuple(map(ipaddress.ip_interface, self.addresses)),
-            default_route=self.default_route,
+            default_route=self.default_route and not self.waiting,
         )
 
 

@@ -88,6 +88,14 @@ class LocalNetwork:
         """Return the name of the gossip member that has a remote endpoint."""
         return self.cache.entries[PEER_TABLE, key].owner
 
+    def has_backend(self, service_id: str, *, besides: Attachment) -> bool:
+        """Tell whether a service has a serving endpoint on this network other than the given one."""
+        local = (each for each in self.attachments.values() if each is not besides)
+        records = [record for each in local for record in endpoint_records(each).values()]
+        own = addresses_by_key(besides).keys() | self._stale
+        records += (record for key, record in self.records.items() if key not in own)
+        return any(each.service_id == service_id and not each.service_disabled for each in records)
+
     def is_outdated_by(self, network: Network) -> bool:
         """Tell whether a manager's description of this network is newer than the one in use."""
         return network.meta.version.index > self.network.meta.version.index
@@ -244,6 +252,11 @@ class LocalNetwork:
         return vip
 
 
+def is_overlay(network: Network) -> bool:
+    """Tell whether a network spans nodes. The others, such as ``host`` or a macvlan, belong to each node's engine."""
+    return network.driver_state is None or network.driver_state.name in {"", DRIVER}
+
+
 def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwork:
     """Translate a network of the managers for the data plane.
 
@@ -260,8 +273,10 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
     name, state = network.spec.annotations.name, network.driver_state
     if state is None or network.ipam is None:
         raise InvalidArgumentError(f"network {name} is not allocated yet")
-    if state.name not in {"", DRIVER}:
-        raise UnimplementedError(f"network {name} has the unsupported driver {state.name!r}")
+    if not is_overlay(network):
+        raise UnimplementedError(
+            f"network {name} has the driver {state.name!r}, which only containers of Docker can use"
+        )
     encrypted = ENCRYPTED_OPTION in state.options  # even if "false", as in Docker engines
     try:
         vnis = [int(text) for text in state.options.get(VNI_OPTION, "").split(",") if text]

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -24,6 +24,7 @@ from agent.gossip import Gossip
 from agent.networks.allocation import Allocations, allocated_addresses
 from agent.networks.attachment import Attachment, AttachRequest, Stage, new_attachment
 from agent.networks.exchange import EndpointExchange
+from agent.networks.expected import INGRESS_INTERFACE, ExpectedEndpoints, TaskEndpoint
 from agent.networks.files import NetworkFiles
 from agent.networks.ingress import Ingress, add_reply_routes
 from agent.networks.leases import Leases
@@ -98,6 +99,7 @@ class Networks:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._allocations = Allocations(session)
         self.leases = Leases(self._allocations)
+        self.expected = ExpectedEndpoints()
         self.exchange = EndpointExchange(self._networks, vtep)
         self._ingress = Ingress(self._mesh, self.exchange, self._use, node)
         self._availability = NodeAvailability.ACTIVE
@@ -151,7 +153,24 @@ class Networks:
             DeadlineError: the manager did not allocate an address in time.
             HostError: the kernel refused.
         """
+        for task in self.expected.of_container(request.container_id):
+            if request.target == task.assigned.network.spec.annotations.name:
+                return await self._operations.run(self._attach_task_of_podman(request, task))
         return await self._operations.run(self._attach(request))
+
+    async def _attach_task_of_podman(
+        self, request: AttachRequest, task: TaskEndpoint
+    ) -> Attachment:
+        """Connect a task's container for which the CNI plugin was called."""
+        request = dataclasses.replace(
+            request,
+            aliases=task.request.aliases,
+            upstreams=task.request.upstreams,
+            service=task.request.service,
+        )
+        attachment = await self._attach_task(request, task.task_id, task.assigned)
+        await self.attach_expected(request.container_id)
+        return attachment
 
     async def _attach(self, request: AttachRequest) -> Attachment:
         container_id = request.container_id
@@ -222,6 +241,31 @@ class Networks:
                     return attachment
             return await self._connect(request, task_id, assigned)
 
+    async def attach_expected(self, container_id: str) -> None:
+        """Connect the endpoints of a starting task that bypass its engine, once the engine has connected the others."""
+        expected = self.expected.of_container(container_id)
+        connected = self.attachments(container_id)
+        for task in expected:
+            if task.bypasses_engine and connected:
+                request = dataclasses.replace(task.request, netns=connected[0].netns)
+                await self.attach_task(request, task.task_id, task.assigned)
+
+    async def publish(self, container_id: str, ports: Sequence[str]) -> None:
+        """Publish ports of a task on this host, unless that is done.
+
+        Raises:
+            PreconditionError: it has no outbound interface.
+            ConflictError: a port is taken.
+        """
+        async with self._lock(container_id):
+            routed = [each for each in self.attachments(container_id) if each.default_route]
+            if not routed:
+                raise PreconditionError(
+                    "ports can be published on the host only by a task on a network that is not internal"
+                )
+            if not routed[0].published:
+                await self._publish_ports(routed[0], ports)
+
     async def attach_leased(self, request: AttachRequest, lease_id: str) -> Attachment:
         """Connect a container of an engine, which already has the addresses of a lease.
 
@@ -256,6 +300,7 @@ class Networks:
                 return
             if changed.local_endpoint() != attachment.local_endpoint():
                 await self._dataplane.settle(changed.local_endpoint())
+                await self._add_reply_routes(changed)
             self._save(changed)
             await self._update_dns(changed.container_id)
             self._announce(changed)
@@ -278,8 +323,7 @@ class Networks:
                 await network.update_remote(self._dataplane)
                 self.exchange.publish_location(attachment)
                 await self._dataplane.attach(attachment.local_endpoint())
-                if network.network.spec.ingress:
-                    await asyncio.to_thread(add_reply_routes, network, attachment)
+                await self._add_reply_routes(attachment)
                 if request.publish and attachment.default_route:
                     attachment = await self._publish_ports(attachment, request.publish)
                 await self._update_dns(request.container_id)
@@ -289,6 +333,11 @@ class Networks:
             self._announce(attachment)
             return attachment
 
+    async def _add_reply_routes(self, attachment: Attachment) -> None:
+        network = self._networks[attachment.network_id]
+        if network.network.spec.ingress and not attachment.waiting:
+            await asyncio.to_thread(add_reply_routes, network, attachment)
+
     async def _publish_ports(self, attachment: Attachment, ports: Iterable[str]) -> Attachment:
         addresses = await self._dataplane.outbound_addresses(attachment.endpoint_id)
         if not addresses:
@@ -297,7 +346,7 @@ class Networks:
             attachment.endpoint_id,
             [HostPort.parse(text) for text in ports],
             addresses,
-            reserve=not attachment.foreign,
+            reserve=attachment.engine or not attachment.foreign,
         )
         attachment = dataclasses.replace(attachment, published=tuple(map(str, published)))
         self._save(attachment)
@@ -371,6 +420,9 @@ class Networks:
         log.info(
             "endpoint.detached", container=attachment.container_name, network=attachment.network_id
         )
+        rest = self.attachments(attachment.container_id)
+        if [each.interface for each in rest] == [INGRESS_INTERFACE]:  # the engine does not know it
+            await self._detach_locked(rest[0])
 
     async def _disconnect(self, network: LocalNetwork, attachment: Attachment) -> None:
         """Undo :meth:`_connect`, however far it came."""
@@ -699,6 +751,19 @@ class Networks:
         """Return the endpoints on this node, or those of one container, oldest first."""
         found = (a for a in self._attachments() if container_id in {None, a.container_id})
         return sorted(found, key=lambda attachment: attachment.order)
+
+    def task_container(self, task_id: str) -> str:
+        """Return the id under which a task's endpoints are known; empty if it has none."""
+        found = (each.container_id for each in self._attachments() if each.attachment_id == task_id)
+        return next(found, "")
+
+    def has_other_backends(self, container_id: str) -> bool:
+        """Tell whether another task of a container's service accepts connections."""
+        return any(
+            self._networks[each.network_id].has_backend(each.service.service_id, besides=each)
+            for each in self.attachments(container_id)
+            if each.service is not None and each.service.service_id
+        )
 
     def _attachments(self) -> Iterator[Attachment]:
         for network in self._networks.values():

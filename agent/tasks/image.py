@@ -159,7 +159,11 @@ class ImageContainer:
         self._id = ""  # of the container in the engine
         self._network_id = ""
         self._files = host.files / self._key
-        self._secrets = TaskFiles(host.settings.run_dir, self._key, host.settings.read_file)
+        self._secrets = TaskFiles(
+            host.settings.run_dir,
+            self._key,
+            host.settings.session.file if host.settings.session else host.settings.read_file,
+        )
         self._has_health_check = False
         self._health_interval = DEFAULT_HEALTH_INTERVAL
 

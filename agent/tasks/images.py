@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.engines.detect import find_engine
+from agent.engines.plugins import Plugins
+from agent.networks import Networks
+from agent.session.service import Session
 from agent.tasks.container import TaskContainer
 from swarm.model import Task
 
@@ -36,7 +39,10 @@ class Images:
     state_dir: Path
     node_id: str
     hostname: str
-    read_file: Callable[[str, str], bytes | None]
+    read_file: Callable[[str, str], bytes | None] = lambda *_: None
+    session: Session | None = None
+    networks: Networks | None = None
+    plugins: Plugins | None = None
     engine: Path | None = None
 
     @cached_property

@@ -38,7 +38,7 @@ async def test_answers_and_refusals(tmp_path: Path) -> None:
         status, text = await call("IpamDriver.RequestAddress", '{"Address": "10.0.1.2"}')
         assert status == 200
         # The network driver reads Err, and the IPAM driver Error.
-        assert json.loads(text) == dict.fromkeys(("Err", "Error"), "10.0.1.2 is in use")
+        assert json.loads(text) == dict.fromkeys(("Err", "Error"), "overswarm: 10.0.1.2 is in use")
         assert (await call("IpamDriver.RequestAddress", "[]"))[0] == 400
         assert (await call("IpamDriver.RequestAddress", "{"))[0] == 400
         assert (await call("NetworkDriver.Join"))[0] == 404

@@ -14,7 +14,7 @@ from support.networks import World, network, published, until
 
 from agent.engines import driver as module
 from agent.engines.driver import Driver
-from agent.networks import Networks
+from agent.networks import Networks, NetworksGate
 from swarm.errors import InvalidArgumentError, NotFoundError
 
 ENDPOINT, CONTAINER, DOCKER_NETWORK = "e" * 64, "c" * 64, "d" * 64
@@ -86,9 +86,12 @@ async def engine(world: World) -> AsyncIterator[Dockerd]:
     async def settled(_: str, endpoint_id: str) -> None:
         started.append(endpoint_id)
 
+    gate = NetworksGate()
     async with world.start() as networks, asyncio.TaskGroup() as group:
-        made = Driver(networks, joining=joining, settled=settled, group=group)
-        yield Dockerd(made, networks, started)
+        with gate.open(networks):
+            yield Dockerd(
+                Driver(gate, joining=joining, settled=settled, group=group), networks, started
+            )
 
 
 async def test_a_container_is_announced_once_it_has_its_interface(

@@ -1,0 +1,172 @@
+"""Serves Docker's network driver, and keeps the engine and this node's networks consistent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from agent.engines import plugin
+from agent.engines.docker import Docker, root_of
+from agent.engines.driver import Driver
+from agent.engines.networks import EngineNetworks
+from agent.engines.restarts import restart_failed
+from agent.networks import Networks, NetworksGate
+from agent.session.service import Session
+from swarm.docker.client import EngineError
+from swarm.errors import SwarmError
+
+RETRY: Final = 1.0
+CONNECT_PAUSE: Final = 0.05
+
+log = structlog.get_logger(component="engines")
+
+
+class DockerPlugin:
+    """Our networks in one Docker engine.
+
+    Args:
+        path: of the engine's socket.
+        gate: has the networks of this node while they run.
+        state_dir: of the daemon.
+        inherited: the driver's socket, if systemd holds it.
+    """
+
+    def __init__(
+        self, path: Path, gate: NetworksGate, state_dir: Path, inherited: socket.socket | None
+    ) -> None:
+        self._path = path
+        self._gate = gate
+        self._inherited = inherited
+        self._docker = Docker(path)
+        self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks")
+        self._group = asyncio.TaskGroup()
+        self._driver = Driver(
+            gate, joining=self._docker.joining, settled=self._settled, group=self._group
+        )
+        self._server: asyncio.Task[None] | None = None
+        self._inode = 0  # of the driver's socket
+        self._binding = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Serve the driver until cancelled, also across restarts of the engine."""
+        try:
+            async with self._group:
+                if self._inherited is not None:
+                    self._serve(self._inherited, plugin.socket_path(Path("/")))
+                while True:
+                    with contextlib.suppress(SwarmError, OSError):
+                        await self._locate_engine()
+                        async for _ in self._docker.events(since=time.time()):
+                            pass  # the stream ends with the engine
+                    await asyncio.sleep(RETRY)
+        finally:
+            await self._docker.close()
+
+    async def connect(self, networks: Networks, session: Session) -> None:
+        """Follow the engine and the managers for as long as these networks run."""
+
+        def in_use() -> set[str]:
+            assigned = {each.network.id for task in session.tasks() for each in task.networks}
+            return assigned | {each.network_id for each in networks.attachments() if each.service}
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.networks.run(session, in_use))
+            group.create_task(restart_failed(self._docker, session, self._driver.turned_away))
+            reason = ""
+            while True:
+                try:
+                    await self._locate_engine()
+                    await self._follow_engine(networks)
+                except (SwarmError, OSError) as error:
+                    if str(error) != reason:
+                        log.info("engine.lost", reason=str(error))
+                    reason = str(error)
+                await asyncio.sleep(RETRY)
+
+    async def _locate_engine(self) -> None:
+        """Find dockerd's root directory, and serve the driver's socket there.
+
+        This does not wait for an answer, because dockerd starts the containers of its last run first.
+        """
+        async with self._binding:
+            self._driver.root = await asyncio.to_thread(root_of, self._path)
+            path = plugin.socket_path(self._driver.root)
+            with contextlib.suppress(FileNotFoundError):
+                if path.stat().st_ino == self._inode:
+                    return
+            sock = plugin.bind(path)
+            if self._server is not None:
+                self._server.cancel()
+            self._server = self._serve(sock, path)
+
+    def _serve(self, sock: socket.socket, path: Path) -> asyncio.Task[None]:
+        with contextlib.suppress(FileNotFoundError):
+            self._inode = path.stat().st_ino
+        log.info("engine.found", socket=str(self._path), plugin=str(path))
+        return self._group.create_task(plugin.serve(sock, self._driver.calls))
+
+    # -- containers ------------------------------------------------------------------------------
+
+    async def _follow_engine(self, networks: Networks) -> None:
+        """Compare everything with the engine, and then follow its events until the connection ends."""
+        events = self._docker.events(since=time.time())
+        await self._reconcile(networks)
+        self.networks.changed.set()
+        self._driver.turned_away.set()  # perhaps before this agent ran
+        async for kind, action, item_id in events:
+            if kind == "network":
+                self.networks.changed.set()
+            elif action == "rename":
+                await self._learn(item_id)
+
+    async def _reconcile(self, networks: Networks) -> None:
+        """Detach endpoints that the engine no longer has, and learn what the others are called now."""
+        await self._driver.detach_left(networks)
+        before = {each.endpoint_id: each for each in networks.attachments() if each.engine}
+        containers: dict[str, str] = {}
+        for network in await self._docker.networks():
+            if network.driver != plugin.NAME or not before:
+                continue
+            endpoints = await self._docker.endpoints(network.id)
+            containers |= endpoints
+            for endpoint_id in endpoints.keys() & before.keys():
+                attachment = before[endpoint_id]
+                if attachment.waiting:
+                    self._driver.await_interface(networks, network.id, attachment)
+                elif (netns := self._driver.relocate(attachment.netns)) != attachment.netns:
+                    for each in networks.attachments(attachment.container_id):
+                        await networks.change(each.endpoint_id, netns=netns)
+        for endpoint_id in before.keys() - containers.keys():
+            log.info("endpoint.vanished", endpoint=endpoint_id)
+            await networks.detach(endpoint_id)
+        named = {each for each in before.keys() & containers.keys() if not before[each].service}
+        for container_id in {containers[each] for each in named} - {""}:
+            await self._learn(container_id)
+
+    async def _settled(self, docker_network: str, endpoint_id: str) -> None:
+        container_id = ""
+        while not container_id:  # until dockerd has finished connecting it
+            containers = await self._docker.endpoints(docker_network)
+            if endpoint_id not in containers:
+                return
+            container_id = containers[endpoint_id]
+            await asyncio.sleep(0 if container_id else CONNECT_PAUSE)
+        await self._learn(container_id)
+
+    async def _learn(self, container_id: str) -> None:
+        """Update the names of a container's endpoints."""
+        try:
+            container = await self._docker.container(container_id)
+        except EngineError:
+            return  # it has been removed
+        networks = await self._gate.require()
+        own = {each.endpoint_id for each in networks.attachments() if not each.service}
+        for endpoint_id, aliases in container.aliases.items():
+            if endpoint_id in own:
+                await networks.change(endpoint_id, container_name=container.name, aliases=aliases)

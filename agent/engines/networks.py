@@ -1,0 +1,179 @@
+"""Docker's copies of the swarm's networks: all attachable ones, and those that tasks on this node use."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import secrets
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from agent.engines.docker import Docker, EngineNetwork
+from agent.engines.plugin import NAME
+from agent.networks.network import is_overlay
+from agent.session.service import Session
+from swarm.contract import PREDEFINED_LABEL
+from swarm.docker.client import EngineError
+from swarm.errors import ConflictError, HostError, SwarmError, UnimplementedError
+from swarm.model import Network, NetworkAttachment
+
+RETRY: Final = 1.0
+SYNC_RETRY: Final = 10.0
+"""Seconds until the engine is asked again to create or remove a network that it refused."""
+OLD_MANAGER_RETRY: Final = 300.0
+
+log = structlog.get_logger(component="engines")
+
+
+class EngineNetworks:
+    """Creates and removes networks in one Docker engine.
+
+    Args:
+        docker: the engine.
+        records: a directory with one file for each node-local network that we created. The engine allows no label on a
+            network that takes its configuration from another.
+
+    Attributes:
+        changed: set it to have the engine's networks compared with the wanted ones.
+    """
+
+    def __init__(self, docker: Docker, records: Path) -> None:
+        self.changed = asyncio.Event()
+        self._docker = docker
+        self._records = records
+        self._attachable: Sequence[Network] | None = None  # None until a manager has listed them
+        self._withdrawn = False
+        self._lock = asyncio.Lock()
+
+    async def run(self, session: Session, in_use: Callable[[], Collection[str]]) -> None:
+        """Keep the engine's networks up to date until cancelled; ``in_use`` returns the ids of those that tasks need."""
+        self._attachable, self._withdrawn = None, False
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow(session))
+            while True:
+                await self.changed.wait()
+                self.changed.clear()
+                try:
+                    if await self._synchronize(in_use):
+                        continue
+                except SwarmError as error:
+                    log.info("engine.networks.delayed", reason=str(error))
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(SYNC_RETRY):
+                        await self.changed.wait()
+                self.changed.set()
+
+    async def provide(self, assigned: NetworkAttachment) -> str:
+        """Return the name of the engine's network for a task's attachment, after creating it if necessary.
+
+        An overlay network gets a suffix if its name is taken: by a network of the user, or by a copy that lacks the subnet
+        of the task's address. Docker cannot add subnets to a network.
+
+        Raises:
+            ConflictError: the name of a node-local network is taken.
+        """
+        network, name = assigned.network, assigned.network.spec.annotations.name
+        if PREDEFINED_LABEL in network.spec.annotations.labels:
+            return name
+        wanted = {ipaddress.ip_interface(address).network for address in assigned.addresses}
+        async with self._lock:
+            known = await self._docker.networks()
+            copies = [each for each in known if self._swarm_id(each) == network.id]
+            for copy in sorted(copies, key=lambda copy: copy.name != name):
+                if wanted <= copy.subnets:
+                    return copy.name
+            taken = next((each for each in known if each.name == name), None)
+            outdated = taken is not None and self._swarm_id(taken) not in {"", network.id}
+            if taken is not None and not (outdated and await self._remove(taken)):
+                if not is_overlay(network):
+                    raise ConflictError(
+                        f"Docker on this node has a network {name} of its own: remove it, or rename the swarm's"
+                    )
+                name = f"{name}.{secrets.token_hex(3)}"
+            await self._create(network, name)
+        return name
+
+    async def withdraw(self) -> None:
+        """Disconnect all containers from our networks, and remove them."""
+        self._withdrawn = True
+        async with self._lock:
+            for copy in await self._docker.networks():
+                if self._swarm_id(copy):
+                    await self._docker.disconnect_all(copy.id)
+                    await self._remove(copy)
+
+    async def _follow(self, session: Session) -> None:
+        while True:
+            await session.active()
+            try:
+                async for self._attachable in session.watch_networks():
+                    self.changed.set()
+            except UnimplementedError:
+                log.info("engine.networks.unknown", reason="Docker's managers do not list networks")
+                self._attachable = ()
+                await asyncio.sleep(OLD_MANAGER_RETRY)
+            except SwarmError as error:
+                log.debug("engine.networks.interrupted", reason=str(error))
+                await asyncio.sleep(RETRY)
+
+    async def _synchronize(self, in_use: Callable[[], Collection[str]]) -> bool:
+        """Create and remove networks of the engine; return whether it accepted all changes."""
+        if self._attachable is None or not await self._docker.can_have_networks():
+            return True
+        async with self._lock:
+            if self._withdrawn:
+                return True
+            attachable: Mapping[str, Network] = {each.id: each for each in self._attachable}
+            known = await self._docker.networks()
+            kept = {"", *attachable, *in_use()}
+            accepted = [
+                await self._remove(each) for each in known if self._swarm_id(each) not in kept
+            ]
+            present = {(self._swarm_id(each), each.name) for each in known}
+            for network in attachable.values():
+                name = network.spec.annotations.name
+                if (network.id, name) in present:
+                    continue
+                try:
+                    await self._docker.reconnect_stopped(name, await self._create(network, name))
+                except SwarmError as error:
+                    accepted.append(False)
+                    log.warning("engine.network.refused", name=name, reason=str(error))
+        return all(accepted)
+
+    def _swarm_id(self, copy: EngineNetwork) -> str:
+        """Return the id in the swarm of one of the engine's networks; empty for a network of the user."""
+        if copy.driver == NAME:
+            return copy.swarm_id
+        try:
+            return (self._records / copy.id).read_text(encoding="ascii")
+        except (OSError, ValueError):
+            return ""
+
+    async def _create(self, network: Network, name: str) -> str:
+        engine_id = await self._docker.create_network(network, name)
+        if not is_overlay(network):
+            try:
+                self._records.mkdir(parents=True, exist_ok=True)
+                (self._records / engine_id).write_text(network.id, encoding="ascii")
+            except OSError as error:
+                await self._docker.remove_network(engine_id)
+                raise HostError(f"cannot write to {self._records}: {error.strerror}") from error
+        log.info("engine.network.created", network=network.id, name=name)
+        return engine_id
+
+    async def _remove(self, copy: EngineNetwork) -> bool:
+        """Remove one of the engine's networks; return False if containers still use it."""
+        try:
+            await self._docker.remove_network(copy.id)
+        except EngineError as error:
+            log.warning("engine.network.kept", name=copy.name, reason=str(error))
+            return False
+        with contextlib.suppress(OSError):
+            (self._records / copy.id).unlink()
+        log.info("engine.network.removed", name=copy.name)
+        return True

@@ -1,0 +1,121 @@
+"""The sockets through which container engines reach the agent. They are served in every state of the node.
+
+An engine waits without a limit for a call that was accepted, so a socket that nobody serves would keep Docker from starting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import select
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from agent.engines import plugin
+from agent.engines.cni.server import CniServer
+from agent.engines.cni.service import SOCKET, CniService
+from agent.engines.detect import DOCKER, PODMAN, find_engine
+from agent.networks import Networks, NetworksGate
+from agent.session.service import Session
+from swarm.errors import SwarmError, UnavailableError
+from swarm.model import Network, NetworkAttachment
+
+if TYPE_CHECKING:
+    from agent.engines.docker_plugin import DockerPlugin
+
+ENGINE_PAUSE: Final = 0.5
+"""Seconds between two checks for a Docker engine."""
+
+log = structlog.get_logger(component="engines")
+
+
+class Plugins:
+    """Docker's network driver and the CNI plugin's server.
+
+    Args:
+        run_dir: of the daemon.
+        state_dir: of the daemon.
+        engine: socket of the container engine; None to look for one.
+        problem: returns why the node's networks do not run, as the end of a sentence.
+    """
+
+    def __init__(
+        self, run_dir: Path, state_dir: Path, engine: Path | None, problem: Callable[[], str]
+    ) -> None:
+        self._run_dir = run_dir
+        self._state_dir = state_dir
+        self._engine = engine
+        self._gate = NetworksGate(problem)
+        self._docker: DockerPlugin | None = None
+        self._docker_found = asyncio.Event()
+        self._cni: CniService | None = None
+
+    async def run(self) -> None:
+        """Serve the sockets until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(CniServer(self._run_dir / SOCKET, self._gate).run())
+            group.create_task(self._serve_docker())
+
+    async def _serve_docker(self) -> None:
+        """Serve Docker once there is one; other hosts never load the HTTP library."""
+        inherited = plugin.inherited(plugin.socket_path(Path("/")))
+        waiting = select.poll()
+        if inherited is not None:
+            waiting.register(inherited, select.POLLIN)
+        while (path := find_engine(self._engine)) in {None, PODMAN}:
+            if waiting.poll(0):  # dockerd calls although its own socket is elsewhere
+                path = None
+                break
+            await asyncio.sleep(ENGINE_PAUSE)
+        service = await asyncio.to_thread(importlib.import_module, "agent.engines.docker_plugin")
+        self._docker = service.DockerPlugin(
+            path or self._engine or DOCKER, self._gate, self._state_dir, inherited
+        )
+        self._docker_found.set()
+        await self._docker.run()
+
+    async def connect(self, networks: Networks, session: Session) -> None:
+        """Offer a node's networks to the engines until cancelled."""
+        self._cni = CniService(self._run_dir, session)
+        try:
+            with self._gate.open(networks):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(self._cni.run())
+                    await (await self._wait_for_docker()).connect(networks, session)
+        finally:
+            self._cni = None
+
+    async def _wait_for_docker(self) -> DockerPlugin:
+        await self._docker_found.wait()
+        assert self._docker is not None  # noqa: S101  # for mypy
+        return self._docker
+
+    async def provide_docker(self, assigned: NetworkAttachment) -> str:
+        """Create a task's network in Docker if necessary, and return its name there."""
+        try:
+            async with asyncio.timeout(20 * ENGINE_PAUSE):
+                docker = await self._wait_for_docker()
+        except TimeoutError as error:
+            raise UnavailableError("Docker's socket has disappeared") from error
+        return await docker.networks.provide(assigned)
+
+    async def provide_cni(self, networks: Sequence[Network]) -> None:
+        """Tell Podman about the networks of all tasks on this node, besides the attachable ones."""
+        if self._cni is not None:
+            await self._cni.provide(networks)
+
+    def task_removed(self) -> None:
+        """Remove the networks from Docker that no task needs any more."""
+        if self._docker is not None:
+            self._docker.networks.changed.set()
+
+    async def withdraw(self) -> None:
+        """Remove our networks from Docker, because this node leaves the swarm."""
+        try:
+            if self._docker is not None:
+                await self._docker.networks.withdraw()
+        except SwarmError as error:
+            log.warning("engine.networks.left", reason=str(error))

@@ -1,0 +1,59 @@
+"""Starts containers with a restart policy that Docker gave up on because our networks were not available.
+
+Docker restarts a container whose command has ended, but not one whose start has failed. It keeps the reason, so nothing
+has to be remembered here, not even across a reboot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Final
+
+import structlog
+
+from agent.engines.docker import Docker
+from agent.engines.plugin import NAME
+from agent.session.service import Session
+from swarm.backoff import Backoff
+from swarm.errors import SwarmError
+
+ATTEMPTS: Final = 6
+"""Attempts after each outage. The first may fail while managers still hold a container's fixed address."""
+
+FIRST_PAUSE: Final = 1.0
+"""Seconds before the first attempt, in which Docker records the failure."""
+
+_OUR_FAILURE: Final = re.compile(rf'{NAME}: |/{NAME}\.sock|"{NAME}"')
+"""Matches the driver's refusals, and Docker's own errors for a driver that does not answer."""
+
+log = structlog.get_logger(component="engines")
+
+
+async def restart_failed(docker: Docker, session: Session, due: asyncio.Event) -> None:
+    """Start such containers whenever ``due`` is set and a manager answers, until cancelled."""
+    while True:
+        await due.wait()
+        backoff = Backoff(FIRST_PAUSE, 30.0)
+        for _ in range(ATTEMPTS):
+            await session.active()
+            await asyncio.sleep(backoff.failed())
+            due.clear()
+            try:
+                failed = await docker.failed_restarts()
+            except SwarmError as error:
+                log.debug("containers.unknown", reason=str(error))
+                continue
+            ours = [name for name, reason in failed.items() if _OUR_FAILURE.search(reason)]
+            if all(await asyncio.gather(*(_start(docker, name) for name in ours))):
+                break
+
+
+async def _start(docker: Docker, container_id: str) -> bool:
+    try:
+        await docker.start(container_id)
+    except SwarmError as error:
+        log.warning("container.restart.failed", container=container_id[:12], reason=str(error))
+        return False
+    log.info("container.restarted", container=container_id[:12])
+    return True
