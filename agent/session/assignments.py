@@ -31,6 +31,7 @@ class Assignments:
     def __init__(self, node_id: str) -> None:
         self.tasks: dict[str, Task] = {}
         self.files: dict[FileKey, bytes] = {}
+        self.templated: frozenset[FileKey] = frozenset()
         self._node_id = node_id
         self._position: str | None = None  # ``results_in`` of the stream's last message
 
@@ -54,6 +55,9 @@ class Assignments:
         self._position = update.results_in
         files = {**({} if update.complete else self.files), **update.files}
         self.files = {key: data for key, data in files.items() if data is not None}
+        self.templated = (self.templated.difference(update.files) | update.templated).intersection(
+            self.files
+        )
         events: list[AssignmentEvent] = []
         for change in update.changes:
             events += (

@@ -117,6 +117,11 @@ class SessionCore:
         """The secrets and configs that these tasks need."""
         return self._assignments.files
 
+    @property
+    def templated(self) -> frozenset[FileKey]:
+        """Those of :attr:`files` that have a template driver."""
+        return self._assignments.templated
+
     def take_outputs(self) -> list[SessionOutput]:
         outputs, self._outputs = self._outputs, []
         return outputs

@@ -77,6 +77,8 @@ class AssignmentsUpdate:
     changes: tuple[TaskChange, ...] = ()
     files: Mapping[FileKey, bytes | None] = field(default_factory=dict)
     """Secrets and configs that tasks need; None removes one."""
+    templated: frozenset[FileKey] = frozenset()
+    """Those of ``files`` that have a template driver."""
 
 
 # -- outputs: calls to make ----------------------------------------------------------------------

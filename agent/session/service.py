@@ -147,6 +147,10 @@ class Session:
         """Return the data of a secret or config that a task of this node needs."""
         return self._core.files.get((kind, file_id))
 
+    def is_templated(self, kind: str, file_id: str) -> bool:
+        """Tell whether a secret or config has a template driver."""
+        return (kind, file_id) in self._core.templated
+
     async def active(self, *, urgent: bool = False) -> None:
         """Wait until a manager has accepted the session.
 

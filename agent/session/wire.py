@@ -95,6 +95,7 @@ def assignments_untrusted(message: dispatcher_pb2.AssignmentsMessage) -> Assignm
             if change.assignment.WhichOneof("item") == "task"
         ),
         files=dict(_files(message.changes)),
+        templated=frozenset(_templated(message.changes)),
     )
 
 
@@ -118,6 +119,15 @@ def _files(
             file = getattr(change.assignment, kind)
             removed = change.action == dispatcher_pb2.AssignmentChange.REMOVE
             yield (kind, _text("file id", file.id, MAX_ID)), None if removed else file.spec.data
+
+
+def _templated(changes: Iterable[dispatcher_pb2.AssignmentChange]) -> Iterator[FileKey]:
+    for change in changes:
+        kind = change.assignment.WhichOneof("item")
+        if kind in {"secret", "config"}:
+            file = getattr(change.assignment, kind)
+            if file.spec.templating.name:
+                yield kind, file.id
 
 
 def _change(change: dispatcher_pb2.AssignmentChange) -> TaskChange:

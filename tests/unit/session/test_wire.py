@@ -70,6 +70,9 @@ def test_files_arrive_beside_the_tasks() -> None:
     update = wire.assignments_untrusted(message)
     assert update.changes == ()
     assert update.files == {("secret", "s"): b"hush", ("config", "c"): None}
+    assert not update.templated
+    secret.spec.templating.name = "golang"
+    assert wire.assignments_untrusted(message).templated == {("secret", "s")}
 
 
 @given(st.binary(max_size=300))
