@@ -63,6 +63,8 @@ class SavedState:
     cluster_id: str
     index: int
     snapshot: bytes = field(repr=False)
+    node_id: str = ""
+    """The node that continues as the manager; empty for a new one."""
 
 
 class ReplicatedLog(Protocol):

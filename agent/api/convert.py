@@ -19,6 +19,7 @@ from agent.runtime.spec import Container, ContainerSpec, State
 from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import InvalidArgumentError
+from swarm.identity.certs import Credentials
 from swarm.model import NodeAvailability
 from swarm.net.sockets import join_address
 
@@ -46,6 +47,7 @@ def init_options(request: local_pb2.InitRequest) -> InitOptions:
         data_path_addr=request.data_path_addr,
         availability=_availability(request.availability),
         force_new_cluster=request.force_new_cluster,
+        spec=request.spec.SerializeToString(),
         cluster=ClusterOptions(
             data_path_port=request.data_path_port,
             default_address_pools=tuple(request.default_addr_pools),
@@ -77,6 +79,11 @@ def join_options(request: local_pb2.JoinRequest) -> JoinOptions:
     return JoinOptions(
         remote_addrs=tuple(request.remote_addrs),
         token=request.token.strip(),
+        credentials=Credentials(
+            root_pem=request.root_ca, cert_pem=request.certificate, key_pem=request.key
+        )
+        if request.certificate
+        else None,
         listen_addr=request.listen_addr,
         advertise_addr=request.advertise_addr,
         data_path_addr=request.data_path_addr,

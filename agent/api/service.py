@@ -12,6 +12,7 @@ from agent.api import convert, streams
 from agent.api.containers import Containers
 from agent.api.errors import Context
 from agent.diagnostics.answers import Answers
+from agent.engines.detect import find_engine
 from agent.member.member import Member
 from agent.networks import Attachment
 from agent.runtime.runtime import Runtime
@@ -43,6 +44,7 @@ class LocalService:
             hostname=member.settings.hostname,
             lifecycle=convert.LIFECYCLES[member.lifecycle],
             error=member.error,
+            engine=str(find_engine(member.settings.engine) or ""),
             containers_running=sum(each.state is State.RUNNING for each in containers),
             containers_total=len(containers),
             networks=len(self._network_names()),
@@ -87,7 +89,9 @@ class LocalService:
         self, request: local_pb2.RestoreRequest, _: Context
     ) -> local_pb2.RestoreResponse:
         options = convert.restore_options(request)
-        info = await self._member.restore(options, request.backup, request.passphrase)
+        info = await self._member.restore(
+            options, request.backup, request.passphrase, state=request.state
+        )
         return local_pb2.RestoreResponse(node_id=info.node_id)
 
     async def Leave(self, request: local_pb2.LeaveRequest, _: Context) -> local_pb2.LeaveResponse:

@@ -60,7 +60,15 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
         compressed = AESGCM(_key(passphrase, bytes(salt))).decrypt(bytes(nonce), sealed, _HEADER)
     except InvalidTag as error:
         raise PermissionDeniedError("the passphrase is wrong, or the backup is damaged") from error
-    state = zlib.decompressobj().decompress(compressed, MAX_STATE + 1)
+    return inflate(compressed)
+
+
+def inflate(compressed: bytes) -> bytes:
+    """Return a state that was compressed with zlib; raise InvalidArgumentError if it is damaged or too large."""
+    try:
+        state = zlib.decompressobj().decompress(compressed, MAX_STATE + 1)
+    except zlib.error as error:
+        raise InvalidArgumentError(f"the state of the swarm is damaged: {error}") from error
     if len(state) > MAX_STATE:
         raise InvalidArgumentError(f"the state in the backup is larger than {MAX_STATE} bytes")
     return state

@@ -29,7 +29,7 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
-from swarm.identity.certs import ROOT_NAME, Credentials, Identity, verify_chain
+from swarm.identity.certs import ROOT_NAME, Credentials, Identity, Role, verify_chain
 from swarm.identity.token import JoinToken, matches_root
 from swarm.model import NodeAvailability
 from swarm.net.dialer import DialError, TlsDialer
@@ -58,6 +58,14 @@ def manager_addresses(remotes: Sequence[str]) -> list[str]:
     if len(remotes) > MAX_MANAGERS:
         raise InvalidArgumentError(f"there are more than {MAX_MANAGERS} manager addresses")
     return [join_address(*split_host_port(remote)) for remote in remotes]
+
+
+def continue_as_worker(credentials: Credentials, manager: str) -> JoinResult:
+    """Check the certificate of a node that is a worker of the cluster already; raise SwarmError if it is not valid."""
+    identity = verify_chain(credentials.cert_pem or b"", credentials.root_pem, datetime.now(UTC))
+    if identity.role is not Role.WORKER:
+        raise InvalidArgumentError("only a worker can join with its certificate: use a join token")
+    return JoinResult(credentials=credentials, identity=identity, manager=manager)
 
 
 async def join(

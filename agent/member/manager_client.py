@@ -18,6 +18,7 @@ from swarm.api.docker.swarmkit import (
     control_pb2_grpc,
     membership_pb2,
     membership_pb2_grpc,
+    specs_pb2,
     types_pb2,
 )
 from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
@@ -81,6 +82,19 @@ class ManagerClient:
                 ca_pb2.GetUnlockKeyRequest(), timeout=UNLOCK_KEY_TIMEOUT
             )
         return bytes(answer.unlock_key)
+
+    async def apply_settings(self, settings: bytes) -> None:
+        """Change the settings of the cluster that are set in a serialized ``ClusterSpec``."""
+        async with self._channel() as channel:
+            stub = control_pb2_grpc.ControlStub(channel)
+            found = await stub.ListClusters(control_pb2.ListClustersRequest(), timeout=LIST_TIMEOUT)
+            cluster = found.clusters[0]
+            spec = merge_settings(cluster.spec, specs_pb2.ClusterSpec.FromString(settings))
+            if spec != cluster.spec:
+                request = control_pb2.UpdateClusterRequest(
+                    cluster_id=cluster.id, cluster_version=cluster.meta.version, spec=spec
+                )
+                await stub.UpdateCluster(request, timeout=LIST_TIMEOUT)
 
     async def export_state(self) -> bytes:
         """Return the state of the cluster for a backup."""
@@ -166,6 +180,23 @@ class ManagerClient:
                 yield channel
             except grpc.aio.AioRpcError as error:
                 raise manager_error(error, "of this node") from error
+
+
+def merge_settings(
+    defaults: specs_pb2.ClusterSpec, given: specs_pb2.ClusterSpec
+) -> specs_pb2.ClusterSpec:
+    """Return the settings of a new cluster; zero means the default, except for the task history."""
+    spec = specs_pb2.ClusterSpec()
+    spec.CopyFrom(defaults)
+    if given.HasField("orchestration"):
+        spec.ClearField("orchestration")
+    # Seconds and nanoseconds of a duration must not be merged one by one.
+    if given.dispatcher.heartbeat_period.ToNanoseconds():
+        spec.dispatcher.ClearField("heartbeat_period")
+    if given.ca_config.node_cert_expiry.ToNanoseconds():
+        spec.ca_config.ClearField("node_cert_expiry")
+    spec.MergeFrom(given)
+    return spec
 
 
 def _check_quorum(reachable: Sequence[bool], needed: int) -> None:

@@ -16,7 +16,7 @@ from agent.engines.cni.service import runtime_files
 from agent.member import backup
 from agent.member.address import Addresses, host_addresses, resolve, source_address
 from agent.member.certificate import is_manager, load_credentials
-from agent.member.join import join, manager_addresses
+from agent.member.join import continue_as_worker, join, manager_addresses
 from agent.member.manager import ManagerProcess, init_config, join_config, restore_config
 from agent.member.manager_client import ClusterStatus, ManagerClient
 from agent.member.running import RunningMember
@@ -228,6 +228,8 @@ class Member:
             async with self._all_or_nothing():
                 self._state_dir.save_manager_config(init_config(options, addresses))
                 await self._start_manager().ready(MANAGER_TIMEOUT)
+                if options.spec:
+                    await self._manager_client.apply_settings(options.spec)
                 info = await self._enter_as_manager(addresses)
                 key = await self._manager_client.unlock_key() if options.cluster.autolock else b""
             return info, format_unlock_key(key) if key else ""
@@ -247,12 +249,17 @@ class Member:
         state = await self._manager_client.export_state()
         return await asyncio.to_thread(backup.seal, state, passphrase)
 
-    async def restore(self, options: RestoreOptions, sealed: bytes, passphrase: str) -> MemberInfo:
-        """Continue the cluster of a backup with this node as its only manager."""
+    async def restore(
+        self, options: RestoreOptions, sealed: bytes, passphrase: str, *, state: bytes = b""
+    ) -> MemberInfo:
+        """Continue the cluster of a backup, or of a compressed ``state``, with this node as its only manager."""
         async with self._changing:
             if self.info is not None:
                 raise PreconditionError(ALREADY_MEMBER)
-            state = await asyncio.to_thread(backup.unseal, sealed, passphrase)
+            if state:
+                state = await asyncio.to_thread(backup.inflate, state)
+            else:
+                state = await asyncio.to_thread(backup.unseal, sealed, passphrase)
             addresses = await _resolve(options)
             async with self._all_or_nothing():
                 self._state_dir.save_backup(state)
@@ -296,12 +303,15 @@ class Member:
             managers = manager_addresses(options.remote_addrs)
             addresses = await _resolve(options, managers[0])
             async with self._all_or_nothing():
-                joined = await join(
-                    managers,
-                    options.token,
-                    directory=self.settings.run_dir / "join",
-                    availability=options.availability,
-                )
+                if options.credentials is not None:
+                    joined = continue_as_worker(options.credentials, managers[0])
+                else:
+                    joined = await join(
+                        managers,
+                        options.token,
+                        directory=self.settings.run_dir / "join",
+                        availability=options.availability,
+                    )
                 await self._save_credentials(joined.credentials)
                 if joined.identity.role is Role.MANAGER:
                     others = [each for each in managers if each != joined.manager]

@@ -9,6 +9,7 @@ from typing import Final
 
 from agent.gossip import LAN, Timing
 from swarm.errors import InvalidArgumentError
+from swarm.identity.certs import Credentials
 from swarm.model import NodeAvailability
 
 _HOUR_NS: Final = 3600 * 1_000_000_000
@@ -46,6 +47,8 @@ class JoinOptions(AddressOptions):
 
     remote_addrs: tuple[str, ...]
     token: str = field(repr=False)
+    credentials: Credentials | None = field(default=None, repr=False)
+    """Instead of a token: this host continues as the worker that has them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,3 +108,5 @@ class InitOptions(AddressOptions):
 
     cluster: ClusterOptions
     force_new_cluster: bool = False
+    spec: bytes = field(default=b"", repr=False)
+    """Further settings: a serialized ``ClusterSpec``, in which zero values mean the default."""

@@ -82,9 +82,9 @@ class LogOpener:
 
     async def restore(self, state: SavedState) -> OpenedLog:
         """Create a log that continues a state, with this manager as the only one."""
+        identity = new_identity(state.cluster_id, state.node_id)
         if self._config.log:
-            return await self._create_etcd(new_identity(state.cluster_id), state)
-        identity = new_identity(state.cluster_id)
+            return await self._create_etcd(identity, state)
         members = RaftMembership(members={identity.raft_id: self._member(identity)})
         return self._raft(
             await asyncio.to_thread(restore_raft_state, self._directory, identity, state, members)

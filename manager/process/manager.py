@@ -213,10 +213,9 @@ class Manager:
         if self.config.mode is Mode.INIT and not len(self.store.view.clusters):
             root = new_root(utc(self.clock.wall()))
             await self._enter_swarm(identity, partial(create_swarm, root=root))
-        elif self.config.mode is Mode.RESTORE:
-            if identity.node_id not in self.store.view.nodes:
-                await self._enter_swarm(identity, enter_restored_swarm)
-            self._backup.unlink(missing_ok=True)
+        elif self.config.mode is Mode.RESTORE and self._backup.exists():
+            await self._enter_swarm(identity, enter_restored_swarm)
+            self._backup.unlink()
         certificate = OwnCertificate(
             store=self.store,
             clock=self.clock,

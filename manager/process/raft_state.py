@@ -64,10 +64,12 @@ def remove_raft_state(directory: Path) -> None:
         (directory / name).unlink(missing_ok=True)
 
 
-def new_identity(cluster_id: str = "") -> LogIdentity:
+def new_identity(cluster_id: str = "", node_id: str = "") -> LogIdentity:
     """Return the identity of the first manager of a new or an existing cluster."""
     raft_id = secrets.randbelow(2**63 - 1) + 1
-    return LogIdentity(cluster_id=cluster_id or new_id(), raft_id=raft_id, node_id=new_id())
+    return LogIdentity(
+        cluster_id=cluster_id or new_id(), raft_id=raft_id, node_id=node_id or new_id()
+    )
 
 
 def mark_unusable(directory: Path, reason: str) -> None:

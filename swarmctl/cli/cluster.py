@@ -90,6 +90,7 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
         dispatcher_heartbeat_ns=flags.pop("dispatcher_heartbeat"),
         **flags,
     )
+    request.spec.orchestration.task_history_retention_limit = request.task_history_limit  # also 0
     with spinner("Initializing the swarm"):
         answer = client.local.Init(request, timeout=JOIN_TIMEOUT)
         cluster, address = client.cluster(), _manager_address(client)
