@@ -72,6 +72,9 @@ class Dataplane:
         settings: of the node.
         gone: called in the event loop with the ids of endpoints whose containers have ended without being
             detached. They are already forgotten.
+
+    Attributes:
+        problem: why no network can work on this node, with the remedy; empty if nothing is wrong.
     """
 
     def __init__(
@@ -90,6 +93,7 @@ class Dataplane:
         self._next_probe: dict[IPAddress, float] = {}
         self._unanswered: Counter[IPAddress] = Counter()  # probes since the last answer
         self._destroying = False
+        self.problem = ""
 
     # --- life cycle --------------------------------------------------------------------------
 
@@ -222,7 +226,7 @@ class Dataplane:
         )
 
     async def settle(self, endpoint: LocalEndpoint) -> None:
-        """Configure an interface that an engine has moved into its container.
+        """Configure an interface that an engine has moved into its container, and add outbound access.
 
         Raises:
             NotFoundError: the endpoint or its namespace does not exist.
@@ -330,7 +334,17 @@ class Dataplane:
         steps.append(await self._check(Reconciler.check_host))
         result = _combined(steps)
         self._report(result)
+        await self._update_problem()
         return result
+
+    async def _update_problem(self) -> None:
+        try:
+            problem = await self._call(Reconciler.problem)
+        except SwarmError as error:
+            problem = f"cannot read the host's network configuration: {error}"
+        if problem and problem != self.problem:
+            log.error("dataplane.broken", reason=problem)
+        self.problem = problem
 
     async def _check(self, method: Callable[..., CheckResult], *args: object) -> CheckResult:
         """Run one step of a check; a failure does not prevent the others."""
@@ -389,7 +403,7 @@ class Dataplane:
         vteps = [vtep for vtep in vteps if vtep != self._settings.vtep]
         prober = await self._open_prober(vteps)
         if prober is None:
-            raise PreconditionError(f"no interface has the tunnel address {self._settings.vtep}")
+            raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
         start = time.monotonic()
         results = await _measure(prober, vteps)
         trace = drops.Trace()

@@ -60,7 +60,8 @@ class Encryption:
         if not vnis:
             return {}
         port, version = self._settings.port, self._settings.vtep.version
-        found = keyed(firewall.ipsec_tables(port, self._underlay))
+        translated = self._settings.behind_nat and version == 4
+        found = keyed(firewall.ipsec_tables(port, self._underlay, translated=translated))
         for vni in vnis:
             found |= keyed(firewall.encrypted_vni(vni))
         found |= keyed([ipsec_keys.block_policy(port, version)])
@@ -85,10 +86,10 @@ class Encryption:
         if self._keyring is None:
             return ()
         if peer not in self._peer_objects:
-            local, port = self._settings.vtep, self._settings.port
+            local, public, port = self._settings.source, self._settings.vtep, self._settings.port
             self._peer_objects[peer] = (
-                *ipsec_keys.associations(local, peer, self._keyring),
-                *ipsec_keys.encrypt_policy(local, peer, port, self._keyring),
+                *ipsec_keys.associations(local, peer, self._keyring, public),
+                *ipsec_keys.encrypt_policy(local, peer, port, self._keyring, public),
             )
         return self._peer_objects[peer]
 

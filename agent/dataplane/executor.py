@@ -122,6 +122,7 @@ def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool 
                     mac=device.mac,
                     group=DEVICE_GROUP,
                     dont_fragment=dont_fragment,
+                    checksum=device.checksum,
                 )
             )
     except NetlinkError as error:

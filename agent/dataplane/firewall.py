@@ -247,7 +247,9 @@ def closed_versions(chains: Collection[str]) -> frozenset[int]:
 # --- encrypted networks ----------------------------------------------------------------------
 
 
-def ipsec_tables(port: int, underlay: tuple[int, str] | None) -> Iterator[Table]:
+def ipsec_tables(
+    port: int, underlay: tuple[int, str] | None, *, translated: bool = False
+) -> Iterator[Table]:
     """Yield the tables that drop VXLAN packets of encrypted networks outside IPsec.
 
     The VNI is in the 24 bits at byte 12 after the start of the UDP header. There are two tables, so that
@@ -256,11 +258,14 @@ def ipsec_tables(port: int, underlay: tuple[int, str] | None) -> Iterator[Table]
     Args:
         port: of VXLAN.
         underlay: index and name of the device that the tunnels use.
+        translated: this node is behind IPv4 NAT, which cannot correct an encrypted UDP checksum. It is cleared:
+            ESP has already authenticated the packet.
     """
     vxlan, sets = f"udp dport {port} @th,96,24 @vnis", {"vnis": "typeof @th,96,24"}
     received = (
         f"{vxlan} meta ipsec missing counter drop",
         f"{vxlan} ipsec in reqid != {IPSEC_REQID} counter drop",
+        *([f"{vxlan} udp checksum set 0"] if translated else []),
     )
     chains = {
         "input": Chain("input priority -300", received),

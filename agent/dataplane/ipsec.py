@@ -63,7 +63,7 @@ def apply(settings: DataplaneSettings, operations: Sequence[Operation]) -> None:
         for creates, group in itertools.groupby(operations, key=_creates_association):
             batch = list(group)
             if creates:
-                _create_associations(netlink, settings.vtep, batch)
+                _create_associations(netlink, settings.source, batch)
             else:
                 _request(netlink, batch, list(map(_message, batch)))
 

@@ -116,16 +116,20 @@ class IpsecKeyring:
 
 
 def associations(
-    local: IPAddress, remote: IPAddress, ring: IpsecKeyring
+    local: IPAddress, remote: IPAddress, ring: IpsecKeyring, public: IPAddress | None = None
 ) -> Iterator[SecurityAssociation]:
-    """Yield the associations between this node and another one."""
+    """Yield the associations between this node and another one.
+
+    Behind 1:1 NAT, packets have the ``local`` address, but both nodes derive SPIs from the ``public`` one.
+    """
+    public = public or local
     for key in ring.decrypting:
-        numbers = {spi(remote, local, key.tag), spi(remote, local, key.tag, short=True)}
+        numbers = {spi(remote, public, key.tag), spi(remote, public, key.tag, short=True)}
         for number in sorted(numbers):
             yield _association(remote, local, key, number, outbound=False)
     encrypting = [] if ring.encrypting is None else [ring.encrypting]
     for key in encrypting + [key for key, _ in ring.former]:
-        yield _association(local, remote, key, spi(local, remote, key.tag), outbound=True)
+        yield _association(local, remote, key, spi(public, remote, key.tag), outbound=True)
 
 
 def _association(
@@ -141,11 +145,15 @@ def _association(
 
 
 def encrypt_policy(
-    local: IPAddress, remote: IPAddress, port: int, ring: IpsecKeyring
+    local: IPAddress,
+    remote: IPAddress,
+    port: int,
+    ring: IpsecKeyring,
+    public: IPAddress | None = None,
 ) -> Iterator[IpsecPolicy]:
     """Yield the policy that encrypts packets to another node; none without a key."""
     if ring.encrypting is not None:
-        number = spi(local, remote, ring.encrypting.tag)
+        number = spi(public or local, remote, ring.encrypting.tag)
         yield IpsecPolicy(local=local, remote=remote, port=port, version=local.version, spi=number)
 
 

@@ -102,7 +102,7 @@ class Kernel:
     def observe(self, scope: str, wanted: ScopeState) -> dict[Key, KernelObject]:
         """Return our objects in a scope; some kinds only if ``wanted`` has them."""
         with self._inside(scope):
-            return observer.observe(scope, wanted, self._nft(scope), self._settings.vtep)
+            return observer.observe(scope, wanted, self._nft(scope), self._settings.source)
 
     def observe_containers(self, router: str, wanted: ScopeState) -> dict[Key, KernelObject]:
         """Return the wanted container interfaces as they are."""
@@ -170,7 +170,7 @@ class Kernel:
             links = {link.index: link for link in netlink.links()}
             addresses = netlink.addresses()
         matching = (
-            links.get(index) for index, address in addresses if address.ip == self._settings.vtep
+            links.get(index) for index, address in addresses if address.ip == self._settings.source
         )
         return next(matching, None)
 

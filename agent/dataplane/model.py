@@ -218,8 +218,9 @@ class DataplaneSettings:
     """Settings of a node's data plane.
 
     Attributes:
-        vtep: this node's tunnel address: the source of all VXLAN packets, and what other nodes are told. Docker's
-            engines drop packets from any other source.
+        vtep: this node's tunnel address: what other nodes are told, and the source with which VXLAN packets arrive
+            there. Docker's engines drop packets from any other source.
+        local: the address on this host's interface, if 1:1 NAT translates it to ``vtep``.
         port: UDP port of VXLAN in this cluster.
         run_dir: directory for the routers' namespaces.
         check_interval: seconds between two comparisons of the kernel with the wanted state. Each takes about
@@ -232,6 +233,7 @@ class DataplaneSettings:
 
     vtep: IPAddress
     run_dir: Path
+    local: IPAddress | None = None
     port: int = 4789
     check_interval: float = 30.0
     raise_limits: bool = True
@@ -239,6 +241,10 @@ class DataplaneSettings:
     outbound_pool6: IPv6Network = field(default=IPv6Network("fd6f:7673:7761:726d::/64"))
 
     def __post_init__(self) -> None:
+        _require(
+            self.source.version == self.vtep.version,
+            f"{self.local} and {self.vtep} are not of the same IP version",
+        )
         _require(0 < self.port < 65536, f"{self.port} is not a UDP port")
         _require(self.check_interval > 0, "check_interval must be above 0 seconds")
         _require(self.outbound_pool.prefixlen <= 24, "outbound_pool must be at least a /24")
@@ -246,6 +252,15 @@ class DataplaneSettings:
             self.outbound_pool6.num_addresses >= self.outbound_pool.num_addresses,
             "outbound_pool6 must have as many addresses as outbound_pool",
         )
+
+    @property
+    def source(self) -> IPAddress:
+        """The address with which VXLAN packets leave this host."""
+        return self.local or self.vtep
+
+    @property
+    def behind_nat(self) -> bool:
+        return self.source != self.vtep
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

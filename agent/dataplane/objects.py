@@ -76,6 +76,7 @@ class VxlanDevice(KernelObject):
 
     Attributes:
         source_ports: first and last UDP source port; IPsec recognises encrypted networks by it.
+        checksum: whether packets have a UDP checksum. NAT cannot correct one that is encrypted.
     """
 
     ifname: str
@@ -85,6 +86,7 @@ class VxlanDevice(KernelObject):
     mac: str
     mtu: int
     source_ports: tuple[int, int]
+    checksum: bool = field(default=True, compare=False)  # changes only with `local` or `mac`
     order: ClassVar[int] = 2
 
     @classmethod
@@ -96,10 +98,11 @@ class VxlanDevice(KernelObject):
             ifname=names.vxlan_name(vni),
             vni=vni,
             port=settings.port,
-            local=settings.vtep,
+            local=settings.source,
             mac=names.vxlan_mac(settings.vtep, vni),
             mtu=mtu,
             source_ports=names.ENCRYPTED_SOURCE_PORTS if encrypted else names.PLAIN_SOURCE_PORTS,
+            checksum=not (encrypted and settings.behind_nat),
         )
 
     @property

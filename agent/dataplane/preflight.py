@@ -67,7 +67,7 @@ def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[Pre
     if underlay is None:
         yield _finding(
             "vtep",
-            f"no interface has the tunnel address {settings.vtep}: give --data-path-addr an address of this host",
+            f"no interface has the tunnel address {settings.source}: give --data-path-addr an address of this host",
             warning=True,
         )
     else:

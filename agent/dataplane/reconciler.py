@@ -77,11 +77,21 @@ class Reconciler:
         self._underlay = Underlay(settings, kernel)
         self._senders = Senders(settings, self._runner)
         self._examined: tuple[IPAddress, ...] = ()
+        self._tunnel_problem = ""
 
     # --- questions ---------------------------------------------------------------------------
 
     def preflight(self) -> tuple[PreflightFinding, ...]:
         return preflight.run(self._settings, self._kernel)
+
+    def problem(self) -> str:
+        """Return why no network can work; empty if nothing is wrong."""
+        device, address = self._kernel.underlay(), self._settings.source
+        if device is None:
+            return f"no interface has the data path address {address}: restore it, or choose another one"
+        if not device.up:
+            return f"interface {device.name}, which carries the data path, is down: run 'ip link set {device.name} up'"
+        return self._tunnel_problem
 
     def network_ids(self) -> tuple[str, ...]:
         return tuple(self._networks)
@@ -361,13 +371,16 @@ class Reconciler:
             network.remove_endpoint(endpoint.id)
             raise
         if _needs_outbound_access(network, endpoint):
-            if not self._outbound.endpoints:
-                self._outbound.mtu = self._underlay.device_mtu()
             try:
-                self._outbound.attach(endpoint)
+                self._attach_outbound(endpoint)
             except SwarmError as error:
                 self._runner.undo(error, lambda: self.detach(endpoint.id))
                 raise
+
+    def _attach_outbound(self, endpoint: LocalEndpoint) -> None:
+        if not self._outbound.endpoints:
+            self._outbound.mtu = self._underlay.device_mtu()
+        self._outbound.attach(endpoint)
 
     def detach(self, endpoint_id: str) -> None:
         network = self._network_of(endpoint_id)
@@ -390,6 +403,10 @@ class Reconciler:
         old, new = (keyed(network.endpoint_objects(each)) for each in (before, endpoint))
         try:
             self._runner.change(names.router_name(endpoint.network_id), old, new)
+            if _needs_outbound_access(network, endpoint) and not self._outbound.addresses(
+                endpoint.id
+            ):
+                self._attach_outbound(endpoint)
         except SwarmError:
             network.endpoints[endpoint.id] = before
             raise
@@ -417,6 +434,10 @@ class Reconciler:
                 self._outbound.forget(endpoint_id)
         self._outbound.mtu = self._underlay.device_mtu()
         tunnel, failures = self._repair_senders()
+        self._tunnel_problem = "".join(
+            f"cannot restore the nftables table {names.TUNNEL_TABLE} ({text}): check the host's firewall"
+            for text in failures[:1]
+        )
         outbound, more_failures = self._outbound.repair()
         forwarding, last_failures = self._forwarding.repair()
         return CheckResult(

@@ -63,7 +63,7 @@ _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_LINKINFO
 _IFLA_IFALIAS, _IFLA_STATS64, _IFLA_AF_SPEC, _IFLA_GROUP, _IFLA_NET_NS_FD = 20, 23, 26, 27, 28
 _IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS = 29, 8
 _IFLA_INFO_KIND, _IFLA_INFO_DATA, _VETH_INFO_PEER = 1, 2, 1
-_IFLA_VXLAN_ID, _IFLA_VXLAN_LOCAL, _IFLA_VXLAN_LEARNING = 1, 4, 7
+_IFLA_VXLAN_ID, _IFLA_VXLAN_LOCAL, _IFLA_VXLAN_LEARNING, _IFLA_VXLAN_UDP_CSUM = 1, 4, 7, 18
 _IFLA_VXLAN_PORT_RANGE, _IFLA_VXLAN_PORT, _IFLA_VXLAN_LOCAL6, _IFLA_VXLAN_DF = 10, 15, 17, 29
 _IFLA_BR_MCAST_SNOOPING: Final = 23
 _IFLA_INET6_CONF, _DEVCONF_DISABLE_IPV6, _IFLA_INET6_ADDR_GEN_MODE = 2, 26, 8
@@ -129,10 +129,12 @@ def create_vxlan(
     mac: str,
     group: int,
     dont_fragment: bool = False,
+    checksum: bool = True,
 ) -> Message:
     """Create a VXLAN device in the namespace of a descriptor; its UDP socket stays in this one.
 
     With ``dont_fragment``, routers drop packets that are too large for them instead of fragmenting them.
+    Without ``checksum``, IPv4 packets have no UDP checksum.
     """
     data = [
         attribute(_IFLA_VXLAN_ID, vni),
@@ -143,6 +145,8 @@ def create_vxlan(
     ]
     if dont_fragment:
         data.append(attribute(_IFLA_VXLAN_DF, b"\1"))
+    if not checksum:
+        data.append(attribute(_IFLA_VXLAN_UDP_CSUM, b"\0"))
     return _create("vxlan", name, *data, mtu=mtu, mac=mac, group=group, netns=netns)
 
 

@@ -127,7 +127,7 @@ class FakeKernel:
 
     def underlay(self) -> Any:
         index, name = self.device
-        return self.mtu and SimpleNamespace(index=index, name=name, mtu=self.mtu)
+        return self.mtu and SimpleNamespace(index=index, name=name, mtu=self.mtu, up=True)
 
     def check_encryption_support(self) -> None:
         self.support_checks += 1
