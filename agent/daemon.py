@@ -6,7 +6,6 @@ Containers, networks and their traffic go on without it.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import fcntl
@@ -21,26 +20,28 @@ from pathlib import Path
 import structlog
 import uvloop
 
+from agent import config
 from agent.api.containers import Containers
 from agent.api.docker import DockerSocket
 from agent.api.proxy import ManagerProxy
+from agent.api.redirect import Redirect
 from agent.api.server import ApiServer
 from agent.api.service import LocalService
 from agent.diagnostics.answers import Answers
 from agent.diagnostics.listener import QuestionListener
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
-from agent.engines.detect import SOCKETS
+from agent.engines.detect import DOCKER, SOCKETS
 from agent.gossip import LAN, LOCAL
 from agent.member.member import Member
 from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
-from swarm.contract import DAEMON_SOCKET, RUN_DIR, SOCKET_GROUP, STATE_DIR
+from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
 from swarm.files import private_directory
 from swarm.footprint import imported
 from swarm.linux.descriptors import allow_many
-from swarm.log import LEVELS, configure
+from swarm.log import configure
 from swarm.net.sockets import split_target
 from swarm.notify import Notifier
 from swarm.release import version
@@ -50,7 +51,15 @@ log = structlog.get_logger(component="daemon")
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the daemon until SIGTERM or SIGINT; return the exit code."""
-    options = _parser().parse_args(arguments)
+    flags = config.parse_flags(arguments)
+    try:
+        options = config.load(flags)
+    except SwarmError as invalid:
+        print(f"swarm daemon: {invalid}", file=sys.stderr)  # noqa: T201
+        return 1
+    if flags.validate:
+        print("The configuration is valid.")  # noqa: T201
+        return 0
     configure(level=options.log_level)
     imported()
     try:
@@ -71,13 +80,15 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 async def serve(
-    options: argparse.Namespace, withdrawal: asyncio.Event, stop: Callable[[], None]
+    options: config.Options, withdrawal: asyncio.Event, stop: Callable[[], None]
 ) -> None:
     """Run every part until cancelled or until one fails, which raises its error in an exception group.
 
     ``withdrawal`` removes the containers and the networks from this host, and then calls ``stop``.
     """
     run_dir, state_dir = options.run_dir.absolute(), options.state_dir.absolute()
+    redirect = Redirect(options.engine or DOCKER, run_dir / DOCKER_SOCKET)
+    engine = redirect.engine if options.replace_docker_socket else options.engine
     dns = DnsService(NameTable(), rng=random.SystemRandom())
     runtime = Runtime(run_dir, shared=tuple(map(str, options.share)))
     member = Member(
@@ -87,7 +98,7 @@ async def serve(
             hostname=options.hostname or socket.gethostname(),
             log_level=options.log_level,
             timing=LOCAL if options.gossip_timing == "local" else LAN,
-            engine=options.engine,
+            engine=engine,
         ),
         dns=dns,
         runtime=runtime,
@@ -102,7 +113,7 @@ async def serve(
     docker = DockerSocket(
         run_dir,
         api.path,
-        SOCKETS if options.engine is None else (options.engine,),
+        SOCKETS if engine is None else (engine,),
         log_level=options.log_level,
         group=options.socket_group,
         remote=split_target(options.api_addr) if options.api_addr else None,
@@ -115,7 +126,22 @@ async def serve(
         host, port = split_target(options.metrics_addr)
         metrics = Metrics(member, host, port)
     await runtime.recover()
-    async with asyncio.TaskGroup() as group:
+    async with contextlib.AsyncExitStack() as stack:
+        # Before anything can start a container that mounts one of the sockets.
+        is_listening = docker.open()
+        stack.callback(lambda: docker.close(keep=not withdrawal.is_set()))
+        stack.callback(lambda: redirect.undo() if withdrawal.is_set() else None)
+        group = await stack.enter_async_context(asyncio.TaskGroup())
+        if options.replace_docker_socket:
+            if not is_listening:
+                redirect.undo()
+                raise HostError(
+                    f"cannot replace Docker's socket, because {run_dir / DOCKER_SOCKET} is unusable"
+                )
+            redirect.apply()
+            group.create_task(redirect.run())
+        else:
+            redirect.undo()
         group.create_task(dns.run())
         group.create_task(member.run())
         await member.ready.wait()
@@ -149,7 +175,7 @@ async def _withdraw(
     stop()
 
 
-async def _until_signalled(options: argparse.Namespace) -> None:
+async def _until_signalled(options: config.Options) -> None:
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     assert task is not None  # noqa: S101  # for mypy
@@ -200,20 +226,3 @@ def _locked(run_dir: Path) -> Iterator[None]:
         yield
     finally:
         os.close(fd)
-
-
-def _parser() -> argparse.ArgumentParser:
-    """Parse the options of ``python -m agent``; ``swarm daemon --help`` explains them."""
-    parser = argparse.ArgumentParser(prog="python -m agent", description="Run a swarm node.")
-    parser.add_argument("--state-dir", type=Path, default=STATE_DIR)
-    parser.add_argument("--run-dir", type=Path, default=RUN_DIR)
-    parser.add_argument("--socket-group", default=SOCKET_GROUP)
-    parser.add_argument("--hostname", default="")
-    parser.add_argument("--gossip-timing", choices=("lan", "local"), default="lan")
-    parser.add_argument("--metrics-addr", default="")
-    parser.add_argument("--api-addr", default="")
-    parser.add_argument("--api-name", action="append", default=[])
-    parser.add_argument("--share", type=Path, action="append", default=[])
-    parser.add_argument("--engine", type=Path)
-    parser.add_argument("--log-level", choices=LEVELS, default="info")
-    return parser

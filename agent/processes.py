@@ -56,6 +56,15 @@ async def adopt(pid_path: Path) -> Process | None:
     return Process(pid=pid, fd=fd, child=None)
 
 
+async def stop(pid_path: Path) -> None:
+    """Stop the process that an earlier agent started, if it still runs."""
+    if (process := await adopt(pid_path)) is not None:
+        try:
+            await _stop(process.fd)
+        finally:
+            os.close(process.fd)
+
+
 def start(
     command: Sequence[str],
     pid_path: Path,

@@ -1,7 +1,8 @@
 """The socket ``docker.sock``, and the API process behind it (:mod:`swarmctl.engineapi`).
 
 The process starts when the first client connects, and ends after a while without clients, so that hosts where nobody
-uses ``docker`` do not pay for it. Clients wait in the socket's queue while it starts.
+uses ``docker`` do not pay for it. Clients wait in the socket's queue while it starts. The socket itself outlives the
+daemon (:mod:`agent.api.keeper`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Final
 import structlog
 
 from agent import processes
+from agent.api.keeper import Keeper, take_over
 from swarm.backoff import Backoff
 from swarm.contract import DOCKER_SOCKET, SOCKET_GROUP
 from swarm.errors import HostError
@@ -37,7 +39,7 @@ log = structlog.get_logger(component="api")
 
 
 class DockerSocket:
-    """Serves ``docker.sock`` in the run directory while ``run()`` runs.
+    """Serves ``docker.sock`` in the run directory: call ``open()``, ``run()`` and ``close()``.
 
     Args:
         run_dir: for the socket and the pid file.
@@ -47,7 +49,7 @@ class DockerSocket:
         group: may use the socket, too. It is the group of the daemon's own socket, so that the ``swarm`` command can use
             both.
         remote: address for clients with a certificate on other hosts; None for none.
-        names: under which they reach this host, besides its own.
+        names: additional names for the certificate that these clients check.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class DockerSocket:
         self._path = run_dir / DOCKER_SOCKET
         self._group = group
         self._remote = remote
+        self._open: tuple[socket.socket, Keeper] | None = None
         self._pid_path = run_dir / "engineapi.pid"
         self._command = [
             *(sys.executable, "-P", "-m", "swarmctl.engineapi", "--daemon", str(daemon)),
@@ -72,48 +75,87 @@ class DockerSocket:
             *("--log-level", log_level),
         ]
 
-    async def run(self) -> None:
-        """Start the process for clients until cancelled, then stop it. Without it, the daemon goes on."""
+    def open(self) -> bool:
+        """Listen, on the socket of the previous daemon if possible. Clients wait until :meth:`run`.
+
+        Returns whether it worked. A failure is only logged, because the daemon works without this socket.
+        """
         try:
-            await self._run()
+            with take_over(self._path) as inherited:
+                listener = inherited or self._listen()
+                self._permit()
+                self._command += ["--listen-fd", str(listener.fileno())]
+                self._open = listener, Keeper(listener, self._path, self._command)
         except HostError as error:
             log.warning("engineapi.unavailable", reason=str(error))
+        return self._open is not None
 
-    async def _run(self) -> None:
-        process = await processes.adopt(self._pid_path)
-        if process is not None:  # it listens on the socket that an earlier agent made
-            await processes.wait(process, self._pid_path)
+    def close(self, *, keep: bool) -> None:
+        """Stop listening. With ``keep``, the socket stays for the next daemon."""
+        if self._open is None:
+            return
+        (listener, keeper), self._open = self._open, None
+        if keep:
+            keeper.leave()
+        else:
+            keeper.stop()
+            self._path.unlink(missing_ok=True)
+        listener.close()
+
+    async def run(self) -> None:
+        """Start the process for clients until cancelled, then stop it."""
+        # One that outlived a crash has the options of that daemon.
+        await processes.stop(self._pid_path)
+        if self._open is None:
+            return
+        listener, keeper = self._open
         with contextlib.ExitStack() as stack:
-            listener = stack.enter_context(contextlib.closing(self._listen()))
-            stack.callback(self._path.unlink, missing_ok=True)
-            descriptors = [listener.fileno()]
-            command = [*self._command, "--listen-fd", str(listener.fileno())]
+            descriptors, command = [listener.fileno()], [*self._command]
             if self._remote is not None:
-                (remote,) = listen_tcp(*self._remote)
-                stack.callback(remote.close)
-                descriptors.append(remote.fileno())
-                command += ["--tls-fd", str(remote.fileno())]
-            backoff = Backoff(RESTART_PAUSE, MAX_RESTART_PAUSE)
-            while True:
-                await processes.readable(*descriptors)
+                try:
+                    (remote,) = listen_tcp(*self._remote)
+                except HostError as error:
+                    log.warning("engineapi.remote.unavailable", reason=str(error))
+                else:
+                    stack.callback(remote.close)
+                    descriptors.append(remote.fileno())
+                    command += ["--tls-fd", str(remote.fileno())]
+            async with asyncio.TaskGroup() as group:
+                group.create_task(keeper.run())
+                await self._serve(command, descriptors)
+
+    async def _serve(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
+        backoff = Backoff(RESTART_PAUSE, MAX_RESTART_PAUSE)
+        while True:
+            await processes.readable(*descriptors)
+            try:
                 process = processes.start(command, self._pid_path, descriptors=descriptors)
-                if not await processes.wait(process, self._pid_path):
+            except HostError as error:
+                reason = str(error)
+            else:
+                if not (code := await processes.wait(process, self._pid_path)):
                     backoff.reset()
                     continue
-                log.warning("engineapi.failed", retry_in=backoff.pause)
-                await asyncio.sleep(backoff.failed())
+                reason = f"exit code {code}"
+            log.warning("engineapi.failed", reason=reason, retry_in=backoff.pause)
+            await asyncio.sleep(backoff.failed())
 
     def _listen(self) -> socket.socket:
+        with contextlib.suppress(OSError):
+            self._path.rmdir()  # Docker creates a directory for a mount whose source is missing
         before = os.umask(0o117)  # other users must not be able to connect at any moment
         try:
-            listener = listen_unix(self._path)
+            return listen_unix(self._path)
         finally:
             os.umask(before)
+
+    def _permit(self) -> None:
         with contextlib.suppress(KeyError, PermissionError):
             os.chown(self._path, -1, grp.getgrnam(GROUP).gr_gid)
+        with contextlib.suppress(OSError):  # the previous daemon may have had another group
+            os.removexattr(self._path, _ACL)
         with contextlib.suppress(KeyError, OSError):  # no such group, or no such lists here
             os.setxattr(self._path, _ACL, _access_list(grp.getgrnam(self._group).gr_gid))
-        return listener
 
 
 def _access_list(group: int) -> bytes:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarm.contract import DOCKER_SOCKET, SWARM_HOST, SWARM_LAB
+from swarm.contract import DOCKER_SOCKET, SWARM_CONFIG, SWARM_HOST, SWARM_LAB
 from swarm.errors import DeadlineError, HostError
 from swarmctl.lab.state import LabState, with_port
 
@@ -43,6 +43,7 @@ def environment(lab: LabState, host: str) -> dict[str, str]:
         HOST_VARIABLE: f"{lab.name}/{host}",
         SWARM_HOST: lab.socket(host),
         "DOCKER_HOST": f"unix://{docker}",
+        SWARM_CONFIG: str(lab.config(host)),
         SWARM_LAB: lab.name,
         "PATH": path,
         **(podman_files if podman.is_dir() else {}),

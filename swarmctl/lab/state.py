@@ -119,6 +119,10 @@ class LabState:
     def state_dir(self, host: str) -> Path:
         return self.state_root / host / "state"
 
+    def config(self, host: str) -> Path:
+        """Return the ``daemon.toml`` of a host, which need not exist."""
+        return self.state_root / host / "daemon.toml"
+
     def log(self, host: str) -> Path:
         return self.state_root / host / "daemon.log"
 

@@ -1,4 +1,4 @@
-"""The API process starts for its first client."""
+"""The Docker API's socket: the process behind it, and its life from one daemon to the next."""
 
 from __future__ import annotations
 
@@ -6,7 +6,11 @@ import asyncio
 import contextlib
 import grp
 import os
+import signal
+import socket
 import stat
+import subprocess
+import sys
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -14,38 +18,133 @@ from pathlib import Path
 import pytest
 
 from agent.api.docker import DockerSocket
+from agent.api.redirect import Redirect
 from swarm.contract import DOCKER_SOCKET
+from swarmctl.lab.processes import start_time, wait_until
 
 pytestmark = pytest.mark.slow
 
+REQUEST = b"GET /v9.9/info HTTP/1.1\r\nHost: x\r\n\r\n"
+DAEMON = """
+import asyncio, pathlib, sys
+from agent.api.docker import DockerSocket
+folder = pathlib.Path(sys.argv[1])
+api = DockerSocket(folder, folder / "swarm.sock", [], log_level="error")
+api.open()
+print(flush=True)
+asyncio.run(api.run())
+"""
+
 
 @contextlib.asynccontextmanager
-async def running(socket: DockerSocket) -> AsyncIterator[None]:
-    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-        task = group.create_task(socket.run())
-        yield
-        task.cancel()
+async def running(api: DockerSocket) -> AsyncIterator[None]:
+    api.open()
+    try:
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+            task = group.create_task(api.run())
+            yield
+            task.cancel()
+    finally:
+        api.close(keep=False)
+
+
+async def status_line(path: Path) -> bytes:
+    reader, writer = await asyncio.open_unix_connection(path)
+    with contextlib.closing(writer):
+        writer.write(REQUEST)
+        return await reader.readline()
 
 
 async def test_the_first_client_starts_the_process(tmp_path: Path) -> None:
-    socket = DockerSocket(tmp_path, tmp_path / "swarm.sock", [], log_level="info")
     path = tmp_path / DOCKER_SOCKET
-    async with running(socket):
-        while not path.exists():  # noqa: ASYNC110  # nothing tells
-            await asyncio.sleep(0)
+    path.mkdir()  # as Docker does for a container that mounts it too early
+    async with running(DockerSocket(tmp_path, tmp_path / "swarm.sock", [], log_level="info")):
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
         assert not (tmp_path / "engineapi.pid").exists()
-        reader, writer = await asyncio.open_unix_connection(path)
-        writer.write(b"GET /v9.9/info HTTP/1.1\r\nHost: x\r\n\r\n")
-        assert (await reader.readline()).startswith(b"HTTP/1.1 400")
-        writer.close()
+        assert (await status_line(path)).startswith(b"HTTP/1.1 400")
         assert (tmp_path / "engineapi.pid").exists()
     assert not path.exists()
 
 
 async def test_the_daemon_goes_on_without_a_socket(tmp_path: Path) -> None:
     folder = tmp_path / ("x" * 100)
-    await DockerSocket(folder, folder / "swarm.sock", [], log_level="info").run()
+    api = DockerSocket(folder, folder / "swarm.sock", [], log_level="info")
+    assert not api.open()
+    await api.run()
+
+
+@contextlib.contextmanager
+def daemon(folder: Path):
+    """Run a process that serves the socket, and kill it at the end."""
+    with subprocess.Popen([sys.executable, "-c", DAEMON, folder], stdout=subprocess.PIPE) as child:
+        try:
+            child.stdout.readline()
+            yield child
+        finally:
+            child.kill()
+
+
+def keepers(child: subprocess.Popen) -> list[int]:
+    return [
+        int(pid) for pid in Path(f"/proc/{child.pid}/task/{child.pid}/children").read_text().split()
+    ]
+
+
+async def test_the_socket_outlives_daemons_and_keepers(tmp_path: Path) -> None:
+    path, mounted = tmp_path / DOCKER_SOCKET, tmp_path / "mounted"
+    with daemon(tmp_path) as first:
+        mounted.hardlink_to(path)  # holds on to the inode, as a bind mount does
+        assert stat.S_IMODE((tmp_path / "keeper.sock").stat().st_mode) == 0o600
+        (killed,) = keepers(first)
+        control = (tmp_path / "keeper.sock").stat().st_ino
+        os.kill(killed, signal.SIGKILL)
+        wait_until(
+            lambda: (tmp_path / "keeper.sock").stat().st_ino != control,
+            seconds=30,
+            what="no new keeper",
+        )
+        (keeper,) = keepers(first)
+    with socket.socket(socket.AF_UNIX) as early:
+        early.connect(str(mounted))
+        early.sendall(REQUEST)
+        async with running(DockerSocket(tmp_path, tmp_path / "swarm.sock", [], log_level="info")):
+            assert (await asyncio.to_thread(early.recv, 12)) == b"HTTP/1.1 400"
+            assert (await status_line(mounted)).startswith(b"HTTP/1.1 400")
+            wait_until(lambda: not start_time(keeper), seconds=30, what="the old keeper stays")
+
+
+def test_the_keeper_ends_with_the_sockets_file(tmp_path: Path) -> None:
+    with daemon(tmp_path) as child:
+        (keeper,) = keepers(child)
+    (tmp_path / DOCKER_SOCKET).unlink()
+    wait_until(lambda: not start_time(keeper), seconds=30, what="the keeper stays")
+
+
+def listener(path: Path) -> socket.socket:
+    path.unlink(missing_ok=True)
+    server = socket.socket(socket.AF_UNIX)
+    server.bind(str(path))
+    return server
+
+
+def test_the_engines_path_is_redirected_and_given_back(tmp_path: Path) -> None:
+    usual, ours = tmp_path / "docker.sock", tmp_path / "swarm" / "docker.sock"
+    ours.parent.mkdir()
+    redirect = Redirect(usual, ours)
+    redirect.apply()
+    assert not os.path.lexists(usual), "there is no engine yet"
+    with listener(ours):
+        for _ in ("start", "restart"):
+            with listener(usual):
+                engine = usual.stat().st_ino
+                redirect.apply()
+                redirect.apply()
+                assert usual.readlink() == Path("swarm/docker.sock")
+                assert (tmp_path / "docker-engine.sock").stat().st_ino == engine
+        redirect.undo()
+        redirect.undo()
+    assert usual.lstat().st_ino == engine
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["docker.sock", "swarm"]
 
 
 async def test_the_group_of_the_daemons_socket_may_use_it_too() -> None:
@@ -55,12 +154,8 @@ async def test_the_group_of_the_daemons_socket_may_use_it_too() -> None:
         folder = Path(name)
         os.chmod(folder, 0o711)  # noqa: PTH101  # in memory
         group = grp.getgrgid(1)
-        socket = DockerSocket(
-            folder, folder / "swarm.sock", [], log_level="info", group=group.gr_name
-        )
-        async with running(socket):
-            while not (folder / DOCKER_SOCKET).exists():  # noqa: ASYNC110  # nothing tells
-                await asyncio.sleep(0)
+        api = DockerSocket(folder, folder / "swarm.sock", [], log_level="info", group=group.gr_name)
+        async with running(api):
             for gid, code in ((group.gr_gid, 0), (2, 1)):
                 process = await asyncio.create_subprocess_exec(
                     *("/usr/bin/python3", "-c", connect, str(folder / DOCKER_SOCKET)),

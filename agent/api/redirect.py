@@ -1,0 +1,84 @@
+"""Makes the engine's usual socket path lead to our API (``replace-docker-socket``).
+
+Unix sockets are found by inode, so the engine keeps serving under a second name, without a restart or any change to
+its configuration. Its usual name becomes a symbolic link.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+POLL_SECONDS: Final = 0.2
+"""Less than a starting engine takes from creating its socket to starting containers that mount it."""
+
+log = structlog.get_logger(component="api")
+
+
+class Redirect:
+    """Redirects ``usual``, the engine's socket, to ``ours``.
+
+    Attributes:
+        engine: where the engine is reached meanwhile, such as ``/run/docker-engine.sock``.
+    """
+
+    def __init__(self, usual: Path, ours: Path) -> None:
+        self._usual = usual
+        self.engine = usual.with_stem(f"{usual.stem}-engine")
+        # Relative, so that it also works in containers that mount all of /run.
+        self._target = os.path.relpath(ours.parent.resolve() / ours.name, usual.parent.resolve())
+        self._problem = ""
+
+    def apply(self) -> None:
+        """Redirect the usual path if the engine has it; a failure is logged."""
+        try:
+            if not os.path.lexists(self._usual) or self._is_applied():
+                return
+            if stat.S_ISDIR(self._usual.lstat().st_mode):
+                return  # the engine cannot have started
+            staged = self._usual.with_name(f".{self._usual.name}.new")
+            # The usual path works at every moment. If it is a link to the engine, that link is kept.
+            staged.unlink(missing_ok=True)
+            os.link(self._usual, staged, follow_symlinks=False)
+            staged.replace(self.engine)
+            staged.unlink(missing_ok=True)  # it stays if both were the same file
+            staged.symlink_to(self._target)
+            staged.replace(self._usual)
+        except OSError as error:
+            if str(error) != self._problem:
+                log.warning("docker_socket.not_replaced", reason=str(error))
+            self._problem = str(error)
+        else:
+            log.info("docker_socket.replaced", path=str(self._usual), engine=str(self.engine))
+
+    async def run(self) -> None:
+        """Redirect the path again whenever the engine has created a new socket, until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            self.apply()
+
+    def undo(self) -> None:
+        """Give the usual path back to the engine, if it leads to us; a failure is logged."""
+        try:
+            if not self._is_applied():
+                return
+            if os.path.lexists(self.engine):
+                self.engine.replace(self._usual)
+            else:
+                self._usual.unlink()
+        except OSError as error:
+            log.warning("docker_socket.not_restored", reason=str(error))
+        else:
+            log.info("docker_socket.restored", path=str(self._usual))
+
+    def _is_applied(self) -> bool:
+        """Return whether the usual path is a link to our socket, in whatever spelling."""
+        directory = self._usual.parent
+        return self._usual.is_symlink() and (
+            os.path.realpath(self._usual) == os.path.realpath(directory / self._target)
+        )

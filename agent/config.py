@@ -1,0 +1,187 @@
+"""The daemon's options: from flags, then from ``/etc/swarm/daemon.toml``, then the defaults."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import difflib
+import json
+import os
+import re
+import tomllib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from swarm.contract import DAEMON_CONFIG, RUN_DIR, SOCKET_GROUP, STATE_DIR, SWARM_CONFIG
+from swarm.errors import InvalidArgumentError
+from swarm.log import LEVELS
+from swarm.net.sockets import split_target
+
+MAX_FILE_SIZE: Final = 1 << 20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """The options of ``swarm daemon``, whose help explains them. Flags and keys have ``-`` for ``_``."""
+
+    state_dir: Path = Path(STATE_DIR)
+    run_dir: Path = Path(RUN_DIR)
+    socket_group: str = SOCKET_GROUP
+    hostname: str = ""
+    gossip_timing: str = "lan"
+    metrics_addr: str = ""
+    api_addr: str = ""
+    api_name: tuple[str, ...] = ()
+    share: tuple[Path, ...] = ()
+    engine: Path | None = None
+    replace_docker_socket: bool = False
+    log_level: str = "info"
+
+
+_DEFAULTS: Final = {
+    each.name.replace("_", "-"): each.default for each in dataclasses.fields(Options)
+}
+KEYS: Final = tuple(_DEFAULTS)
+
+
+def _one_of(*choices: str) -> Callable[[str], str]:
+    def check(text: str) -> str:
+        if text not in choices:
+            raise InvalidArgumentError(f"{text!r} is not one of {', '.join(choices)}")
+        return text
+
+    return check
+
+
+def _address(text: str) -> str:
+    if text:
+        split_target(text)
+    return text
+
+
+def _directory(text: str) -> Path:
+    if not Path(text).is_dir():
+        raise InvalidArgumentError(f"{text} is not a directory")
+    return Path(text).resolve()
+
+
+_PATHS: Final = ("state-dir", "run-dir", "share", "engine")
+_CONVERTERS: Final[Mapping[str, Callable[[str], object]]] = {
+    "state-dir": Path,
+    "run-dir": Path,
+    "gossip-timing": _one_of("lan", "local"),
+    "metrics-addr": _address,
+    "api-addr": _address,
+    "share": _directory,
+    "engine": lambda text: Path(text.removeprefix("unix://")).absolute(),
+    "log-level": _one_of(*LEVELS),
+}
+
+
+def parse_flags(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """Parse the flags of ``python -m agent``. Options that are not given are None."""
+    parser = argparse.ArgumentParser(prog="python -m agent", description="Run a swarm node.")
+    parser.add_argument("--config", type=Path)
+    parser.add_argument("--validate", action="store_true")
+    for key, default in _DEFAULTS.items():
+        if isinstance(default, bool):
+            parser.add_argument(f"--{key}", action=argparse.BooleanOptionalAction)
+        else:
+            parser.add_argument(f"--{key}", action="append" if default == () else "store")
+    return parser.parse_args(arguments)
+
+
+def load(flags: argparse.Namespace) -> Options:
+    """Combine the flags with the configuration file. Only a file named by ``--config`` must exist.
+
+    Raises:
+        InvalidArgumentError: a flag or the file is invalid; the message names the flag or the line.
+    """
+    path = flags.config or Path(os.environ.get(SWARM_CONFIG) or DAEMON_CONFIG)
+    values = read_file(path) if flags.config or os.path.lexists(path) else {}
+    for key in KEYS:
+        if (given := getattr(flags, key.replace("-", "_"))) is not None:
+            try:
+                values[key] = _convert(key, given)
+            except InvalidArgumentError as error:
+                raise InvalidArgumentError(f"--{key}: {error}") from error
+    return Options(**{key.replace("-", "_"): value for key, value in values.items()})
+
+
+def read_file(path: Path) -> dict[str, Any]:
+    """Return the checked options in a file, by key. Raises as :func:`load`."""
+    text = _read_text(path)
+    try:
+        content = tomllib.loads(text)
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise InvalidArgumentError(
+            f'{path} is not valid TOML: {error}. Each line has the form: log-level = "debug"'
+        ) from error
+    values = {}
+    for key, value in content.items():
+        try:
+            _check(key, value)
+            values[key] = _convert(key, value)
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(f"{path}, line {_line_of(key, text)}: {error}") from error
+    return values
+
+
+def _read_text(path: Path) -> str:
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_FILE_SIZE + 1)
+    except OSError as error:
+        raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from error
+    if len(data) > MAX_FILE_SIZE:
+        raise InvalidArgumentError(f"{path} is larger than {MAX_FILE_SIZE >> 20} MiB")
+    try:
+        text = data.decode(json.detect_encoding(data))  # UTF-8, -16 or -32, with or without a BOM
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise InvalidArgumentError(f"{path}, line {line}: save the file as UTF-8") from error
+    return re.sub(r"\r\n?", "\n", text)
+
+
+def _check(key: str, value: object) -> None:
+    """Check what only a file can get wrong: the key, the type of its value, and relative paths."""
+    if key not in KEYS:
+        if isinstance(value, dict):
+            raise InvalidArgumentError(f"unknown table {key!r}: all keys belong at the top level")
+        close = difflib.get_close_matches(key.lower().replace("_", "-").lstrip("-"), KEYS, n=1)
+        hint = f"did you mean {close[0]!r}?" if close else f"the keys are {', '.join(KEYS)}"
+        raise InvalidArgumentError(f"unknown key {key!r}; {hint}")
+    if isinstance(_DEFAULTS[key], bool):
+        if not isinstance(value, bool):
+            raise InvalidArgumentError(f"{key} must be true or false, without quotes")
+        return
+    is_list = _DEFAULTS[key] == ()
+    for text in value if is_list and isinstance(value, list) else [value]:
+        if not isinstance(text, str) or not text.isprintable():
+            raise InvalidArgumentError(
+                f"{key} must be {'a list of strings' if is_list else 'a string'} on one line"
+            )
+        if key in _PATHS and not text.startswith(("/", "unix:///") if key == "engine" else "/"):
+            raise InvalidArgumentError(f"{key} must be an absolute path, not {text!r}")
+
+
+def _convert(key: str, value: Any) -> object:
+    convert = _CONVERTERS.get(key, lambda same: same)
+    if _DEFAULTS[key] == ():
+        return tuple(map(convert, value if isinstance(value, list) else [value]))
+    return convert(value)
+
+
+def _line_of(key: str, text: str) -> int:
+    """Return the line that defines a top-level key, which ``tomllib`` does not report."""
+    lines = text.split("\n")
+    for number, line in enumerate(lines, start=1):
+        name = line.partition("=")[0]
+        try:
+            if key in tomllib.loads(line if name.lstrip().startswith("[") else f"{name} = 0"):
+                return number
+        except tomllib.TOMLDecodeError:  # a comment, or part of a value
+            continue
+    return len(lines)

@@ -1,0 +1,115 @@
+"""``daemon.toml``, and how flags override it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from agent import config
+from swarm.errors import InvalidArgumentError
+from swarmctl.cli.daemon import daemon, docker_socket
+
+TEXT = """\
+# Tröllaskagi
+hostname = "edge-1"
+api-name = [
+  "a.example",
+  "b.example",
+]
+share = "/usr"
+engine = "unix:///run/other.sock"
+replace-docker-socket = true
+metrics-addr = "127.0.0.1:9323"
+"""
+OPTIONS = config.Options(
+    hostname="edge-1",
+    api_name=("a.example", "b.example"),
+    share=(Path("/usr"),),
+    engine=Path("/run/other.sock"),
+    replace_docker_socket=True,
+    metrics_addr="127.0.0.1:9323",
+)
+
+
+@pytest.fixture
+def file(tmp_path, monkeypatch):
+    path = tmp_path / "daemon.toml"
+    monkeypatch.setenv("SWARM_CONFIG", str(path))
+    return path
+
+
+@pytest.fixture
+def load(monkeypatch):
+    """Return the options that the agent gets from ``swarm daemon`` with these flags."""
+
+    def through_the_command(*flags):
+        started = []
+        monkeypatch.setattr(os, "execv", lambda _, argv: started.extend(argv[4:]))
+        result = CliRunner().invoke(daemon, flags)
+        assert result.exit_code == 0, result.output
+        return config.load(config.parse_flags(started))
+
+    return through_the_command
+
+
+def test_every_option_of_the_command_is_a_key_and_is_documented():
+    flags = {each.name.replace("_", "-") for each in daemon.params} - {"config", "validate"}
+    assert flags == set(config.KEYS) - {"gossip-timing"}
+    page = (Path(__file__).parents[3] / "docs/operate.md").read_text()
+    assert [key for key in flags if f"| `{key}` |" not in page] == []
+
+
+def test_only_a_file_that_was_asked_for_must_exist(file, load):
+    assert load() == config.Options()
+    with pytest.raises(InvalidArgumentError, match=r"cannot read .*No such file"):
+        load("--config", str(file))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_a_file_is_read_however_it_was_saved(file, load, encoding, newline):
+    file.write_text(TEXT, encoding=encoding, newline=newline)
+    assert load() == OPTIONS
+
+
+def test_flags_win_even_if_they_name_the_default(file, load):
+    file.write_text(f'{TEXT}log-level = "debug"')
+    flags = ("--log-level=info", "--api-name=c", "--no-replace-docker-socket", "--metrics-addr=")
+    options = load(*flags)
+    assert (options.log_level, options.api_name, options.hostname) == ("info", ("c",), "edge-1")
+    assert (options.replace_docker_socket, options.metrics_addr) == (False, "")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ('log_level = "debug"', "line 12: unknown key 'log_level'; did you mean 'log-level'?"),
+        ('  "xyz" = 1', "line 12: unknown key 'xyz'; the keys are state-dir, "),
+        ("[daemon]", "line 12: unknown table 'daemon'"),
+        ('log-level = "loud"', "line 12: 'loud' is not one of debug, info"),
+        ("api-addr = 2376", "line 12: api-addr must be a string"),
+        ('api-addr = "2376"', "line 12: '2376' is not host:port"),
+        ('state-dir = "state"', "line 12: state-dir must be an absolute path"),
+        ("log-level = debug", "is not valid TOML: Invalid value (at line 12"),
+        ('hostname = "twice"', "is not valid TOML: Cannot overwrite a value (at line 12"),
+        ("#" * config.MAX_FILE_SIZE, "is larger than 1 MiB"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_a_mistake_is_named_with_its_line(file, load, line, message):
+    file.write_text(f"{TEXT}# {line[:50]}\n{line}\n\n")
+    with pytest.raises(InvalidArgumentError) as raised:
+        load()
+    assert str(raised.value).startswith(str(file))
+    assert message in str(raised.value)
+
+
+@pytest.mark.slow
+def test_docker_socket_changes_only_its_key(file):
+    file.write_text(TEXT, encoding="utf-8-sig", newline="\r\n")
+    result = CliRunner().invoke(docker_socket, ["off"])
+    assert "Restart the daemon" in result.output
+    assert file.read_text() == TEXT.replace("true", "false")
