@@ -7,6 +7,8 @@ are ours.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
+from ipaddress import ip_network
 from typing import Final
 
 from manager.cluster.annotations import check_labels, check_name
@@ -17,6 +19,7 @@ from swarm.contract import (
     MAX_SUBNETS,
     MTU_OPTION,
     PREDEFINED_LABEL,
+    VNI_OPTION,
 )
 from swarm.errors import (
     InvalidArgumentError,
@@ -49,6 +52,15 @@ MIN_MTU: Final = {4: 576 + 76, 6: 1280 + 76}
 MAX_MTU: Final = 65535
 
 NO: Final = frozenset({"false", "0", "no", "off"})
+
+OVERLAY_OPTIONS: Final = (ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION, LAYER2_OPTION, "dsr")
+"""``dsr`` makes Docker engines keep the address of a service's client, which our nodes always do."""
+
+WINDOWS_OPTIONS: Final = "com.docker.network.windowsshim."
+"""Prefix of the options that Docker engines on Windows read."""
+
+SERIAL_OPTION: Final = "com.docker.network.ipam.serial"
+"""The only IPAM option: addresses are allocated in order, which is always so in a swarm."""
 
 
 def driver_of(spec: NetworkSpec) -> str:
@@ -86,11 +98,39 @@ def check_platform(network: Network, node: Node) -> None:
         )
 
 
+def canonical(spec: NetworkSpec) -> NetworkSpec:
+    """Return a spec with the overlay driver's options in lower case, and subnets without host bits."""
+    driver = spec.driver_config
+    if driver is not None and driver_of(spec) == OVERLAY:
+        options: dict[str, str] = {}
+        for key, value in driver.options.items():
+            name = key.lower() if key.lower() in OVERLAY_OPTIONS else key
+            if options.setdefault(name, value) != value:
+                raise InvalidArgumentError(f"option {name} is given twice, with different values")
+        spec = replace(spec, driver_config=replace(driver, options=options))
+    if spec.ipam is not None:
+        configs = tuple(map(canonical_subnet, spec.ipam.configs))
+        spec = replace(spec, ipam=replace(spec.ipam, configs=configs))
+    return spec
+
+
+def canonical_subnet(config: IPAMConfig) -> IPAMConfig:
+    """Return a subnet and its range without host bits: ``10.5.0.1/24`` means ``10.5.0.0/24``."""
+
+    def masked(text: str) -> str:
+        try:
+            return str(ip_network(text, strict=False)) if "/" in text else text
+        except ValueError:
+            return text  # check_subnets reports it
+
+    return replace(config, subnet=masked(config.subnet), range=masked(config.range))
+
+
 def check_network_spec(spec: NetworkSpec) -> None:
     """Check the spec of a new network."""
     name, labels = spec.annotations.name, spec.annotations.labels
     if name.lower() in RESERVED_NAMES:
-        raise PermissionDeniedError(f"{name} is a pre-defined network of every node")
+        raise PermissionDeniedError(f"{name} is a pre-defined network and cannot be created")
     check_name(name)
     _check_size("labels", labels)
     check_labels(labels)
@@ -107,12 +147,40 @@ def check_network_spec(spec: NetworkSpec) -> None:
         _check_overlay_options(spec)
     elif spec.ingress:
         raise UnimplementedError(f"ingress network driver must be {OVERLAY}")
+    elif driver_of(spec) == "host":
+        raise PermissionDeniedError('only one instance of "host" network is allowed')
+    if spec.network:
+        _check_config_from(spec)
     if spec.ipam is not None:
         driver = spec.ipam.driver or Driver()
         if driver.name not in {"", "default"}:
             raise InvalidArgumentError(f"ipam driver {driver.name} not found")
         _check_size("IPAM options", driver.options)
+        for option in driver.options.items():
+            if option != (SERIAL_OPTION, "true"):
+                raise InvalidArgumentError(
+                    f"the IPAM option {'='.join(option)[:128]!r} is not supported: remove it"
+                )
         check_subnets(spec.ipam.configs)
+
+
+def _check_config_from(spec: NetworkSpec) -> None:
+    """Check a network whose settings each node takes from a config-only network of its own."""
+    if not is_local(spec):
+        raise InvalidArgumentError(
+            "an overlay network has the same configuration on all nodes, so it cannot use"
+            " --config-from: give its subnets and options directly"
+        )
+    if spec.ipv6_enabled or spec.annotations.labels or (spec.ipam and spec.ipam.configs):
+        raise PermissionDeniedError(
+            "user specified configurations are not supported if the network depends on a"
+            " configuration network"
+        )
+    if spec.driver_config and spec.driver_config.options:
+        raise PermissionDeniedError(
+            "network driver options are not supported if the network depends on a configuration"
+            " network"
+        )
 
 
 def _check_size(what: str, content: Mapping[str, str]) -> None:
@@ -136,6 +204,12 @@ def _check_driver(driver: Driver | None) -> None:
 def _check_overlay_options(spec: NetworkSpec) -> None:
     """Reject option values here, because nodes would only fail on them later."""
     options = spec.driver_config.options if spec.driver_config else {}
+    for key in options:
+        if key not in OVERLAY_OPTIONS and not key.startswith(WINDOWS_OPTIONS):
+            raise InvalidArgumentError(
+                f"overlay networks have no option {key[:128]!r}: remove it, or use one of"
+                f" {ENCRYPTED_OPTION}, {MTU_OPTION} and {VNI_OPTION}"
+            )
     if text := options.get(MTU_OPTION, ""):
         minimum = MIN_MTU[6 if spec.ipv6_enabled else 4]
         mtu = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else -1

@@ -11,10 +11,12 @@ from manager.cluster.endpoints import needs_ingress
 from manager.cluster.errors import NameConflictError
 from manager.cluster.network_spec import (
     NO,
+    canonical,
     check_network_spec,
     driver_of,
     is_local,
 )
+from manager.cluster.service_spec import service_networks
 from manager.cluster.subnets import allocate_subnets, allocate_vnis, requested_subnets
 from manager.store import (
     Transaction,
@@ -22,25 +24,49 @@ from manager.store import (
     holds_addresses,
 )
 from swarm.contract import ENCRYPTED_OPTION, PREDEFINED_LABEL, VNI_OPTION
-from swarm.errors import ConflictError, PreconditionError
+from swarm.docker.predefined import HOST, PREDEFINED
+from swarm.errors import ConflictError, InvalidArgumentError, PreconditionError
 from swarm.model import (
     Driver,
     IPAMFamily,
     IPAMOptions,
     Network,
     NetworkSpec,
+    ServiceSpec,
     TaskState,
 )
 
 
 def create_network(tx: Transaction, spec: NetworkSpec, *, network_id: str) -> Network:
     """Check a spec, allocate VNIs and subnets, and store the network."""
+    spec = canonical(spec)
     check_network_spec(spec)
     if tx.networks.find(spec.annotations.name):
         raise NameConflictError(f"network with name {spec.annotations.name} already exists")
     if spec.ingress and (existing := tx.networks.ingress()) is not None:
         raise ConflictError(f"ingress network ({existing.id}) is already present")
     return tx.create(allocate_network(tx, Network(id=network_id, spec=spec)))
+
+
+def prepare_networks(tx: Transaction, spec: ServiceSpec) -> None:
+    """Store the predefined networks that a service is the first to use, and check its use of ``host``."""
+    targets = [config.target for config in service_networks(spec)]
+    for network in PREDEFINED:
+        name = network.spec.annotations.name
+        stored = tx.networks.find(name)
+        if not {name, (stored or network).id}.intersection(targets):
+            continue
+        if name == HOST and len(targets) > 1:
+            raise InvalidArgumentError(
+                "a service on the host network cannot be attached to other networks"
+            )
+        if name == HOST and needs_ingress(spec):
+            raise InvalidArgumentError(
+                "a service on the host network cannot publish ports through the routing mesh: remove"
+                " them, because its tasks listen on their node's own addresses"
+            )
+        if stored is None:
+            tx.create(allocate_network(tx, network))
 
 
 def remove_network(tx: Transaction, network_id: str) -> None:

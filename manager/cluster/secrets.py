@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 from manager.cluster.annotations import check_labels
 from manager.cluster.runtime_spec import files_of
 from manager.store import Table, Transaction
+from swarm.docker.task_templates import check_driver
 from swarm.errors import ConflictError, InvalidArgumentError, UnimplementedError
 from swarm.model import Config, ConfigSpec, Secret, SecretSpec, TaskSpec
 
@@ -37,9 +38,10 @@ def check_file(spec: FileSpec) -> None:
         )
     check_labels(spec.annotations.labels)
     if isinstance(spec, SecretSpec) and spec.driver is not None:
-        raise UnimplementedError("secret drivers are not supported")
-    if spec.templating is not None:
-        raise UnimplementedError(f"templates in a {kind} are not supported")
+        raise UnimplementedError(
+            "secret drivers are not supported: create the secret from a file instead"
+        )
+    check_driver(spec.templating)
     if not 0 < len(spec.data) < limit:
         raise InvalidArgumentError(f"{kind} data must be larger than 0 and less than {limit} bytes")
 

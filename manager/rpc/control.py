@@ -14,7 +14,7 @@ from manager.clock import utc
 from manager.cluster.annotations import check_labels
 from manager.cluster.changes import transact_in_batches
 from manager.cluster.cluster import check_cluster_spec, redacted, update_cluster
-from manager.cluster.networks import create_network, remove_network
+from manager.cluster.networks import create_network, prepare_networks, remove_network
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
 from manager.cluster.service_spec import MAX_SPEC, check_service_spec
 from manager.cluster.services import (
@@ -156,9 +156,12 @@ class Control(FileCalls):
     ) -> pb.CreateServiceResponse:
         spec = _service_spec_untrusted(request)
         service_id = caller.new_id()
-        view = await self._client.write(
-            caller, lambda tx: create_service(tx, spec, service_id=service_id)
-        )
+
+        def build(tx: Transaction) -> None:
+            prepare_networks(tx, spec)
+            create_service(tx, spec, service_id=service_id)
+
+        view = await self._client.write(caller, build)
         service = view.services.get(service_id) or Service(id=service_id, spec=spec)
         return pb.CreateServiceResponse(service=codec.encode(service))
 
@@ -175,6 +178,7 @@ class Control(FileCalls):
             if spec is None:
                 roll_back_service(tx, service)
             else:
+                prepare_networks(tx, spec)
                 update_service(tx, service, spec)
 
         view = await self._client.write(caller, build)

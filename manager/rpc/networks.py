@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 
+from manager.cluster.network_spec import canonical_subnet
 from manager.cluster.subnets import add_subnets
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient, required
@@ -24,7 +25,9 @@ class Networks:
         self, request: pb.AddSubnetsRequest, caller: Caller
     ) -> pb.AddSubnetsResponse:
         network_id = required(request.network_id, "network ID")
-        subnets = tuple(codec.decode(IPAMConfig, each) for each in request.subnets)
+        subnets = tuple(
+            canonical_subnet(codec.decode(IPAMConfig, each)) for each in request.subnets
+        )
         view = await self._client.write(
             caller, lambda tx: add_subnets(tx, tx.networks.require(network_id), subnets)
         )

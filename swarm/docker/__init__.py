@@ -2,5 +2,6 @@
 
 - ``client`` calls a container engine, and ``frames`` reads its output streams.
 - ``convert`` translates between SwarmKit's messages and Docker's JSON, whose keys ``json_fields`` lists.
-- ``template`` expands Go templates.
+- ``template`` implements Go templates, and ``task_templates`` expands those of services, secrets and configs.
+- ``predefined`` has the networks ``host`` and ``bridge``.
 """

@@ -29,7 +29,7 @@ async def test_every_change_is_logged_with_who_made_it(swarm: Any, lines: list[A
     engine = await swarm.worker("w1")
     await engine.register()
     lines.clear()
-    await swarm.network("blue", options={"password": "s3cret"})
+    await swarm.network("blue", options={"encrypted": "s3cret"})
     await engine.attach("blue")
     created, attached = audited(lines)
     assert created["call"] == "CreateNetwork"

@@ -93,7 +93,7 @@ def opt(key: str, value: str, **more: object) -> NetworkSpec:
         opt(MTU, "9000"),
         opt("overswarm.l2", "false"),
         opt("dsr", ""),
-        opt("com.example.own", "anything"),
+        opt("com.docker.network.windowsshim.interface", "Ethernet"),
     ],
 )
 def test_valid_options_are_accepted(spec: NetworkSpec) -> None:

@@ -210,7 +210,7 @@ def test_ipv6_pools_of_the_cluster(replicas: Replicas) -> None:
         make(replicas, "c", ipv6_enabled=True)
 
 
-@pytest.mark.parametrize("driver", ["bridge", "host", "macvlan", "ipvlan"])
+@pytest.mark.parametrize("driver", ["bridge", "macvlan", "ipvlan"])
 def test_node_local_networks_get_nothing(replicas: Replicas, driver: str) -> None:
     network = make(replicas, "local", driver_config=Driver(name=driver, options={"parent": "e"}))
     assert network.driver_state == Driver(name=driver)
