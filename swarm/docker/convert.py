@@ -10,18 +10,19 @@ import base64
 import functools
 import json
 import re
-from collections.abc import Callable, Mapping
+import struct
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
 from google.protobuf import message_factory
 from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.contract import PROCESS_KIND
-from swarm.docker.json_fields import FORMS
+from swarm.docker.json_fields import FORMS, OTHER_KEYS
 from swarm.errors import InvalidArgumentError, UnimplementedError
 
 Json = dict[str, Any]
@@ -73,6 +74,11 @@ def from_json(kind: type[M], data: object) -> M:
     return message
 
 
+def unknown_keys(kind: type[Message], data: object) -> list[str]:
+    """Return the paths of the keys that have a value in ``data``, but that :func:`from_json` does not know."""
+    return list(_form(kind.DESCRIPTOR.name).unknown_keys(data, ""))
+
+
 def fields(data: object, name: str = "the body") -> Json:
     """Return the values of a JSON object by their names in lower case; null has none.
 
@@ -110,6 +116,9 @@ class _Form:
         self.writers: list[_Writer] = []
         self.readers: dict[str, _Reader] = {}
         """By the key in lower case."""
+        self.inner: dict[str, _Form] = {}
+        """The forms of the values that are objects, by the key in lower case."""
+        self._other_keys = OTHER_KEYS.get(name, "").lower().split()
         self._complete = _COMPLETE.get(name)
         self._parse = _PARSE.get(name)
 
@@ -133,7 +142,19 @@ class _Form:
                 shown = json.dumps(value)[:MAX_SHOWN]
                 raise InvalidArgumentError(f"invalid {key}: {shown}") from error
         if self._parse is not None:
-            self._parse(message, values)
+            try:
+                self._parse(message, values)
+            except (TypeError, ValueError, OverflowError, DecodeError) as error:
+                raise InvalidArgumentError(f"invalid {path or 'body'}: {error}") from error
+
+    def unknown_keys(self, data: object, path: str) -> Iterator[str]:
+        for item in data if isinstance(data, list) else [data]:
+            for key, value in item.items() if isinstance(item, Mapping) else ():
+                name = key.lower()
+                if name in self.inner:
+                    yield from self.inner[name].unknown_keys(value, f"{path}{key}.")
+                elif value and name not in self.readers and name not in self._other_keys:
+                    yield f"{path}{key}"
 
 
 @functools.cache
@@ -141,7 +162,7 @@ def _form(name: str, message_name: str = "") -> _Form:
     """Return a form, which is that of the message with the same name unless another is given."""
     form, descriptor = _Form(name), _find(message_name or name)
     for text in FORMS[name].split():
-        entry = text.rstrip("!~")
+        entry = text.rstrip("!~?")
         key, _, field_name = entry.partition("=")
         if ":" in key:
             key, _, inner = key.partition(":")
@@ -151,13 +172,20 @@ def _form(name: str, message_name: str = "") -> _Form:
         else:
             field_name = field_name or _WORDS.sub("_", key).lower()
             field = descriptor.fields_by_name[field_name]
-            write, read = _field(key, field, always="!" in text, is_text="~" in text)
+            always = "!" in text or (field.enum_type is not None and "?" not in text)
+            write, read = _field(key, field, always=always, is_text="~" in text)
             form.writers.append(write)
             form.readers[key.lower()] = read
+            if field.message_type is not None and field.message_type.name in FORMS:
+                form.inner[key.lower()] = _form(field.message_type.name)
+    if name == "TaskSpec":
+        form.inner["processspec"] = _form("Process")
     return form
 
 
 def _find(name: str) -> Descriptor:
+    if name == "Process":
+        return scheduler_pb2.DESCRIPTOR.message_types_by_name[name]
     return objects_pb2.DESCRIPTOR.pool.FindMessageTypeByName(f"docker.swarmkit.v1.{name}")
 
 
@@ -169,6 +197,7 @@ def _add_group(form: _Form, key: str, inner: _Form) -> None:
 
     form.writers.append(write)
     form.readers[key.lower()] = inner.read
+    form.inner[key.lower()] = inner
 
 
 def _add_flat(form: _Form, field_name: str, descriptor: Descriptor) -> None:
@@ -231,7 +260,6 @@ def _field(
         return write_list, read_list
     if kind is not None:
         return write_message, read_message
-    always = always or field.enum_type is not None
     return write, read
 
 
@@ -251,7 +279,16 @@ def _element(
             lambda value: base64.b64encode(value).decode(),
             lambda value, _: base64.b64decode(value, validate=True),
         )
-    return _unchanged, lambda value, _: value
+    return _shortest if field.type == field.TYPE_FLOAT else _unchanged, lambda value, _: value
+
+
+def _shortest(value: float) -> float:
+    """Return the shortest decimal that stands for a 32-bit float: 0.4, not 0.4000000059604645."""
+    if value.is_integer():
+        return int(value)
+    stored = struct.pack("f", value)
+    decimals = (float(f"{value:.{digits}g}") for digits in range(1, 10))
+    return next((each for each in decimals if struct.pack("f", each) == stored), value)
 
 
 def _nested(kind: Descriptor) -> tuple[Callable[[Any], Any], Callable[[Any, str], Any]]:
@@ -324,7 +361,7 @@ def _complete_service_spec(message: specs_pb2.ServiceSpec, result: Json) -> None
 
 
 def _parse_service_spec(message: specs_pb2.ServiceSpec, values: Json) -> None:
-    if not message.task.HasField("container"):
+    if message.task.WhichOneof("runtime") not in {"container", "generic"}:
         raise InvalidArgumentError("mismatched Runtime and *Spec fields")
     modes = [value for value in fields(values.get("mode")).values() if value is not None]
     if len(modes) > 1:
@@ -350,29 +387,59 @@ def _complete_task(message: objects_pb2.Task, result: Json) -> None:
 
 
 def _complete_task_spec(message: specs_pb2.TaskSpec, result: Json) -> None:
-    if message.container.pids_limit:
-        limits = result.setdefault("Resources", {}).setdefault("Limits", {})
-        limits["Pids"] = message.container.pids_limit
+    pids = message.container.pids_limit
     if message.generic.kind == PROCESS_KIND:  # clients expect an image
         process = scheduler_pb2.Process()
         message.generic.payload.Unpack(process)
-        container = specs_pb2.ContainerSpec(
-            image=process.argv[0],
-            args=process.argv[1:],
-            env=process.env,
-            dir=process.cwd,
-            hostname=process.hostname,
-        )
-        result["ContainerSpec"] = _form("ContainerSpec").write(container)
+        result["ContainerSpec"] = to_json(_as_container(process))
+        result["ProcessSpec"] = to_json(process)
+        pids = process.pids_limit
+    elif message.HasField("generic"):  # for a node that has a runtime of its own
+        payload = base64.b64encode(message.generic.payload.SerializeToString()).decode()
+        result["GenericSpec"] = {"Kind": message.generic.kind, "Payload": payload}
+    if pids:
+        result.setdefault("Resources", {}).setdefault("Limits", {})["Pids"] = pids
+
+
+def _as_container(process: scheduler_pb2.Process) -> specs_pb2.ContainerSpec:
+    return specs_pb2.ContainerSpec(
+        image="".join(process.argv[:1]),
+        args=process.argv[1:],
+        env=process.env,
+        dir=process.cwd,
+        hostname=process.hostname,
+    )
 
 
 def _parse_task_spec(message: specs_pb2.TaskSpec, values: Json) -> None:
-    limits = fields(fields(values.get("resources")).get("limits"))
-    if limits.get("pids"):
-        message.container.pids_limit = int(limits["pids"])
-    runtime = values.get("runtime")
-    if runtime not in {None, "", "container"}:
+    runtime = "plugin" if values.get("pluginspec") else values.get("runtime")
+    if runtime and runtime not in {"container", PROCESS_KIND}:
         raise UnimplementedError(f"services of the runtime {runtime!r} are not supported")
+    resources = fields(values.get("resources"))
+    if fields(resources.get("reservations")).get("pids"):
+        raise InvalidArgumentError("Pids can be limited, but not reserved")
+    pids = int(fields(resources.get("limits")).get("pids") or 0)
+    if values.get("processspec") is not None:
+        process = from_json(scheduler_pb2.Process, values["processspec"])
+        if message.HasField("container") and message.container != _as_container(process):
+            raise InvalidArgumentError("ContainerSpec and ProcessSpec disagree: send only one")
+        process.pids_limit = pids
+        message.generic.kind = PROCESS_KIND
+        message.generic.payload.Pack(process)
+    elif generic := fields(values.get("genericspec"), "GenericSpec"):
+        message.generic.kind = generic.get("kind", "")
+        payload = base64.b64decode(generic.get("payload", ""), validate=True)
+        message.generic.payload.ParseFromString(payload)
+    elif runtime == PROCESS_KIND:
+        raise InvalidArgumentError("mismatched Runtime and *Spec fields")
+    elif pids:
+        message.container.pids_limit = pids
+
+
+def _parse_mount(_: Message, values: Json) -> None:
+    for name in ("ImageOptions", "ClusterOptions"):
+        if values.get(name.lower()):
+            raise UnimplementedError(f"mounts of services do not support {name}")
 
 
 def _parse_restart_policy(message: specs_pb2.RestartPolicy, values: Json) -> None:
@@ -386,7 +453,9 @@ def _parse_node_spec(_: Message, values: Json) -> None:
             raise InvalidArgumentError(f'invalid {name.title()}: ""')
 
 
-def _complete_network_spec(_: Message, result: Json) -> None:
+def _complete_network_spec(message: specs_pb2.NetworkSpec, result: Json) -> None:
+    if message.network:
+        result["ConfigFrom"] = {"Network": message.network}
     result["Scope"] = "swarm"
 
 
@@ -408,6 +477,7 @@ _COMPLETE: Final[dict[str, Callable[[Any, Json], None]]] = {
     "TmpfsOptions": _complete_tmpfs,
 }
 _PARSE: Final[dict[str, Callable[[Any, Json], None]]] = {
+    "Mount": _parse_mount,
     "NodeSpec": _parse_node_spec,
     "ReplicatedService": _parse_replicated,
     "RestartPolicy": _parse_restart_policy,

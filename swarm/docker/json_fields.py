@@ -5,12 +5,13 @@ Each form lists the keys of a JSON object in Docker's order:
 - ``StopGracePeriod``: the field ``stop_grace_period``.
 - ``DriverOpts=driver_attachment_opts``: a field whose name differs.
 - ``Labels!``: present even if it is empty.
+- ``Consistency?``: an enumeration that is left out while it has its first value.
 - ``CACert=ca_cert~``: bytes that are text; others are base64.
 - ``*annotations``: the keys of the nested message, on the same level.
 - ``Mode:ServiceMode``: an object with fields of the same message, in the form ``ServiceMode``.
 
-Fields that are not listed stay hidden, such as passwords of registries. ``ServiceAnnotations`` of a task is ours: it
-saves the ``swarm`` command a call for each service.
+Every field of these messages is in its form or in ``UNLISTED``; a test checks that. ``ServiceAnnotations`` of a task is
+our addition: it saves the ``swarm`` command a call for each service.
 
 Source: moby ``api/types/swarm``.
 """
@@ -120,7 +121,7 @@ FORMS: Final = {
     "SELinuxContext": "Disable! User! Role! Type! Level!",
     "SeccompOptions": "Mode Profile",
     "AppArmorOptions": "Mode",
-    "Mount": "Type Source Target ReadOnly BindOptions VolumeOptions TmpfsOptions",
+    "Mount": "Type Source Target ReadOnly Consistency? BindOptions VolumeOptions TmpfsOptions",
     "BindOptions": (
         "Propagation NonRecursive CreateMountpoint ReadOnlyNonRecursive ReadOnlyForceRecursive"
     ),
@@ -133,4 +134,32 @@ FORMS: Final = {
     "ConfigReference": "File Runtime ConfigID=config_id! ConfigName!",
     "FileTarget": "Name! UID=uid! GID=gid! Mode!",
     "RuntimeTarget": "",
+    # Commands without an image
+    "Process": "Args=argv! Env! Dir=cwd! Hostname! User ReadOnly Mounts",
 }
+
+UNLISTED: Final = {
+    # swarm.docker.convert puts these elsewhere, or changes their type.
+    "ContainerSpec": "pids_limit pull_options",  # the registry's password is never shown
+    "NetworkSpec": "network",
+    "Process": "pids_limit",
+    "ServiceSpec": "networks",
+    "TaskSpec": "generic resource_references",
+    "TmpfsOptions": "options",
+    # Docker's API does not have these.
+    "Annotations": "indices",
+    "ClusterSpec": "acceptance_policy",
+    "IPAMConfig": "family reserved",
+    "NetworkAttachmentConfig": "addresses",
+    "NodeSpec": "membership",
+}
+"""Fields of specs that are in no form."""
+
+OTHER_KEYS: Final = {
+    "Mount": "ImageOptions ClusterOptions",
+    "Resources": "Pids",
+    "ServiceSpec": "Networks",
+    "TaskSpec": "Runtime PluginSpec ProcessSpec GenericSpec",
+    "TmpfsOptions": "Options",
+}
+"""Keys in requests that have no field of their own: :mod:`swarm.docker.convert` reads or refuses them."""

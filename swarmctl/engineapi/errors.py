@@ -1,4 +1,8 @@
-"""Refusals with dockerd's status codes and texts, which clients look at."""
+"""Error responses, with dockerd's status codes and messages, which clients depend on.
+
+Each also has a ``code`` for programs: the name of a gRPC status, or one of ``STALE_VERSION``, ``NOT_IN_SWARM``,
+``NOT_MANAGER`` and ``LOCKED``.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,9 @@ _STATUSES: Final = {
     "UNIMPLEMENTED": 501,
     "UNAVAILABLE": 503,
 }
+_DEFAULT_CODES: Final = {http: name for name, http in reversed(_STATUSES.items())}
+_OUT_OF_SEQUENCE: Final = ("UNKNOWN", "update out of sequence")
+"""How SwarmKit's API reports an outdated version; it has no status of its own."""
 
 NOT_IN_SWARM: Final = "This node is not part of a swarm"
 IN_SWARM: Final = (
@@ -35,6 +42,12 @@ _LOCKED: Final = (
     "Swarm is encrypted and needs to be unlocked before it can be used. Please use"
     ' "docker swarm unlock" to unlock it.'
 )
+_CODES: Final = {
+    NOT_IN_SWARM: "NOT_IN_SWARM",
+    _OUTSIDE: "NOT_IN_SWARM",
+    _WORKER: "NOT_MANAGER",
+    _LOCKED: "LOCKED",
+}
 
 
 class RefusedError(Exception):
@@ -43,21 +56,25 @@ class RefusedError(Exception):
     Attributes:
         code: its HTTP status.
         detail: what our own daemon or manager said, if dockerd has another text for it. The ``swarm`` command prints it.
+        reason: the ``code`` in the body.
     """
 
-    def __init__(self, code: int, message: str, detail: str = "") -> None:
+    def __init__(self, code: int, message: str, detail: str = "", reason: str = "") -> None:
         super().__init__(message)
+        self.reason = reason or _CODES.get(message) or _DEFAULT_CODES.get(code, "UNKNOWN")
         self.code = code
         self.detail = detail
 
     @property
     def body(self) -> dict[str, str]:
-        return {"message": str(self), **({"detail": self.detail} if self.detail else {})}
+        detail = {"detail": self.detail} if self.detail else {}
+        return {"message": str(self), "code": self.reason, **detail}
 
 
 def refusal(status: str, text: str, detail: str = "") -> RefusedError:
     """Return the answer for the gRPC status of a daemon's or manager's call."""
-    return RefusedError(_STATUSES.get(status, 500), text, detail)
+    reason = "STALE_VERSION" if (status, detail) == _OUT_OF_SEQUENCE else status
+    return RefusedError(_STATUSES.get(status, 500), text, detail, reason)
 
 
 def manager_refusal(status: str, text: str, info: local_pb2.InfoResponse) -> RefusedError:

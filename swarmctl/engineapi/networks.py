@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
+from urllib.parse import quote
 
 from aiohttp import web
 
+from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
+from swarm.docker.predefined import PREDEFINED
 from swarm.lookup import lookup
+from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
-from swarmctl.engineapi.objects import network_json, network_spec
-from swarmctl.engineapi.request import Call, answer, labels_of
+from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
+from swarmctl.engineapi.request import Call, answer
 
 ENGINE_DRIVER: Final = "overswarm"
 """Driver of the networks through which an engine's containers join those of the swarm."""
@@ -33,29 +38,43 @@ async def list_(call: Call) -> web.Response:
     networks, others = await asyncio.gather(swarm_networks(call), _engine_networks(call, filters))
     ours = [network_json(each) for each in networks]
     if "dangling" in filters:
-        unused = _is_true(filters["dangling"])
+        unused = network_filters.dangling(filters["dangling"])
         used = await _used_networks(call)
         ours = [each for each in ours if (each["Id"] in used or each["Ingress"]) != unused]
-    return answer([*(each for each in ours if _matches(each, filters)), *others])
+    ours = [each for each in ours if network_filters.matches(each, filters)]
+    return answer([*ours, *_without_copies(others, networks)])
 
 
 async def _engine_networks(call: Call, filters: dict[str, list[str]]) -> list[Json]:
-    """Return the networks that only the host's engine knows."""
-    if filters.get("scope") == ["swarm"]:  # an engine of its own has no such networks
+    if filters.get("scope") == ["swarm"]:  # a standalone engine has no such networks
         return []
-    found = await call.engine.get("/networks", filters=call.query.get("filters") or "{}")
-    return [each for each in found or () if each["Driver"] != ENGINE_DRIVER]
+    return await call.engine.get("/networks", filters=json.dumps(filters)) or []
+
+
+def _without_copies(found: list[Json], networks: list[objects_pb2.Network]) -> list[Json]:
+    """Return the engine's networks, except those that the agent created there for ``networks`` of the swarm."""
+    local = {each.spec.annotations.name for each in networks if is_node_local(each)}
+    return [each for each in found if each["Driver"] != ENGINE_DRIVER and each["Name"] not in local]
 
 
 async def inspect(call: Call) -> web.Response:
-    network = await _find(call)
+    scope = call.query.get("scope")
+    if scope == "swarm" and (await call.daemon.info()).manager:
+        network = find_network(await _service_networks(call), call.name)
+    else:
+        network = None if scope == "local" else await _find(call)
     if network is None:
         answered = await _ask_engine(call)
         found = json.loads(answered.body or b"{}") if answered.status == 200 else {}  # type: ignore[arg-type]
         if found.get("Driver") != ENGINE_DRIVER:
             return answered
-        # A worker knows a network of the swarm only while it is in use there.
-        return answer({**found, "Id": swarm_id(found)})
+        if scope == "local":
+            raise not_found("network", call.name)
+        network = find_network(await swarm_networks(call), swarm_id(found))
+        if network is None:  # a worker knows a network of the swarm only while it is in use there
+            return answer({**found, "Id": swarm_id(found), "Scope": "swarm", "Driver": "overlay"})
+    if is_node_local(network):
+        return answer({**network_json(network), **await _local_part(call, network)})
     endpoints = local_pb2.ListEndpointsResponse()
     request = local_pb2.ListEndpointsRequest(network=network.id)
     try:
@@ -63,23 +82,85 @@ async def inspect(call: Call) -> web.Response:
     except RefusedError as error:
         if error.code != 404:  # no container of this host is on it
             raise
-    return answer(network_json(network, endpoints, verbose=call.flag("verbose")))
+    result = network_json(network, endpoints, verbose=call.flag("verbose"))
+    if call.flag("verbose"):
+        info = await call.daemon.info()
+        services = await call.daemon.list("service") if info.manager else ()
+        if shown := services_json(network.id, endpoints, services, info.advertise_addr):
+            result["Services"] = shown
+    return answer(result)
+
+
+async def _local_part(call: Call, network: objects_pb2.Network) -> Json:
+    """Return what this host's engine has made of a node-local network, if it is in use here."""
+    found = await _engine_network(call, network.spec.annotations.name) or {}
+    return {key: found[key] for key in ("IPAM", "Containers", "Options") if key in found}
+
+
+async def _engine_network(call: Call, text: str) -> Json | None:
+    if call.engine.find() is None:
+        return None
+    status, _, data = await call.engine.forward("GET", f"/networks/{quote(text, safe='')}", None)
+    return json.loads(data) if status == 200 else None
 
 
 async def create(call: Call) -> web.Response:
     body = await call.body()
     values = fields(body)
-    if values.get("driver") != "overlay" and values.get("scope") != "swarm":
+    is_ours = values.get("driver") == "overlay" or values.get("scope") == "swarm"
+    if values.get("configonly") or not is_ours:
         return await _ask_engine(call, body)
+    if values.get("scope") == "local":
+        raise RefusedError(403, "cannot downgrade network scope for overlay networks")
     info = await call.daemon.info()
     if info.node_id and not info.manager:
         raise RefusedError(403, _WORKER)
     request = control_pb2.CreateNetworkRequest(spec=network_spec(values))
     name = request.spec.annotations.name
-    if await call.daemon.list("network", names=[name]):
+    if name in {"host", "bridge", "none", "default"}:
+        raise RefusedError(403, f"{name} is a pre-defined network and cannot be created")
+    taken = await call.daemon.list("network", names=[name])
+    # The engine could not attach containers to a second network with the name of one of its own.
+    other = await _engine_network(call, name) if name else None
+    if taken or (other and other["Name"] == name and other["Driver"] != ENGINE_DRIVER):
         raise RefusedError(409, f"network with name {name} already exists")
-    made = await call.daemon.manager("CreateNetwork", request)
+    try:
+        made = await call.daemon.manager("CreateNetwork", request)
+    except RefusedError as error:
+        if error.code == 403:  # dockerd makes these checks before it calls the manager
+            raise RefusedError(403, error.detail) from error
+        raise
     return answer({"Id": made.network.id, "Warning": ""}, status=201)
+
+
+async def prune(call: Call) -> web.Response:
+    """Remove unused networks. The engine must not prune by itself: it would remove its copies of the swarm's."""
+    filters = call.filters(("label", "label!", "until"))
+    until = network_filters.until(filters.get("until", ()))
+
+    def is_selected(network: Json) -> bool:
+        is_old = network_filters.created(network) <= until
+        return is_old and network_filters.matches(network, filters)
+
+    networks, deleted = await swarm_networks(call), []
+    for network in networks if (await call.daemon.info()).manager else ():
+        if network.spec.ingress or not is_selected(network_json(network)):
+            continue
+        try:
+            request = control_pb2.RemoveNetworkRequest(network_id=network.id)
+            await call.daemon.manager("RemoveNetwork", request)
+        except RefusedError as error:
+            if error.reason not in {"FAILED_PRECONDITION", "NOT_FOUND"}:  # in use, or gone
+                raise
+        else:
+            deleted.append(network.spec.annotations.name)
+    unused = await _engine_networks(call, {"dangling": ["true"]})
+    for other in _without_copies(unused, networks):
+        if not other.get("ConfigOnly") and is_selected(other):
+            status, _, _ = await call.engine.forward("DELETE", f"/networks/{other['Id']}", None)
+            if status < 300:
+                deleted.append(other["Name"])
+    return answer({"NetworksDeleted": deleted or None})
 
 
 async def remove(call: Call) -> web.Response:
@@ -111,6 +192,33 @@ async def swarm_networks(call: Call) -> list[objects_pb2.Network]:
     return [each for each in found if PREDEFINED_LABEL not in each.spec.annotations.labels]
 
 
+async def _service_networks(call: Call) -> list[objects_pb2.Network]:
+    """Return the networks that services can use: the managers', and the predefined ones."""
+    stored = await call.daemon.list("network")
+    names = {each.spec.annotations.name for each in stored}
+    missing = [each for each in PREDEFINED if each.spec.annotations.name not in names]
+    return [*stored, *map(codec.encode, missing)]
+
+
+async def resolve_targets(call: Call, configs: Sequence[types_pb2.NetworkAttachmentConfig]) -> None:
+    """Replace the networks that a service's spec names by their ids in the swarm."""
+    networks = await _service_networks(call) if configs else []
+    for config in configs:
+        found = find_network(networks, config.target)
+        if found is None and (local := await _engine_network(call, config.target)):
+            # Clients know "host" and "bridge" by the engine's ids.
+            found = find_network(networks, local["Name"])
+            if found is None and local["Driver"] != ENGINE_DRIVER:
+                raise RefusedError(
+                    403,
+                    f"The network {local['Name']} cannot be used with services. Only networks scoped"
+                    " to the swarm can be used, such as those created with the overlay driver.",
+                )
+        if found is None:
+            raise not_found("network", config.target)
+        config.target = found.id
+
+
 def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.Network | None:
     """Return the network with this id, else with this name, else whose id begins so."""
     return lookup("network", text, networks, lambda each: (each.id, each.spec.annotations.name))
@@ -132,13 +240,6 @@ async def _ask_engine(call: Call, body: Json | None = None) -> web.Response:
     return await call.ask_engine(body)
 
 
-def _is_true(values: list[str]) -> bool:
-    """Return the value of a filter that is true or false."""
-    if len(values) != 1 or values[0].lower() not in {"1", "0", "true", "false"}:
-        raise RefusedError(400, f"invalid value for 'dangling' filter: {values}")
-    return values[0].lower() in {"1", "true"}
-
-
 async def _used_networks(call: Call) -> set[str]:
     """Return the ids of networks that tasks or services use; on a worker, those with endpoints here."""
     if not (await call.daemon.info()).manager:
@@ -155,22 +256,3 @@ async def _used_networks(call: Call) -> set[str]:
     specs = [each.spec for each in services]
     wanted = {each.target for spec in specs for each in (*spec.task.networks, *spec.networks)}
     return attached | wanted
-
-
-def _matches(network: Json, filters: dict[str, list[str]]) -> bool:
-    labels = network["Labels"] or {}
-    return (
-        _any(filters.get("driver"), lambda text: text == network["Driver"])
-        and _any(filters.get("name"), lambda text: text in network["Name"])
-        and _any(filters.get("id"), network["Id"].startswith)
-        and _any(filters.get("scope"), lambda text: text == "swarm")
-        and _any(filters.get("type"), lambda text: text == "custom")
-        and all(
-            key in labels and value in {"", labels[key]}
-            for key, value in labels_of(filters.get("label", ())).items()
-        )
-    )
-
-
-def _any(values: list[str] | None, matches: Any) -> bool:
-    return not values or any(map(matches, values))

@@ -7,9 +7,9 @@ from typing import Any
 from aiohttp import web
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
-from swarm.docker.convert import from_json, to_json, to_text
+from swarm.docker.convert import to_json, to_text
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.request import Call, answer, answer_list, labels_of
+from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
 
 
 async def list_(call: Call) -> web.Response:
@@ -38,7 +38,7 @@ async def inspect(call: Call) -> web.Response:
 
 async def update(call: Call) -> web.Response:
     node = await call.daemon.find("node", call.name)
-    spec = from_json(specs_pb2.NodeSpec, await call.body())
+    spec, _ = read_spec(specs_pb2.NodeSpec, await call.body())
     spec.membership = node.spec.membership
     await call.daemon.manager(
         "UpdateNode",

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
@@ -21,6 +22,8 @@ LIFECYCLES: Final = {
 
 _DEFAULT_POOL: Final = "10.0.0.0/8"
 """Docker shows address pools only if the user has chosen them."""
+
+_TASK_NAME: Final = re.compile(r"([^.]+)\.[0-9a-z]+\.[0-9a-z]{25}")
 
 
 # The cluster
@@ -72,6 +75,53 @@ def _issuer(root: bytes) -> tuple[str, str]:
 # Networks
 
 
+def services_json(
+    network_id: str,
+    endpoints: local_pb2.ListEndpointsResponse,
+    services: Iterable[objects_pb2.Service],
+    own_address: str,
+) -> Json:
+    """Return the ``Services`` of ``docker network inspect --verbose``: the endpoints on all hosts, by service.
+
+    Containers that belong to no service are under the empty name. Workers do not know ``services``, and show no virtual IPs.
+    """
+    found = [
+        (each.service_name, each.name, each.endpoint_id, each.address, each.vtep)
+        for each in endpoints.remote
+        if each.name
+    ]
+    for each in endpoints.local:
+        task = _TASK_NAME.fullmatch(each.container_name)
+        address = next(iter(each.addresses), "")
+        found.append(
+            (task[1] if task else "", each.container_name, each.endpoint_id, address, own_address)
+        )
+    result: Json = {}
+    for service_name, name, endpoint_id, address, host in sorted(found):
+        entry = result.setdefault(
+            service_name, {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": []}
+        )
+        entry["Tasks"].append(
+            {
+                "Name": name,
+                "EndpointID": endpoint_id,
+                "EndpointIP": address.partition("/")[0],
+                "Info": {"Host IP": host},
+            }
+        )
+    for service in services:
+        if entry := result.get(service.spec.annotations.name):
+            ips = [each for each in service.endpoint.virtual_ips if each.network_id == network_id]
+            entry["VIP"] = ips[0].addr.partition("/")[0] if ips else ""
+            if all(each.target != network_id for each in service.spec.task.networks):  # ingress
+                entry["Ports"] = [
+                    f"Target: {port.target_port}, Publish: {port.published_port}"
+                    for port in service.endpoint.ports
+                    if port.publish_mode == types_pb2.PUBLISH_MODE_INGRESS
+                ]
+    return result
+
+
 def network_json(
     network: objects_pb2.Network,
     endpoints: local_pb2.ListEndpointsResponse | None = None,
@@ -85,7 +135,9 @@ def network_json(
         endpoints: those that this host knows; only given when a network is inspected.
         verbose: show the endpoints of other hosts, too.
     """
-    spec, driver = network.spec, network.driver_state
+    spec, driver, ipam = network.spec, network.driver_state, network.ipam
+    if is_node_local(network):  # the managers allocate nothing; each node applies the spec
+        driver, ipam = spec.driver_config, spec.ipam
     result: Json = {
         "Name": spec.annotations.name,
         "Id": network.id,
@@ -97,7 +149,7 @@ def network_json(
         "IPAM": {
             "Driver": network.ipam.driver.name,
             "Options": dict(network.ipam.driver.options) or None,
-            "Config": [_subnet_json(each) for each in network.ipam.configs],
+            "Config": [_subnet_json(each) for each in ipam.configs],
         },
         "Internal": spec.internal,
         "Attachable": spec.attachable,
@@ -124,6 +176,11 @@ def network_json(
                 for each in endpoints.remote
             ]
     return result
+
+
+def is_node_local(network: objects_pb2.Network) -> bool:
+    """Return whether each node creates this network in its own engine, as with the macvlan driver."""
+    return network.driver_state.name not in {"", "overlay"}
 
 
 def _subnet_json(config: Any) -> Json:
@@ -157,10 +214,8 @@ def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
         InvalidArgumentError: a value is invalid.
     """
     ipam = fields(values.get("ipam"), "IPAM")
-    if values.get("configonly") or fields(values.get("configfrom"), "ConfigFrom").get("network"):
-        raise InvalidArgumentError(
-            "networks of a swarm cannot take their configuration from others"
-        )
+    if values.get("enableipv4") is False:
+        raise InvalidArgumentError("IPv4 cannot be disabled in a Swarm scoped network")
     spec = from_json(
         specs_pb2.NetworkSpec,
         {
@@ -176,6 +231,8 @@ def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
             "Ingress": values.get("ingress"),
         },
     )
+    if source := fields(values.get("configfrom"), "ConfigFrom").get("network"):
+        spec.network = str(source)
     if ipam:
         driver = {"Name": ipam.get("driver") or "default", "Options": ipam.get("options")}
         spec.ipam.CopyFrom(from_json(types_pb2.IPAMOptions, {"Driver": driver}))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import quote
 
+import structlog
 from aiohttp import web
+from google.protobuf.message import Message
 
-from swarm.docker.convert import Json, fields
+from swarm.docker.convert import Json, fields, from_json, unknown_keys
 from swarm.untrusted import json_untrusted
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
@@ -28,6 +30,13 @@ COMMON_HEADERS: Final = {
 _MAX_OBJECT_VERSION: Final = (1 << 64) - 1
 
 _FALSE: Final = frozenset({"", "0", "no", "false", "none"})
+
+MAX_WARNINGS: Final = 16
+"""Unknown keys of one request that are reported."""
+
+M = TypeVar("M", bound=Message)
+
+log = structlog.get_logger(component="engineapi")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,6 +125,18 @@ class Call:
             raise RefusedError(400, f"invalid JSON: {error}") from error
         fields(found)
         return dict(found or {})
+
+
+def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
+    """Return the spec in a request, and a warning for each key that Docker's API does not have; they are logged, too.
+
+    Such keys are not refused, because dockerd ignores them and clients send their own bookkeeping along.
+    """
+    spec = from_json(kind, data)
+    keys = [key[:128] for key in unknown_keys(kind, data)[:MAX_WARNINGS]]
+    if keys:
+        log.warning("request.keys.ignored", spec=kind.DESCRIPTOR.name, keys=keys)
+    return spec, [f"{key} is not a field of this API and was ignored" for key in keys]
 
 
 def labels_of(texts: Collection[str]) -> dict[str, str]:

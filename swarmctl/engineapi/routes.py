@@ -48,6 +48,7 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("GET", "/networks"): networks.list_,
     ("GET", "/networks/{name}"): networks.inspect,
     ("POST", "/networks/create"): networks.create,
+    ("POST", "/networks/prune"): networks.prune,
     ("DELETE", "/networks/{name}"): networks.remove,
     ("POST", "/networks/{name}/connect"): networks.attach,
     ("POST", "/networks/{name}/disconnect"): networks.attach,
@@ -119,7 +120,9 @@ class Dispatcher:
             response = answer(refused.body, refused.code)
         except Exception:
             log.exception("request.failed", method=request.method, path=request.path)
-            response = answer({"message": "internal error: see the daemon's log"}, 500)
+            response = answer(
+                {"message": "internal error: see the daemon's log", "code": "INTERNAL"}, 500
+            )
         if not response.prepared:
             response.headers.update(COMMON_HEADERS)
             response.force_close()

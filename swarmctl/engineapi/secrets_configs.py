@@ -7,8 +7,8 @@ from typing import Any, Final
 from aiohttp import web
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
-from swarm.docker.convert import from_json, to_json
-from swarmctl.engineapi.request import Call, answer, labels_of
+from swarm.docker.convert import to_json
+from swarmctl.engineapi.request import Call, answer, labels_of, read_spec
 
 _SPECS: Final[dict[str, Any]] = {"secret": specs_pb2.SecretSpec, "config": specs_pb2.ConfigSpec}
 
@@ -31,7 +31,7 @@ async def inspect(call: Call) -> web.Response:
 
 async def create(call: Call) -> web.Response:
     kind = _kind(call)
-    spec = from_json(_SPECS[kind], await call.body())
+    spec, _ = read_spec(_SPECS[kind], await call.body())
     made = await call.daemon.manager(f"Create{kind.title()}", _request("Create", kind, spec=spec))
     return answer({"ID": getattr(made, kind).id}, status=201)
 
@@ -39,7 +39,7 @@ async def create(call: Call) -> web.Response:
 async def update(call: Call) -> web.Response:
     kind = _kind(call)
     item = await call.daemon.find(kind, call.name)
-    spec = from_json(_SPECS[kind], await call.body())
+    spec, _ = read_spec(_SPECS[kind], await call.body())
     version = types_pb2.Version(index=call.object_version())
     request = _request(
         "Update", kind, **{f"{kind}_id": item.id, f"{kind}_version": version, "spec": spec}

@@ -10,10 +10,11 @@ from aiohttp import web
 
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
 from swarm.contract import PROCESS_KIND
-from swarm.docker.convert import Json, from_json, to_json, to_text
-from swarmctl.engineapi.errors import RefusedError, not_found
-from swarmctl.engineapi.networks import find_network, swarm_networks
-from swarmctl.engineapi.request import Call, answer, answer_list, labels_of
+from swarm.docker.convert import Json, to_json, to_text
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.names import unused_name
+from swarmctl.engineapi.networks import resolve_targets
+from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
@@ -59,24 +60,32 @@ async def inspect(call: Call) -> web.Response:
 
 
 async def create(call: Call) -> web.Response:
-    spec = from_json(specs_pb2.ServiceSpec, await call.body())
-    await _resolve_networks(call, spec)
+    spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
+    if not spec.annotations.name:
+        services = await call.daemon.list("service")
+        spec.annotations.name = unused_name({each.spec.annotations.name for each in services})
+    await resolve_targets(call, spec.task.networks)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     made = await call.daemon.manager("CreateService", request)
-    return answer({"ID": made.service.id}, status=201)
+    return answer(
+        {"ID": made.service.id, **({"Warnings": warnings} if warnings else {})}, status=201
+    )
 
 
 async def update(call: Call) -> web.Response:
     service = await call.daemon.find("service", call.name)
-    spec = from_json(specs_pb2.ServiceSpec, await call.body())
-    await _resolve_networks(call, spec)
+    spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
+    await resolve_targets(call, spec.task.networks)
     current = service.spec.task.container.image
     if spec.task.container.image == f"{current}:latest":  # the docker command adds it
         spec.task.container.image = current
-    if to_json(spec.task) == to_json(service.spec.task):
+    shown, has_image = to_json(service.spec.task), spec.task.HasField("container")
+    if has_image:
+        shown.pop("ProcessSpec", None)  # stock clients drop it
+    if to_json(spec.task) == shown:
         spec.task.CopyFrom(service.spec.task)  # what clients cannot see must not restart the tasks
-    else:
+    elif has_image:
         _refuse_image(service.spec.task)
     if not _set_registry_auth(call, spec):
         source = service.spec
@@ -84,7 +93,7 @@ async def update(call: Call) -> web.Response:
             if not service.HasField("previous_spec"):
                 raise RefusedError(400, "service does not have a previous spec")
             source = service.previous_spec
-        if source.task.container.HasField("pull_options"):
+        if has_image and source.task.container.HasField("pull_options"):
             spec.task.container.pull_options.CopyFrom(source.task.container.pull_options)
     rollback = call.query.get("rollback", "")
     if rollback not in {"", "none", "previous"}:
@@ -100,7 +109,7 @@ async def update(call: Call) -> web.Response:
         ),
     )
     await call.daemon.manager("UpdateService", request)
-    return answer({"Warnings": None})
+    return answer({"Warnings": warnings or None})
 
 
 async def remove(call: Call) -> web.Response:
@@ -159,18 +168,6 @@ def _states(texts: Sequence[str]) -> list[int]:
 
 
 # Specs
-
-
-async def _resolve_networks(call: Call, spec: specs_pb2.ServiceSpec) -> None:
-    """Replace the names of networks by their ids."""
-    if not spec.task.networks:
-        return
-    networks = await swarm_networks(call)
-    for config in spec.task.networks:
-        found = find_network(networks, config.target)
-        if found is None:
-            raise not_found("network", config.target)
-        config.target = found.id
 
 
 def _set_registry_auth(call: Call, spec: specs_pb2.ServiceSpec) -> bool:

@@ -9,12 +9,12 @@ from aiohttp import web
 
 from swarm.api.docker.swarmkit import ca_pb2, control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.docker.convert import fields, from_json
+from swarm.docker.convert import fields
 from swarm.identity.unlock import format_unlock_key
 from swarmctl.engineapi.daemon import JOIN_TIMEOUT
 from swarmctl.engineapi.errors import IN_SWARM, NOT_IN_SWARM, RefusedError
 from swarmctl.engineapi.objects import cluster_json, tokens_json
-from swarmctl.engineapi.request import Call, answer
+from swarmctl.engineapi.request import Call, answer, read_spec
 
 _NAME: Final = "default"
 
@@ -29,11 +29,14 @@ async def init(call: Call) -> web.Response:
     force = bool(values.get("forcenewcluster"))
     if (await call.daemon.info()).node_id and not force:
         raise RefusedError(503, IN_SWARM)
-    spec = from_json(specs_pb2.ClusterSpec, values.get("spec") or {})
+    spec, _ = read_spec(specs_pb2.ClusterSpec, values.get("spec") or {})
     if spec.annotations.name not in {"", _NAME}:
         raise RefusedError(400, f'swarm spec must be named "{_NAME}"')
     if spec.ca_config.external_cas:
         raise RefusedError(501, "external certificate authorities are not supported")
+    orchestration = fields(fields(values.get("spec")).get("orchestration"))
+    if orchestration.get("taskhistoryretentionlimit") is None:
+        spec.ClearField("orchestration")  # otherwise it would mean a limit of 0
     pools = values.get("defaultaddrpool") or []
     request = _build(
         local_pb2.InitRequest,
@@ -47,6 +50,7 @@ async def init(call: Call) -> web.Response:
         task_history_limit=spec.orchestration.task_history_retention_limit,
         autolock=bool(values.get("autolockmanagers") or spec.encryption_config.auto_lock_managers),
         force_new_cluster=force,
+        spec=spec,
         snapshot_interval=spec.raft.snapshot_interval,
         max_snapshots=spec.raft.keep_old_snapshots,
     )
@@ -80,8 +84,10 @@ async def leave(call: Call) -> web.Response:
 
 async def update(call: Call) -> web.Response:
     cluster = await call.daemon.cluster()
-    spec = from_json(specs_pb2.ClusterSpec, await call.body())
+    spec, _ = read_spec(specs_pb2.ClusterSpec, await call.body())
     spec.annotations.name = spec.annotations.name or _NAME
+    if spec.annotations.name != _NAME:
+        raise RefusedError(400, f'swarm spec must be named "{_NAME}"')
     await call.daemon.manager(
         "UpdateCluster",
         control_pb2.UpdateClusterRequest(
