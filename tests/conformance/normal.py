@@ -1,0 +1,37 @@
+"""Removes from a command's output what differs between runs, machines and versions of the docker command."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+_RANDOM = (
+    (r"SWMTKN-1-[\w-]+", "TOKEN"),
+    (r"SWMKEY-1-\S+", "KEY"),
+    (r"(?s)-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", "CERTIFICATE"),
+    (r'"CertIssuer(\w+)": ?"[^"]+"', r'"CertIssuer\1": "..."'),
+    (r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?( ?\+0000 (?i:utc)|Z)?", "TIME"),
+    (r"\b((?i:less than a second|about an? \w+)|an? \w+|\d+ \w+) ago\b", "T ago"),
+    (r'("Index": ?)\d+', r"\1N"),
+    (r"\b([0-9a-f]{64}|[0-9a-z]{25}|[0-9a-f]{12})\b", "ID"),
+    (r"\b(?=[a-z]*\d)[0-9a-z]{12}\b", "ID"),
+)
+_CLIENTS = (
+    (r"^Status: (.*), Code: 1$", r"\1"),
+    (r"^(Error response from daemon|Error): ", "Error: "),
+    (r"Error: [Nn]o such (network|service|node|secret|config): (\S+)", r"Error: \1 \2 not found"),
+    (r"\bInvalid filter", "invalid filter"),
+    (r"^exit status 1$", ""),
+    (r"^Since --detach=false was not specified.*\n.*default\.$", ""),
+    (r'^ *"EnableIPv4": true,$', ""),
+)
+_SPACE = ((r"[ \t\r]+$", ""), (r"(?<=\S)[ \t]+", " "), (r"^[ \t]+", " "))
+
+
+def normal(text: str, names: Mapping[str, str]) -> list[str]:
+    """Return the lines that are not blank; ``names`` are variables, whose values are replaced by their names."""
+    for name, value in names.items():
+        text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", name, text)
+    for pattern, substitute in (*_RANDOM, *_CLIENTS, *_SPACE):
+        text = re.sub(pattern, substitute, text, flags=re.MULTILINE)
+    return [line for line in text.splitlines() if line]

@@ -1,0 +1,93 @@
+"""Reads and writes scenario files. The package's docstring describes their format."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+FOLDER = Path(__file__).parent / "scenarios"
+MAX_HOSTS = 3
+
+
+@dataclass(slots=True)
+class Step:
+    """A command, with the comments and directives above it and the output below it."""
+
+    above: list[str]
+    command: str
+    docker: list[str] = field(default_factory=list)
+    topic: str = ""
+    overswarm: list[str] = field(default_factory=list)
+
+    @property
+    def client(self) -> int:
+        """The oldest major version of the docker command that can run it."""
+        return int(_directives(self.above).get("client", 0))
+
+    @property
+    def expected(self) -> list[str]:
+        return self.overswarm if self.topic else self.docker
+
+    def text(self, output: list[str] | None = None) -> list[str]:
+        """Return the step as it is written, or only its command with ``output``."""
+        command = ("$ " + self.command.replace("\n", "\n> ")).splitlines()
+        command = [line.rstrip() for line in command]
+        if output is not None:
+            return [*command, *_indent(output)]
+        difference = [f"! {self.topic}", *_indent(self.overswarm)] if self.topic else []
+        return [*self.above, *command, *_indent(self.docker), *difference]
+
+
+@dataclass(slots=True)
+class Scenario:
+    path: Path
+    steps: list[Step]
+
+    @property
+    def hosts(self) -> int:
+        return int(_directives(self.steps[0].above).get("hosts", 1))
+
+    def has(self, directive: str) -> bool:
+        return directive in _directives(self.steps[0].above)
+
+    def save(self) -> None:
+        self.path.write_text("".join(f"{line}\n" for step in self.steps for line in step.text()))
+
+
+def load(path: Path) -> Scenario:
+    steps: list[Step] = []
+    above: list[str] = []
+    for number, line in enumerate(path.read_text().splitlines(), 1):
+        mark, rest = line[:2].rstrip(), line[2:]
+        if not line.strip() or line[0] in "#@":
+            above.append(line.rstrip())
+        elif mark == "$":
+            steps.append(Step(above, rest))
+            above = []
+        elif above or not steps or mark not in {">", "!", ""}:
+            raise ValueError(f"{path}:{number}: expected a command: {line}")
+        elif mark == ">":
+            steps[-1].command += f"\n{rest}"
+        elif mark == "!":
+            steps[-1].topic = rest
+        else:
+            steps[-1].expected.append(rest)
+    scenario = Scenario(path, steps)
+    if not steps or not 1 <= scenario.hosts <= MAX_HOSTS:
+        raise ValueError(f"{path}: a scenario needs commands, and 1 to {MAX_HOSTS} hosts")
+    return scenario
+
+
+def load_all() -> list[Scenario]:
+    return [load(path) for path in sorted(FOLDER.glob("*.txt"))]
+
+
+def _directives(lines: list[str]) -> dict[str, str]:
+    found = dict(line[1:].partition(" ")[::2] for line in lines if line.startswith("@"))
+    if unknown := found.keys() - {"fast", "hosts", "outside", "client"}:
+        raise ValueError(f"unknown directives: {unknown}")
+    return found
+
+
+def _indent(lines: list[str]) -> list[str]:
+    return [f"  {line}" for line in lines]

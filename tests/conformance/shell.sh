@@ -1,0 +1,59 @@
+# What the commands of a scenario can use. They run on the manager, in an empty directory.
+#
+#   $MANAGER $WORKER1 $WORKER2            host names; the output shows these words instead
+#   $MANAGER_IP $WORKER1_IP $WORKER2_IP   their addresses, likewise
+#   $WORK                                 the directory, likewise
+#
+# Every engine has the image "busybox". "busybox NAME" runs a program that has no link in it.
+
+# The docker command on the other hosts.
+worker1() { DOCKER_HOST=${WORKER1_SOCKET:?needs more @hosts} docker "$@"; }
+worker2() { DOCKER_HOST=${WORKER2_SOCKET:?needs more @hosts} docker "$@"; }
+
+# quiet COMMAND...: print its output only if it fails.
+quiet() {
+  local output
+  output=$("$@" 2>&1) || { local code=$?; echo "$output"; return $code; }
+}
+
+# fails COMMAND...: print only whether it was refused.
+fails() { if "$@" >/dev/null 2>&1; then echo accepted; else echo refused; fi; }
+
+# eventually COMMAND...: repeat it until it succeeds, and print its last output.
+eventually() {
+  local output deadline=$((SECONDS + PATIENCE))
+  until output=$("$@" 2>&1); do
+    ((SECONDS < deadline)) || { echo "gave up: $output"; return 1; }
+    sleep 0.2
+  done
+  echo "$output"
+}
+
+# await TEXT COMMAND...: repeat it until it prints exactly this text.
+await() { quiet eventually prints "$@"; }
+prints() {
+  local output
+  output=$("${@:2}" 2>&1)
+  [[ $output == "$1" ]] || { echo "$output"; return 1; }
+}
+
+# create NAME [OPTION...] IMAGE [COMMAND...], update NAME OPTION...: without waiting, and without a registry.
+create() { quiet docker service create --detach --no-resolve-image --stop-grace-period 1s --name "$@"; }
+update() { quiet docker service update --detach --no-resolve-image "${@:2}" "$1"; }
+
+# running SERVICE [COUNT]: wait until exactly so many of its tasks run; the default is 1.
+running() { await "${2:-1}" count_running "$1"; }
+count_running() { docker service ps --filter desired-state=running --format '{{.CurrentState}}' "$1" | grep -c ^Running; }
+
+# container SERVICE: the id of its newest container on this host. inside SERVICE COMMAND...: run a command there.
+container() { docker ps --quiet --filter "label=com.docker.swarm.service.name=$1" --filter ancestor=busybox | head -1; }
+inside() { docker exec "$(container "$1")" "${@:2}"; }
+
+# api METHOD PATH [JSON]: call the Engine API; print the body, or the status and message of an error.
+api() { "$PYTHON" -IS "$SUITE/tools.py" api "$@"; }
+
+# pick PATH...: print these parts of the JSON on standard input, such as 0.Spec.Mode; null and empty parts are left out.
+pick() { "$PYTHON" -IS "$SUITE/tools.py" pick "$@"; }
+
+# spec SERVICE PATH...: parts of a service's spec.
+spec() { api GET "/services/$1" | "$PYTHON" -IS "$SUITE/tools.py" pick --below Spec "${@:2}"; }

@@ -1,0 +1,152 @@
+"""Hosts with Docker engines, on which scenarios run: beside our daemons, or in Docker's own swarm mode."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from support.mixed import engine_lab
+
+from conformance.normal import normal
+from conformance.scenario import Scenario, Step
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
+
+SUITE = Path(__file__).parent
+ROLES = ("MANAGER", "WORKER1", "WORKER2")
+PATIENCE = 60
+"""Seconds after which ``eventually`` and ``await`` give up."""
+SCENARIO_SECONDS = 600
+
+_FORM = """
+docker swarm init --advertise-addr "$MANAGER_IP"
+for worker in $WORKERS; do
+  $worker swarm join --token "$(docker swarm join-token -q worker)" "$MANAGER_IP:2377"
+done
+ready() { docker node ls --format '{{.Status}}' | grep -c Ready; }
+await "$HOSTS" ready
+"""
+_CLEAR = """
+docker service ls -q | xargs -r docker service rm
+# dockerd keeps a network for ever if it leaves the swarm while that is in use.
+only_ingress() { ! $1 network ls --filter scope=swarm --format '{{.Name}}' | grep -vx ingress; }
+unused() {
+  for host in $WORKERS docker; do
+    for id in $($host ps -aq); do $host rm -f "$id"; done
+  done
+  docker network ls --filter scope=swarm --format '{{.Name}}' | grep -vx ingress | xargs -r docker network rm
+  for host in $WORKERS docker; do only_ingress $host || return; done
+}
+PATIENCE=15 eventually unused
+for host in $WORKERS docker; do
+  $host swarm leave --force
+  for id in $($host ps -aq); do $host rm -f "$id"; done
+  for id in $($host network ls -q --filter type=custom); do $host network rm "$id"; done
+  for id in $($host volume ls -q); do $host volume rm "$id"; done
+  await inactive $host info --format '{{.Swarm.LocalNodeState}}' || exit
+done
+"""
+
+
+@functools.cache
+def client() -> str:
+    return os.environ.get("DOCKER_CLIENT") or shutil.which("docker") or "docker"
+
+
+@functools.cache
+def client_version() -> int:
+    """Return the major version of the docker command."""
+    said = subprocess.run([client(), "--version"], capture_output=True, text=True, check=True)
+    return int(re.findall(r"\d+", said.stdout)[0])
+
+
+@dataclass(slots=True)
+class Hosts:
+    lab: Lab
+    names: Sequence[str]
+    used: int = 0
+    """Number of hosts that the last scenario has used."""
+
+    def play(self, scenario: Scenario, folder: Path) -> list[tuple[Step, list[str]]]:
+        """Run a scenario in a new swarm, and return the output of each step that this client can run."""
+        (folder / "bin").mkdir()
+        (folder / "bin/docker").symlink_to(client())
+        (folder / "work").mkdir()
+        if self.used:
+            self._prepare(_CLEAR, folder)
+        self.used = scenario.hosts
+        if not scenario.has("outside"):
+            self._prepare(f"set -e\n{_FORM}", folder)
+        steps = [step for step in scenario.steps if step.client <= client_version()]
+        outputs = [folder / f"{number}.out" for number in range(len(steps))]
+        script = "".join(
+            f'{{ {step.command}\n}} >{path} 2>&1 || printf "\\n[exit %s]" $? >>{path}\n'
+            for step, path in zip(steps, outputs, strict=True)
+        )
+        try:
+            problem = self._bash(script, folder).stderr
+        except subprocess.TimeoutExpired:
+            problem = "the previous command did not end"
+        words = self._words(folder)
+        return [
+            (step, normal(path.read_text() if path.exists() else f"not run: {problem}", words))
+            for step, path in zip(steps, outputs, strict=True)
+        ]
+
+    def _prepare(self, script: str, folder: Path) -> None:
+        result = self._bash(script, folder)
+        assert result.returncode == 0, result.stdout + result.stderr
+
+    def _words(self, folder: Path) -> dict[str, str]:
+        """Return the variables whose values differ from run to run."""
+        words = {"WORK": str(folder / "work")}
+        for role, name in zip(ROLES, self.names, strict=False):
+            words |= {role: name, f"{role}_IP": self.lab.state.require(name).address}
+        return words
+
+    def _bash(self, script: str, folder: Path) -> subprocess.CompletedProcess[str]:
+        variables = {
+            **self._words(folder),
+            **{
+                f"{role}_SOCKET": self.lab.argv(name, ())[1]["DOCKER_HOST"]
+                for role, name in zip(ROLES, self.names, strict=False)
+            },
+            "HOSTS": str(self.used),
+            "WORKERS": " ".join(ROLES[1 : self.used]).lower(),
+            "PATIENCE": str(PATIENCE),
+            "PYTHON": sys.executable,
+            "SUITE": str(SUITE),
+            "DOCKER_CONFIG": str(folder / "config"),
+            "LC_ALL": "C",
+            "TZ": "UTC",
+        }
+        head = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+        head += f'PATH={folder}/bin:$PATH; cd "$WORK"; . "$SUITE/shell.sh"\n'
+        (folder / "script").write_text(head + script)
+        return self.lab.run(self.names[0], "bash", str(folder / "script"), timeout=SCENARIO_SECONDS)
+
+
+@contextlib.contextmanager
+def hosts(count: int, *, docker: bool) -> Iterator[Hosts]:
+    """Provide hosts with an engine each; with ``docker``, they have no daemon of ours."""
+    names = ("d1", "d2", "d3")[:count] if docker else ("m1", "w1", "w2")[:count]
+    with engine_lab("conf") as lab:
+        lab.build(["m1"] if docker else names)  # a lab cannot be empty
+        for name in names if docker else ():
+            lab.add_bare(name)
+        engines = start_engines(lab, names)
+        try:
+            for engine in engines.values():
+                engine.docker("tag", IMAGE, "busybox")
+            yield Hosts(lab, names)
+        finally:
+            destroy_engines(engines.values())

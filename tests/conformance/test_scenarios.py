@@ -1,0 +1,63 @@
+"""Replays each scenario on Overswarm and compares it with Docker's recorded output; with ``RECORD``, records it."""
+
+from __future__ import annotations
+
+import os
+from difflib import unified_diff
+
+import pytest
+
+from conformance import swarms
+from conformance.scenario import load_all
+
+RECORD = os.environ.get("RECORD", "")
+
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.interop,
+    pytest.mark.timeout(swarms.SCENARIO_SECONDS + 120),
+]
+
+
+@pytest.fixture(scope="module")
+def hosts(request):
+    """As many hosts as the selected scenarios need."""
+    items = [item for item in request.session.items if item.path == request.path]
+    count = max(item.callspec.params["scenario"].hosts for item in items)
+    with swarms.hosts(count, docker=RECORD not in {"", "overswarm"}) as hosts:
+        yield hosts
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        pytest.param(each, id=each.path.stem, marks=() if each.has("fast") else pytest.mark.long)
+        for each in load_all()
+    ],
+)
+def test_scenario(hosts, scenario, tmp_path):
+    results = hosts.play(scenario, tmp_path)
+    if RECORD:
+        for step, output in results:
+            if RECORD != "overswarm":
+                step.docker = output
+            elif step.topic:
+                step.overswarm = output
+        scenario.save()
+    if RECORD not in {"", "overswarm"}:
+        broken = [
+            step.command
+            for step, output in results
+            if any(line.startswith(("gave up:", "not run:")) for line in output)
+        ]
+        assert not broken, "these commands do not work on Docker"
+        return
+    differences = [
+        "\n".join(
+            [*step.text([]), *list(unified_diff(step.expected, output, lineterm="", n=1))[3:]]
+        )
+        for step, output in results
+        if output != step.expected
+    ]
+    if differences:
+        pytest.fail("\n\n".join(["- expected, + Overswarm", *differences]), pytrace=False)
