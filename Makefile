@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-all check soak bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-all record check soak bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -18,6 +18,7 @@ help:
 	@echo
 	@echo "  make test            the tests for every change (5 minutes); ARGS='-k name' is passed to pytest"
 	@echo "  make test-all        all other tests: failures, long partitions, Docker engines, stock kernel (45 minutes)"
+	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
 	@echo "  make bench           measurements against a baseline: ONLY='traffic encrypted' selects some"
@@ -71,6 +72,10 @@ test-all: $(STAMP)
 	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring hosts wireguard kernel
 	@echo "==> this takes about 40 minutes on two cores"
 	$(BIN)/pytest -m long --numprocesses 3 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
+
+record: $(STAMP)
+	@bash deploy/packages.sh engine test
+	RECORD=1 $(BIN)/pytest tests/conformance/test_scenarios.py $(ARGS)
 
 SEEDS ?= 1000
 FIRST ?= 0
