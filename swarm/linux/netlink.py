@@ -3,17 +3,8 @@
 Messages: :mod:`swarm.linux.rtnetlink` (links, addresses, routes, neighbours),
 :mod:`swarm.linux.conntrack` and :mod:`agent.dataplane.xfrm` (IPsec).
 
-pyroute2 could do all of this except IPsec, but users would notice its cost, because it builds a Python
-object for every attribute (measured on two cores, kernel 6.18):
-
-=============================================  ========  ===========
-measured                                       pyroute2  this module
-=============================================  ========  ===========
-one request                                    0.30 ms   0.02 ms
-programming 1000 remote endpoints              0.84 s    0.09 s
-reading 10,000 tracked connections             0.80 s    0.14 s
-memory of an agent after start                 63.5 MiB  55 MiB
-=============================================  ========  ===========
+The agent does not use pyroute2, which has no IPsec API and builds a Python object for every attribute
+(``docs/decisions/0007-own-netlink.md``).
 
 Source: Linux ``include/uapi/linux/netlink.h``. Integers are in host byte order.
 """
@@ -25,6 +16,7 @@ import os
 import socket
 import struct
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NamedTuple, Self
@@ -61,7 +53,10 @@ _BATCH: Final = 256
 _RECEIVE_BUFFER: Final = 4 << 20
 _TIMEOUT: Final = 10.0
 """Seconds. The kernel answers in the calling thread, so this only ends a wait caused by a bug."""
-_DUMP_ATTEMPTS: Final = 5
+DUMP_ATTEMPTS: Final = 10
+"""Dumps that concurrent changes may interrupt before the request fails."""
+_DUMP_PAUSE: Final = 0.001
+"""Seconds after the first interrupted dump; doubled each time, so that a burst of changes can end."""
 
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
@@ -176,14 +171,15 @@ def split(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
         offset += (length + 3) & ~3
 
 
-def _error(flags: int, body: bytes) -> tuple[int, str]:
-    """Decode an NLMSG_ERROR body; errno 0 is an acknowledgement."""
-    number = -struct.unpack_from("=i", body)[0]
+def _error(kind: int, flags: int, body: bytes) -> tuple[int, str]:
+    """Decode the body of NLMSG_ERROR or NLMSG_DONE; errno 0 is success."""
+    number = max(0, -int.from_bytes(body[:4], sys.byteorder, signed=True))
     if number == 0:
         return 0, ""
     text = os.strerror(number)
-    # The body is the errno, the request's header (alone, because of NETLINK_CAP_ACK) and attributes.
-    found = attributes(body, 20) if flags & _NLM_F_ACK_TLVS else {}
+    # NLMSG_ERROR has the request's header (alone, because of NETLINK_CAP_ACK) between errno and attributes.
+    offset = 20 if kind == _NLMSG_ERROR else 4
+    found = attributes(body, offset) if flags & _NLM_F_ACK_TLVS else {}
     if explanation := to_text(found.get(_NLMSGERR_ATTR_MSG)):
         text += f": {explanation}"
     return number, text
@@ -251,7 +247,7 @@ class NetlinkSocket:
             while self._sequence not in answers:
                 for kind, flags, sequence, body in split(self._socket.recv(DATAGRAM)):
                     if kind == _NLMSG_ERROR and first <= sequence <= self._sequence:
-                        answers[sequence] = _error(flags, body)
+                        answers[sequence] = _error(kind, flags, body)
             results += [answers.get(first + i, (0, "")) for i in range(len(batch))]
         return results
 
@@ -268,7 +264,7 @@ class NetlinkSocket:
                     continue
                 if kind != _NLMSG_ERROR:
                     return body
-                number, text = _error(flags, body)
+                number, text = _error(kind, flags, body)
                 if number in NOT_FOUND:
                     return None
                 raise NetlinkError(text, number)
@@ -279,14 +275,18 @@ class NetlinkSocket:
         A dump that the kernel marks as inconsistent, because of a concurrent change, is repeated.
 
         Raises:
-            NetlinkError: the kernel rejected the request.
+            NetlinkError: the kernel rejected the request, or interrupted it :data:`DUMP_ATTEMPTS` times.
         """
-        bodies: list[bytes] = []
-        for _ in range(_DUMP_ATTEMPTS):
+        for attempt in range(DUMP_ATTEMPTS):
+            if attempt:
+                time.sleep(_DUMP_PAUSE * 2 ** (attempt - 1))
             bodies, consistent = self._dump(message)
             if consistent:
-                break
-        return bodies
+                return bodies
+        raise NetlinkError(
+            "the network configuration kept changing while it was being read: try again",
+            errno.EINTR,
+        )
 
     def _dump(self, message: Message) -> tuple[list[bytes], bool]:
         self._send(message._replace(flags=message.flags | NLM_F_DUMP))
@@ -297,11 +297,11 @@ class NetlinkSocket:
                 if sequence != self._sequence:
                     continue
                 consistent = consistent and not flags & NLM_F_DUMP_INTR
-                if kind == _NLMSG_DONE:
+                if kind in {_NLMSG_DONE, _NLMSG_ERROR}:
+                    number, text = _error(kind, flags, body)
+                    if number:
+                        raise NetlinkError(text, number)
                     return bodies, consistent
-                if kind == _NLMSG_ERROR:
-                    number, text = _error(flags, body)
-                    raise NetlinkError(text, number)
                 bodies.append(body)
 
     def _send(self, message: Message) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
 import struct
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,7 +49,7 @@ def test_routes_are_decoded_as_they_were_encoded() -> None:
         target = ipaddress.ip_network(text)
         message = rtnetlink.put_route(target, protocol=83, index=index, kind=kind)
         route = rtnetlink.parse_route(message.body)
-        assert route == (target, index or 0, None, kind, 83)
+        assert route[:5] == (target, index or 0, None, kind, 83)
         deletion = rtnetlink.delete_route(target, protocol=83, index=index, kind=kind)
         assert deletion.body == message.body
 
@@ -77,3 +79,44 @@ def test_malformed_datagrams_raise_a_wire_error(data: bytes) -> None:
     for parse in (lambda: list(netlink.split(data)), lambda: netlink.attributes(data)):
         with contextlib.suppress(WireError):
             parse()
+
+
+class ScriptedKernel:
+    """Answers each dump request with the next list of (type, flags, body)."""
+
+    def __init__(self, *answers: list[tuple[int, int, bytes]]) -> None:
+        self.answers = list(answers)
+        self.sequence = 0
+
+    def send(self, data: bytes) -> None:
+        self.sequence = next(netlink.split(data))[2]
+
+    def recv(self, _: int) -> bytes:
+        messages = (Message(*each) for each in self.answers.pop(0))
+        return b"".join(netlink.pack(message, self.sequence, 0) for message in messages)
+
+    def dump(self) -> list[bytes]:
+        sock = netlink.NetlinkSocket.__new__(netlink.NetlinkSocket)
+        vars(sock).update(_socket=self, _sequence=0)
+        return sock.dump(Message(18, 0, b""))
+
+
+DONE = (3, 0, bytes(4))
+INTERRUPTED = [(16, netlink.NLM_F_DUMP_INTR, b"half"), DONE]
+
+
+def test_an_error_at_the_end_of_a_dump_is_raised_with_its_explanation() -> None:
+    body = struct.pack("=i", -errno.EINVAL) + netlink.attribute(1, "bad filter")
+    with pytest.raises(netlink.NetlinkError, match="Invalid argument: bad filter") as caught:
+        ScriptedKernel([(16, 0, b"some"), (3, 0x200, body)]).dump()
+    assert caught.value.number == errno.EINVAL
+
+
+def test_an_interrupted_dump_is_repeated_and_never_returned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(netlink, "_DUMP_PAUSE", 0)
+    almost = [INTERRUPTED] * (netlink.DUMP_ATTEMPTS - 1)
+    assert ScriptedKernel(*almost, [(16, 0, b"full"), DONE]).dump() == [b"full"]
+    with pytest.raises(netlink.NetlinkError, match="kept changing"):
+        ScriptedKernel(*almost, INTERRUPTED).dump()
