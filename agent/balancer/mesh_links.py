@@ -27,6 +27,7 @@ from swarm.linux.rtnetlink import (
     NUD_NOARP,
     RT_TABLE_MAIN,
     RouteSocket,
+    Rule,
     create_rule,
     create_veth,
     delete_link,
@@ -92,11 +93,13 @@ def _connect_device(netlink: RouteSocket, version: int, position: int, vxlan: in
         put_neighbour(vxlan, hop, mac, state=NUD_NOARP, flags=NTF_EXT_LEARNED),
         _route(_DEFAULT[version], hop, vxlan, table=table, onlink=True),
         create_rule(
-            version,
-            table=table,
-            priority=_REPLY_PRIORITY,
-            mark=NODE_MARK | position << 24,
-            mask=NODE_MARK | SUBNET_MASK,
+            Rule(
+                version=version,
+                table=table,
+                priority=_REPLY_PRIORITY,
+                mark=NODE_MARK | position << 24,
+                mask=NODE_MARK | SUBNET_MASK,
+            )
         ),
     )
 
@@ -116,7 +119,7 @@ def add_reply_route(device: str, address: IPAddress, gateway: IPAddress) -> None
     with _netlink() as netlink:
         netlink.request(
             _route(_DEFAULT[version], gateway, netlink.index(device), table=table),
-            create_rule(version, table=table, priority=table, source=address),
+            create_rule(Rule(version=version, table=table, priority=table, source=address)),
         )
 
 

@@ -72,16 +72,22 @@ class Dataplane:
         settings: of the node.
         gone: called in the event loop with the ids of endpoints whose containers have ended without being
             detached. They are already forgotten.
+        routes_changed: called in the event loop when the host reaches a subnet that it did not reach before.
 
     Attributes:
         problem: why no network can work on this node, with the remedy; empty if nothing is wrong.
     """
 
     def __init__(
-        self, settings: DataplaneSettings, *, gone: Callable[[tuple[str, ...]], None] | None = None
+        self,
+        settings: DataplaneSettings,
+        *,
+        gone: Callable[[tuple[str, ...]], None] | None = None,
+        routes_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._settings = settings
         self._gone = gone
+        self._routes_changed = routes_changed
         self._ready = asyncio.Event()
         self._worker: ThreadPoolExecutor | None = None
         self._reconciler: Reconciler | None = None
@@ -334,11 +340,14 @@ class Dataplane:
         steps.append(await self._check(Reconciler.check_host))
         result = _combined(steps)
         self._report(result)
-        await self._update_problem()
+        await self._follow_host()
         return result
 
-    async def _update_problem(self) -> None:
+    async def _follow_host(self) -> None:
+        """Look at the host's own addresses and routes."""
         try:
+            if await self._call(Reconciler.read_host_routes):
+                self._routes_changed()
             problem = await self._call(Reconciler.problem)
         except SwarmError as error:
             problem = f"cannot read the host's network configuration: {error}"

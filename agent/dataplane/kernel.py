@@ -5,15 +5,25 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from dataclasses import replace
+from typing import Final, TypeVar
 
-from agent.dataplane import executor, firewall, firewalld, forwarding, ipsec, iptables, observer
-from agent.dataplane.model import DataplaneSettings, EncryptionStatus, VxlanCounters
+from agent.dataplane import (
+    executor,
+    firewall,
+    firewalld,
+    forwarding,
+    host_routes,
+    ipsec,
+    iptables,
+    observer,
+)
+from agent.dataplane.model import MAX_MTU, DataplaneSettings, EncryptionStatus, VxlanCounters
+from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
     IPSEC_TABLE,
     MESH_DEVICE,
-    ROUTE_PROTOCOL,
     TABLE,
     outbound_name,
 )
@@ -30,7 +40,6 @@ from agent.dataplane.objects import (
 )
 from agent.dataplane.path_probe import ProbeDevice
 from swarm.errors import NotFoundError
-from swarm.ip import IPNetwork
 from swarm.linux.netlink import NetlinkError
 from swarm.linux.netns import (
     NetnsDirectory,
@@ -39,7 +48,8 @@ from swarm.linux.netns import (
     own_netns,
 )
 from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import RTN_UNICAST, Link, RouteSocket, delete_link_group, loopback_up
+from swarm.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
+from swarm.routes import HostRoute
 
 T = TypeVar("T")
 
@@ -47,14 +57,6 @@ HOST: Final = ""
 """In place of a router's name: the host's network namespace."""
 
 _MAX_CONTEXTS: Final = 64
-
-
-class HostRoute(NamedTuple):
-    """A route of the host that is not ours; ``direct`` if its targets are on the link."""
-
-    target: IPNetwork
-    interface: str
-    direct: bool
 
 
 class Kernel:
@@ -165,33 +167,28 @@ class Kernel:
     # --- the host ----------------------------------------------------------------------------
 
     def underlay(self) -> Link | None:
-        """Return the interface that has the tunnel address, None if no interface has it."""
+        """Return the interface that carries the tunnels; None if no interface has the tunnel address.
+
+        If ``lo`` has it, as is usual with BGP to the host, packets leave through the uplink.
+        """
         with self._inside(HOST), RouteSocket() as netlink:
             links = {link.index: link for link in netlink.links()}
-            addresses = netlink.addresses()
-        matching = (
-            links.get(index) for index, address in addresses if address.ip == self._settings.source
-        )
-        return next(matching, None)
+            source = self._settings.source
+            index = next((i for i, address in netlink.addresses() if address.ip == source), 0)
+            if index == LOOPBACK:
+                return host_routes.uplink() or replace(links[index], mtu=ETHERNET_MTU)
+        return links.get(index)
+
+    def uplink_mtu(self) -> int:
+        """Return the MTU of the interface through which the host reaches the outside."""
+        with self._inside(HOST):
+            link = host_routes.uplink()
+        return ETHERNET_MTU if link is None else min(link.mtu, MAX_MTU)
 
     def routes(self) -> tuple[HostRoute, ...]:
         """Return the host's routes, except for ours, default routes and link-local ones."""
-        found: list[HostRoute] = []
-        with self._inside(HOST), RouteSocket() as netlink:
-            names = {link.index: link.name for link in netlink.links()}
-            for route in (*netlink.routes(4), *netlink.routes(6)):
-                if (
-                    route.kind == RTN_UNICAST
-                    and route.protocol != ROUTE_PROTOCOL
-                    and route.target.prefixlen > 0
-                    and not route.target.is_link_local
-                ):
-                    # A multipath route has no single interface.
-                    interface = names.get(route.ifindex, "")
-                    found.append(
-                        HostRoute(route.target, interface, bool(interface) and not route.via)
-                    )
-        return tuple(found)
+        with self._inside(HOST):
+            return host_routes.host_routes()
 
     def forwards(self, version: int) -> bool:
         """Tell whether the host forwards packets of an IP version."""

@@ -46,7 +46,7 @@ from swarm.errors import (
     UnimplementedError,
 )
 from swarm.facts import PathFacts
-from swarm.ip import IPAddress
+from swarm.ip import IPAddress, IPNetwork
 from swarm.linux.nftables import Nftables
 
 MAX_REFUSED: Final = 16
@@ -78,6 +78,7 @@ class Reconciler:
         self._senders = Senders(settings, self._runner)
         self._examined: tuple[IPAddress, ...] = ()
         self._tunnel_problem = ""
+        self._known_routes: set[IPNetwork] = set()
 
     # --- questions ---------------------------------------------------------------------------
 
@@ -92,6 +93,22 @@ class Reconciler:
         if not device.up:
             return f"interface {device.name}, which carries the data path, is down: run 'ip link set {device.name} up'"
         return self._tunnel_problem
+
+    def read_host_routes(self) -> bool:
+        """Read the host's routes; return whether the managers should hear of a new one.
+
+        Engines create bridges all the time, from pools of their own, so these do not count.
+        """
+        routes = self._kernel.routes()
+        found = {
+            each.target
+            for each in routes
+            if each.target.version == 4
+            and not each.interface.startswith(("docker", "br-", "podman", "cni"))
+        }
+        new = not found <= self._known_routes
+        self._known_routes |= found
+        return new
 
     def network_ids(self) -> tuple[str, ...]:
         return tuple(self._networks)
@@ -253,18 +270,10 @@ class Reconciler:
         )
 
     def _check_host_routes(self, network: OverlayNetwork) -> None:
-        """Reject a network whose subnet hides something that the host can reach.
-
-        A wider route through a gateway is accepted, because the network only hides a part of it.
-        """
+        """Reject a network whose subnet hides something that the host can reach."""
         for route in self._kernel.routes():
             for cidr in (subnet.cidr for subnet in network.subnets):
-                if (
-                    route.interface != names.MESH_DEVICE
-                    and cidr.version == route.target.version
-                    and cidr.overlaps(route.target)
-                    and (route.direct or route.target.prefixlen >= cidr.prefixlen)
-                ):
+                if route.rules_out(cidr):
                     raise ConflictError(
                         f"subnet {cidr} of network {network.name} overlaps {route.target}, which this "
                         f"host reaches by {route.interface or 'another way'}: create the network with "
@@ -379,7 +388,7 @@ class Reconciler:
 
     def _attach_outbound(self, endpoint: LocalEndpoint) -> None:
         if not self._outbound.endpoints:
-            self._outbound.mtu = self._underlay.device_mtu()
+            self._outbound.mtu = self._kernel.uplink_mtu()
         self._outbound.attach(endpoint)
 
     def detach(self, endpoint_id: str) -> None:
@@ -432,7 +441,7 @@ class Reconciler:
         for endpoint_id in list(self._outbound.endpoints):
             if self._network_of(endpoint_id) is None:
                 self._outbound.forget(endpoint_id)
-        self._outbound.mtu = self._underlay.device_mtu()
+        self._outbound.mtu = self._kernel.uplink_mtu()
         tunnel, failures = self._repair_senders()
         self._tunnel_problem = "".join(
             f"cannot restore the nftables table {names.TUNNEL_TABLE} ({text}): check the host's firewall"
@@ -563,7 +572,7 @@ class Reconciler:
         for router in removed:
             self._remove_router(router)
         self._outbound.recall()
-        self._outbound.mtu = self._underlay.device_mtu()
+        self._outbound.mtu = self._kernel.uplink_mtu()
         adopted: list[str] = []
         attached: list[str] = []
         gone: list[str] = []

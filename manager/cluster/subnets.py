@@ -5,10 +5,11 @@ Source: libnetwork ``cnmallocator`` and ``drivers/overlay/ovmanager``; IPv6 subn
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
-from ipaddress import IPv6Network
+from ipaddress import IPv6Network, ip_network
 from typing import Final
 
 from manager.cluster.network_spec import check_subnets, is_any_subnet, is_local
@@ -25,6 +26,7 @@ from manager.store import (
 from swarm.contract import MAX_SUBNETS, VNI_OPTION
 from swarm.errors import ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.model import IPAMConfig, IPAMFamily, IPAMOptions, Network, NetworkSpec
+from swarm.routes import ROUTES_LABEL, HostRoute, decode_routes
 
 DEFAULT_POOL: Final = "10.0.0.0/8"
 DEFAULT_SUBNET_SIZE: Final = 24
@@ -139,8 +141,10 @@ def _family(config: IPAMConfig) -> IPAMFamily:
     return config.family if config.family is IPAMFamily.IPV6 else IPAMFamily.IPV4
 
 
-def allocate_subnets(view: View, requested: tuple[IPAMConfig, ...]) -> tuple[IPAMConfig, ...]:
-    """Fill in subnets and gateways."""
+def allocate_subnets(
+    view: View, requested: tuple[IPAMConfig, ...], routes: Collection[HostRoute] = ()
+) -> tuple[IPAMConfig, ...]:
+    """Fill in subnets and gateways. Automatic subnets avoid what the nodes reach, and ``routes``."""
     parsed = [parse_subnet(each.subnet) if each.subnet else None for each in requested]
     # Subnets that the user chose come first, so that no automatic one overlaps them.
     taken = [each for each in parsed if each is not None and not is_any_subnet(each)]
@@ -148,36 +152,69 @@ def allocate_subnets(view: View, requested: tuple[IPAMConfig, ...]) -> tuple[IPA
     for config, subnet in zip(requested, parsed, strict=True):
         if subnet is None or is_any_subnet(subnet):
             size = subnet.prefixlen if subnet is not None else None
-            subnet = _free_subnet(view, config.family, size, taken)  # noqa: PLW2901
+            subnet = _free_subnet(view, config.family, size, taken, {*routes, *_node_routes(view)})  # noqa: PLW2901
             taken.append(subnet)
         gateway = config.gateway or _default_gateway(subnet, config)
         configs.append(replace(config, subnet=str(subnet), gateway=gateway))
     return tuple(configs)
 
 
+def _node_routes(view: View) -> Iterator[HostRoute]:
+    """Yield the subnets that nodes report, and their addresses: Docker engines report nothing else."""
+    labels = set()
+    for node in view.nodes:
+        if node.description and node.description.engine:
+            labels.add(node.description.engine.labels.get(ROUTES_LABEL, ""))
+        with contextlib.suppress(ValueError):
+            yield HostRoute(ip_network(node.status.addr))
+    for label in labels:
+        yield from decode_routes(label)
+
+
 def _free_subnet(
-    view: View, family: IPAMFamily, size: int | None, taken: Iterable[Subnet]
+    view: View,
+    family: IPAMFamily,
+    size: int | None,
+    taken: Collection[Subnet],
+    routes: Collection[HostRoute],
 ) -> Subnet:
-    """Return the lowest free subnet of the cluster's pools that does not overlap those in ``taken``."""
+    """Return the lowest free subnet of the cluster's pools that overlaps neither ``taken`` nor ``routes``.
+
+    If there is none, it may be a part of a wider route through a gateway: a site that routes all of 10.0.0.0/8
+    rarely uses all of it.
+    """
     pools, default_size = address_pools(view, family)
     size = size or default_size
-    for pool in pools:
-        start = 0
-        while size >= pool.prefixlen:
-            found = view.subnets.lowest_free(pool, size, start=start)
-            if found is None:
-                break
-            overlapping = (
-                each for each in taken if each.version == found.version and each.overlaps(found)
-            )
-            other = next(overlapping, None)
-            if other is None:
+    in_pools = [route for route in routes if any(map(route.overlaps, pools))]
+    avoided = [*(HostRoute(each, direct=True) for each in taken), *in_pools]
+    for conflicts in (HostRoute.overlaps, HostRoute.rules_out):
+        for pool in pools:
+            if (found := _lowest_free(view, pool, size, avoided, conflicts)) is not None:
                 return found
-            start = int(other.broadcast_address) + 1
+    reason = f" (nodes have routes into it, such as {min(in_pools).target})" if in_pools else ""
     raise ExhaustedError(
-        f"no free /{size} subnet is left in the address pool {', '.join(map(str, pools))}; remove unused"
-        " networks, choose a subnet yourself, or create the swarm with a larger --default-addr-pool"
+        f"no free /{size} subnet is left in the address pool {', '.join(map(str, pools))}{reason}; remove unused"
+        " networks, choose a subnet yourself, or create the swarm with another --default-addr-pool"
     )
+
+
+def _lowest_free(
+    view: View,
+    pool: Subnet,
+    size: int,
+    avoided: Collection[HostRoute],
+    conflicts: Callable[[HostRoute, Subnet], bool],
+) -> Subnet | None:
+    start = 0
+    while size >= pool.prefixlen:
+        found = view.subnets.lowest_free(pool, size, start=start)
+        if found is None:
+            break
+        other = next((each for each in avoided if conflicts(each, found)), None)
+        if other is None:
+            return found
+        start = max(int(other.target.broadcast_address), int(found.broadcast_address)) + 1
+    return None
 
 
 def _default_gateway(subnet: Subnet, config: IPAMConfig) -> str:

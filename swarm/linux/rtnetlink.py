@@ -49,7 +49,7 @@ _NEWLINK, _DELLINK, _GETLINK, _SETLINK = 16, 17, 18, 19
 _NEWADDR, _DELADDR, _GETADDR = 20, 21, 22
 _NEWROUTE, _DELROUTE, _GETROUTE = 24, 25, 26
 _NEWNEIGH, _DELNEIGH, _GETNEIGH = 28, 29, 30
-_NEWRULE, _SETNEIGHTBL = 32, 67
+_NEWRULE, _DELRULE, _GETRULE, _SETNEIGHTBL = 32, 33, 34, 67
 
 _IFF_UP: Final = 1
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_LINKINFO = (
@@ -70,7 +70,7 @@ _IFLA_INET6_CONF, _DEVCONF_DISABLE_IPV6, _IFLA_INET6_ADDR_GEN_MODE = 2, 26, 8
 _NO_ADDRESSES = b"\1"  # IN6_ADDR_GEN_MODE_NONE
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_FLAGS = 1, 2, 8
 _IFA_F_NODAD, _IFA_F_NOPREFIXROUTE = 0x02, 0x200
-_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_TABLE = 1, 4, 5, 15
+_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_MULTIPATH, _RTA_TABLE, _RTA_VIA = 1, 4, 5, 9, 15, 18
 _RTNH_F_ONLINK: Final = 4
 _SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_HOST = 0, 253, 254
 _NDA_DST, _NDA_LLADDR = 1, 2
@@ -297,9 +297,10 @@ def delete_route(
     index: int | None = None,
     via: IPAddress | None = None,
     kind: int = RTN_UNICAST,
+    table: int = RT_TABLE_MAIN,
 ) -> Message:
     """Delete the route that :func:`put_route` adds with the same arguments."""
-    body = put_route(target, protocol=protocol, index=index, via=via, kind=kind).body
+    body = put_route(target, protocol=protocol, index=index, via=via, kind=kind, table=table).body
     return Message(_DELROUTE, 0, body, accepted=NOT_FOUND)
 
 
@@ -316,27 +317,35 @@ def append_loopback_route(index: int, *, protocol: int) -> Message:
     return route._replace(flags=NLM_F_CREATE | NLM_F_APPEND, accepted=_EXISTS)
 
 
-def create_rule(
-    version: int,
-    *,
-    table: int,
-    priority: int,
-    mark: int = 0,
-    mask: int = 0xFFFFFFFF,
-    source: IPAddress | None = None,
-) -> Message:
-    """Have packets with a mark, or from an address, use another routing table.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rule:
+    """A routing rule: packets with a mark (the bits in ``mask``), or from an address, use another table."""
 
-    Only the bits in ``mask`` are compared.
-    """
-    length = 0 if source is None else source.max_prefixlen
-    body = _RTMSG.pack(FAMILY[version], 0, length, 0, 0, 0, 0, _FR_ACT_TO_TBL, 0)
-    body += attribute(_FRA_TABLE, table) + attribute(_FRA_PRIORITY, priority)
-    if mark:
-        body += attribute(_FRA_FWMARK, mark) + attribute(_FRA_FWMASK, mask)
-    if source is not None:
-        body += attribute(_FRA_SRC, source)
-    return Message(_NEWRULE, CREATE, body, accepted=_EXISTS)
+    version: int
+    table: int
+    priority: int
+    mark: int = 0
+    mask: int = 0
+    source: IPAddress | None = None
+
+
+def create_rule(rule: Rule) -> Message:
+    return Message(_NEWRULE, CREATE, _rule(rule), accepted=_EXISTS)
+
+
+def delete_rule(rule: Rule) -> Message:
+    return Message(_DELRULE, 0, _rule(rule), accepted=NOT_FOUND)
+
+
+def _rule(rule: Rule) -> bytes:
+    length = 0 if rule.source is None else rule.source.max_prefixlen
+    body = _RTMSG.pack(FAMILY[rule.version], 0, length, 0, 0, 0, 0, _FR_ACT_TO_TBL, 0)
+    body += attribute(_FRA_TABLE, rule.table) + attribute(_FRA_PRIORITY, rule.priority)
+    if rule.mark:
+        body += attribute(_FRA_FWMARK, rule.mark) + attribute(_FRA_FWMASK, rule.mask)
+    if rule.source is not None:
+        body += attribute(_FRA_SRC, rule.source)
+    return body
 
 
 def put_neighbour(
@@ -374,6 +383,7 @@ class Link:
     """A link as the kernel shows it.
 
     Attributes:
+        group: its interface group.
         peer: index of a veth's other end, in that end's namespace.
         vni, port, local, source_ports: of a VXLAN device.
         ipv6: whether IPv6 is enabled on it, with a link-local address.
@@ -387,6 +397,7 @@ class Link:
     mac: str
     alias: str
     kind: str
+    group: int = 0
     peer: int = 0
     vni: int = 0
     port: int = 0
@@ -397,13 +408,20 @@ class Link:
 
 
 class RouteEntry(NamedTuple):
-    """A route as the kernel shows it; ``ifindex`` is 0 without a link."""
+    """A route as the kernel shows it.
+
+    Attributes:
+        ifindex: 0 without a link; of the first next hop if there are several.
+        direct: its targets are on the link, not behind a gateway.
+    """
 
     target: IPNetwork
     ifindex: int
     via: IPAddress | None
     kind: int
     protocol: int
+    table: int = RT_TABLE_MAIN
+    direct: bool = False
 
 
 class NeighbourEntry(NamedTuple):
@@ -448,7 +466,16 @@ class RouteSocket(NetlinkSocket):
 
     def routes(self, version: int) -> list[RouteEntry]:
         request = Message(_GETROUTE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
-        return [parse_route(body) for body in self.dump(request)]
+        return [parse_route(body) for body in self._dump_family(request)]
+
+    def rules(self, version: int) -> list[Rule]:
+        """Return the routing rules of an IP version."""
+        request = Message(_GETRULE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
+        return [parse_rule(body) for body in self._dump_family(request)]
+
+    def _dump_family(self, request: Message) -> list[bytes]:
+        """Dump one address family; a kernel that lacks it would answer with all the others."""
+        return [body for body in self.dump(request) if body[0] == request.body[0]]
 
     def neighbours(self) -> list[NeighbourEntry]:
         request = Message(_GETNEIGH, 0, _NDMSG.pack(0, 0, 0, 0, 0))
@@ -481,6 +508,7 @@ def parse_link(body: bytes) -> Link:
         mac=found.get(_IFLA_ADDRESS, b"").hex(":"),
         alias=to_text(found.get(_IFLA_IFALIAS)),
         kind=kind,
+        group=to_int(found.get(_IFLA_GROUP)),
         peer=to_int(found.get(_IFLA_LINK)),
         vni=to_int(vxlan.get(_IFLA_VXLAN_ID)),
         port=int.from_bytes(vxlan.get(_IFLA_VXLAN_PORT, b""), "big"),
@@ -503,16 +531,34 @@ def parse_address(body: bytes) -> tuple[int, IPInterface]:
 
 def parse_route(body: bytes) -> RouteEntry:
     """Decode an RTM_NEWROUTE body."""
-    family, length, _, _, _, protocol, _, kind, _ = _RTMSG.unpack_from(body)
+    family, length, _, _, table, protocol, _, kind, _ = _RTMSG.unpack_from(body)
     found = attributes(body, _RTMSG.size)
     raw = found.get(_RTA_DST, bytes(4 if family == FAMILY[4] else 16))
     via = found.get(_RTA_GATEWAY)
+    index = to_int(found.get(_RTA_OIF))
     return RouteEntry(
         target=ipaddress.ip_network((raw, length)),
-        ifindex=to_int(found.get(_RTA_OIF)),
+        ifindex=index or to_int(found.get(_RTA_MULTIPATH, b"")[4:]),  # struct rtnexthop
         via=ipaddress.ip_address(via) if via else None,
         kind=kind,
         protocol=protocol,
+        table=to_int(found.get(_RTA_TABLE)) or table,
+        direct=bool(index) and not via and _RTA_VIA not in found,
+    )
+
+
+def parse_rule(body: bytes) -> Rule:
+    """Decode an RTM_NEWRULE body."""
+    family, _, _, _, table, *_ = _RTMSG.unpack_from(body)
+    found = attributes(body, _RTMSG.size)
+    source, mark = found.get(_FRA_SRC), to_int(found.get(_FRA_FWMARK))
+    return Rule(
+        version=4 if family == FAMILY[4] else 6,
+        table=to_int(found.get(_FRA_TABLE)) or table,
+        priority=to_int(found.get(_FRA_PRIORITY)),
+        mark=mark,
+        mask=to_int(found.get(_FRA_FWMASK)) if mark else 0,
+        source=ipaddress.ip_address(source) if source else None,
     )
 
 

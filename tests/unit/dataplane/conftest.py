@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from agent.dataplane import names
-from agent.dataplane.kernel import HostRoute
 from agent.dataplane.model import (
     DataplaneSettings,
     EncryptionStatus,
@@ -49,6 +48,7 @@ from agent.dataplane.objects import (
     VxlanDevice,
 )
 from swarm.errors import ConflictError, HostError, NotFoundError
+from swarm.routes import HostRoute
 
 VTEP = ipaddress.ip_address("192.0.2.1")
 
@@ -128,6 +128,9 @@ class FakeKernel:
     def underlay(self) -> Any:
         index, name = self.device
         return self.mtu and SimpleNamespace(index=index, name=name, mtu=self.mtu, up=True)
+
+    def uplink_mtu(self) -> int:
+        return self.mtu or 1500
 
     def check_encryption_support(self) -> None:
         self.support_checks += 1

@@ -12,7 +12,6 @@ from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from agent.dataplane.kernel import HostRoute
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, WantedState
 from agent.dataplane.objects import (
     TUNNEL,
@@ -37,6 +36,7 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
+from swarm.routes import HostRoute
 
 
 def assert_in_wanted_state(reconciler: Reconciler, kernel: Any) -> None:
@@ -279,7 +279,6 @@ ROUTES = [
     ("fd00:1::/48", "eth0", True, True),
     ("10.0.0.0/8", "eth0", False, False),
     ("10.0.2.0/24", "eth0", True, False),
-    ("10.0.1.0/24", "ovmesh0", True, False),
     ("fd00:2::/64", "eth0", True, False),
 ]
 

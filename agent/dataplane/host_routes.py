@@ -1,0 +1,57 @@
+"""The host's own routes: what our addresses must not hide. Reads the calling thread's network namespace."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE
+from swarm.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, RouteSocket
+from swarm.routes import HostRoute, encode_routes
+
+MIN_PREFIX: Final = 8
+"""Wider routes stand for the default route, such as the two /1 routes of a VPN client."""
+
+
+def is_ours(link: Link) -> bool:
+    """Tell whether the agent created one of the host's interfaces."""
+    return link.group == DEVICE_GROUP or link.name == MESH_DEVICE
+
+
+def host_routes() -> tuple[HostRoute, ...]:
+    """Return the routes of all tables, except for ours, default routes and link-local ones."""
+    with RouteSocket() as netlink:
+        links = {link.index: link for link in netlink.links()}
+        routes = _foreign_routes(netlink, links)
+    return tuple(
+        HostRoute(route.target, getattr(links.get(route.ifindex), "name", ""), route.direct)
+        for route in routes
+        if route.target.prefixlen >= MIN_PREFIX
+    )
+
+
+def routes_label() -> str:
+    """Return what this host reports to the managers (:mod:`swarm.routes`)."""
+    return encode_routes(host_routes())
+
+
+def uplink() -> Link | None:
+    """Return the interface of the widest route, usually the default route; None without any."""
+    with RouteSocket() as netlink:
+        links = {link.index: link for link in netlink.links()}
+        routes = _foreign_routes(netlink, links)
+    routes = [each for each in routes if each.ifindex in links and each.ifindex != LOOPBACK]
+    widest = min(routes, key=lambda each: (each.target.prefixlen, each.direct), default=None)
+    return None if widest is None else links[widest.ifindex]
+
+
+def _foreign_routes(netlink: RouteSocket, links: dict[int, Link]) -> list[RouteEntry]:
+    ours = {index for index, link in links.items() if is_ours(link)}
+    return [
+        route
+        for route in (*netlink.routes(4), *netlink.routes(6))
+        if route.kind == RTN_UNICAST
+        and route.ifindex not in ours
+        and not (
+            route.target.is_link_local or route.target.is_multicast or route.target.is_loopback
+        )
+    ]

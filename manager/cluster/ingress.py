@@ -1,0 +1,27 @@
+"""The ingress network of a new swarm."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from manager.cluster.networks import allocate_network
+from manager.cluster.subnets import allocate_subnets, requested_subnets
+from manager.store import Transaction
+from swarm.model import Annotations, IPAMOptions, Network, NetworkSpec
+from swarm.routes import decode_routes
+
+
+def create_first_ingress(tx: Transaction, network_id: str, *, routes: str, ipv6: bool) -> Network:
+    """Create the ingress network before any node has described itself.
+
+    Args:
+        tx: the first transaction.
+        network_id: for the network.
+        routes: of the first node, as :func:`swarm.routes.encode_routes` returns them.
+        ipv6: whether nodes reach each other over IPv6, so that clients probably do, too.
+    """
+    spec = NetworkSpec(annotations=Annotations(name="ingress"), ingress=True, ipv6_enabled=ipv6)
+    configs = allocate_subnets(tx, requested_subnets(spec), decode_routes(routes))
+    chosen = Network(id=network_id, spec=replace(spec, ipam=IPAMOptions(configs=configs)))
+    # The spec names no subnet, so that the network can grow.
+    return tx.create(replace(allocate_network(tx, chosen), spec=spec))

@@ -1,0 +1,67 @@
+"""The subnets that a host reaches, which automatic subnets must avoid. Pure.
+
+Nodes report them in an engine label, which managers of any release store: ``10.0.0.0/16,~10.8.0.0/14``. A tilde
+marks a subnet behind a gateway.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterable
+from ipaddress import IPv4Network, collapse_addresses
+from typing import Final, NamedTuple
+
+from swarm.ip import IPNetwork
+
+ROUTES_LABEL: Final = "overswarm.routes"
+
+MAX_ROUTES: Final = 32
+"""Subnets of each kind in a label. A host with more reports wider ones that contain them."""
+
+
+class HostRoute(NamedTuple):
+    """A subnet that a host reaches; ``direct`` if it is on the link."""
+
+    target: IPNetwork
+    interface: str = ""
+    direct: bool = False
+
+    def overlaps(self, subnet: IPNetwork) -> bool:
+        return subnet.version == self.target.version and subnet.overlaps(self.target)
+
+    def rules_out(self, subnet: IPNetwork) -> bool:
+        """Tell whether the host must refuse a network with this subnet.
+
+        A wider route through a gateway is tolerated, because the network only hides a part of it.
+        """
+        return self.overlaps(subnet) and (self.direct or self.target.prefixlen >= subnet.prefixlen)
+
+
+def encode_routes(routes: Iterable[HostRoute]) -> str:
+    """Return the label for a host's IPv4 routes; automatic IPv6 subnets are unique anyway."""
+    kinds: dict[str, set[IPv4Network]] = {"": set(), "~": set()}
+    for route in routes:
+        if isinstance(route.target, IPv4Network):
+            kinds["" if route.direct else "~"].add(route.target)
+    return ",".join(f"{mark}{each}" for mark, found in kinds.items() for each in _summary(found))
+
+
+def _summary(subnets: Iterable[IPv4Network]) -> list[IPv4Network]:
+    found = sorted(subnets)
+    for length in range(32, -1, -1):
+        if len(found) <= MAX_ROUTES:
+            break
+        wider = (each.supernet(new_prefix=min(length, each.prefixlen)) for each in found)
+        found = list(collapse_addresses(wider))
+    return found
+
+
+@functools.lru_cache(maxsize=1024)
+def decode_routes(label: str) -> frozenset[HostRoute]:
+    """Return the routes in a label; malformed and surplus entries are skipped."""
+    routes = set()
+    for text in label.split(",", 2 * MAX_ROUTES)[: 2 * MAX_ROUTES]:
+        with contextlib.suppress(ValueError):
+            routes.add(HostRoute(IPv4Network(text.removeprefix("~")), direct=text[0] != "~"))
+    return frozenset(routes)

@@ -1,0 +1,88 @@
+"""Automatic subnets avoid what the nodes reach."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Network, ip_network
+
+import pytest
+from support.replicas import Replicas
+
+from manager.cluster.ingress import create_first_ingress
+from manager.cluster.networks import create_network
+from manager.cluster.subnets import grow_network
+from swarm.errors import ExhaustedError
+from swarm.model import (
+    Annotations,
+    EngineDescription,
+    Network,
+    NetworkSpec,
+    Node,
+    NodeDescription,
+    NodeStatus,
+)
+from swarm.routes import MAX_ROUTES, ROUTES_LABEL, HostRoute, decode_routes, encode_routes
+
+
+def add_node(replicas: Replicas, name: str, routes: str, address: str = "") -> None:
+    description = NodeDescription(engine=EngineDescription(labels={ROUTES_LABEL: routes}))
+    node = Node(id=name, description=description, status=NodeStatus(addr=address))
+    replicas.transact(lambda tx: tx.create(node))
+
+
+def create(replicas: Replicas, name: str = "net") -> Network:
+    spec = NetworkSpec(annotations=Annotations(name=name))
+    return replicas.transact(lambda tx: create_network(tx, spec, network_id=name))
+
+
+def subnets(network: Network) -> list[str]:
+    assert network.ipam is not None
+    return [each.subnet for each in network.ipam.configs]
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"),
+    [
+        (["10.0.0.0/16"], "10.1.0.0/24"),
+        (["10.0.0.0/16", "192.168.0.0/24,~10.1.0.0/16"], "10.2.0.0/24"),
+        (["~10.0.0.77/32"], "10.0.1.0/24"),
+        (["~10.0.0.0/8", "10.0.0.0/20,~10.0.16.0/24"], "10.0.17.0/24"),  # nothing is outside the /8
+        (["nonsense,,~,10.0.0.0/24,fd00::/8"], "10.0.1.0/24"),
+    ],
+)
+def test_routes_of_all_nodes_are_avoided(
+    replicas: Replicas, labels: list[str], expected: str
+) -> None:
+    for number, label in enumerate(labels):
+        add_node(replicas, f"n{number}", label)
+    assert subnets(create(replicas)) == [expected]
+
+
+def test_the_address_of_a_docker_engine_is_avoided(replicas: Replicas) -> None:
+    add_node(replicas, "engine", "", "10.0.0.5")
+    assert subnets(create(replicas)) == ["10.0.1.0/24"]
+
+
+def test_a_pool_inside_the_lan_is_refused_with_a_remedy(replicas: Replicas) -> None:
+    add_node(replicas, "n", "10.0.0.0/8")
+    with pytest.raises(ExhaustedError, match=r"routes into it, such as 10.0.0.0/8.*addr-pool"):
+        create(replicas)
+
+
+def test_the_first_ingress_network_avoids_the_first_node_and_can_grow(replicas: Replicas) -> None:
+    ingress = replicas.transact(
+        lambda tx: create_first_ingress(tx, "in", routes="10.0.0.0/16", ipv6=True)
+    )
+    assert [each[:2] for each in subnets(ingress)] == ["10", "fd"]
+    add_node(replicas, "n", "10.0.0.0/16,10.1.1.0/24")
+    grown = replicas.transact(lambda tx: grow_network(tx, ingress))
+    assert subnets(grown)[::2] == ["10.1.0.0/24", "10.1.2.0/24"]
+
+
+def test_a_host_with_many_routes_reports_wider_ones() -> None:
+    many = [HostRoute(ip_network(f"10.{i}.{2 * j}.0/24")) for i in range(9) for j in range(50)]
+    lan = HostRoute(ip_network("192.168.1.0/24"), direct=True)
+    reported = decode_routes(encode_routes([*many, lan, HostRoute(ip_network("fd00::/64"))]))
+    assert lan in reported
+    assert len(reported) <= MAX_ROUTES + 1
+    assert all(any(each.overlaps(route.target) for each in reported) for route in many)
+    assert not any(each.overlaps(IPv4Network("10.10.0.0/16")) for each in reported)
