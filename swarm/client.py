@@ -6,6 +6,7 @@ in the daemon.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from threading import Thread
@@ -134,18 +135,20 @@ class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):
 
 def _translated(error: Any, path: str) -> errors.SwarmError:
     code, details = error.code(), error.details() or ""
-    if code is grpc.StatusCode.UNAVAILABLE and any(
-        hint in details
-        for hint in (
-            "failed to connect",
-            "Connection refused",
-            "No such file",
-            "Socket closed",
-            "Permission denied",
-        )
-    ):
+    if code is grpc.StatusCode.UNAVAILABLE and not _is_listening(path):
         return DaemonUnreachableError.at(path)
     exit_code = dict(error.trailing_metadata() or ()).get(EXIT_CODE_KEY)
     if exit_code is not None:
         return CommandNotStartedError(details, int(exit_code))
     return errors.error_of(code.name, details)
+
+
+def _is_listening(path: str) -> bool:
+    """Distinguish a daemon that is down from one that cannot reach a manager; gRPC reports both as UNAVAILABLE."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(1)
+        try:
+            probe.connect(path)
+        except OSError:
+            return False
+    return True

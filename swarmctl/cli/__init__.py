@@ -1,12 +1,14 @@
-"""The ``swarm`` command. It uses docker's names, flags, columns and exit codes where docker has the same command.
+"""The ``swarm`` command. Where Docker has the same command, it uses Docker's names, options, columns and exit codes.
 
-- ``main`` runs a command and turns errors into messages and exit codes. ``tree`` has the command tree. Each group of commands has a module:
-  ``cluster``, ``settings``, ``ca``, ``node``, ``network``, ``endpoint``, ``service``, ``client_cert``, ``container``, ``gossip``, ``daemon``, ``lab``.
-- ``views`` has the commands that people type most, such as ``node ls``. They start without click.
-- Commands for nodes, networks, services and settings use Docker's API (``api``), which needs no large library. Others use gRPC
-  (:mod:`swarm.client`); ``lookup`` finds objects by name for them, ``service_spec`` builds the specs of services.
-- ``groups`` has groups of commands, ``options`` and ``ports`` parse arguments, ``completion`` completes them.
-- ``output`` prints tables, JSON and templates (``template``), ``tasks`` the tasks of services. ``stream`` connects the terminal to a container.
+- ``main`` runs a command and turns errors into messages and exit codes. ``tree`` maps each command to its module.
+- ``views`` has the most common commands, such as ``node ls``. They start without click.
+- Commands for nodes, networks, services, secrets, configs and settings use the Docker API (``api``), which needs no large
+  library. The others use gRPC (:mod:`swarm.client`, ``lookup``). ``retry`` repeats an update after a version conflict.
+- ``service_flags`` maps the options of ``service create`` and ``update`` (``service_edit``) to the fields of a spec,
+  ``service_spec`` applies them, and ``service_wait`` waits for the result.
+- ``options``, ``inputs``, ``ports``, ``mounts`` and ``service_values`` parse arguments, ``completion`` completes them, and
+  ``registry`` reads credentials. ``groups`` has the class for groups of commands.
+- ``output`` prints tables, JSON and templates, and ``tasks`` prints tasks. ``stream`` connects the terminal to a container.
 
 Exit codes: 0 for success, 1 for an error, 125 for an invalid flag or, in ``run`` and ``exec``, an error of the daemon, 126 and
 127 if the command cannot be started, otherwise the exit code of the command.

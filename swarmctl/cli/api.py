@@ -1,11 +1,12 @@
-"""Calls of Docker's API on the daemon's ``docker.sock``.
+"""A client for the Docker API on the daemon's ``docker.sock``.
 
-Commands would spend more time on importing an HTTP library than on their work, so this client does without one.
+It uses no HTTP library, because importing one would take longer than most commands.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import socket
 from collections.abc import Mapping
@@ -17,8 +18,10 @@ from swarm.errors import (
     ConflictError,
     InvalidArgumentError,
     NotFoundError,
+    StaleError,
     SwarmError,
     UnavailableError,
+    error_of,
 )
 
 CALL_TIMEOUT: Final = 60.0
@@ -38,12 +41,14 @@ _ERRORS: Final[Mapping[int, type[SwarmError]]] = {
 class Api:
     """The API of the daemon at ``unix:///path``, by default as :func:`swarm.daemon_socket.socket_path` finds it.
 
-    All methods raise DaemonUnreachableError if nobody answers, and another SwarmError if the call is refused.
+    All methods raise DaemonUnreachableError if the daemon is not running, and another SwarmError if the call is refused.
     """
 
     def __init__(self, host: str | None = None) -> None:
         self._daemon = socket_path(host)
         self._socket = f"{self._daemon.rpartition('/')[0]}/{DOCKER_SOCKET}"
+        self.address = f"unix://{self._socket}"
+        """The value for ``DOCKER_HOST``."""
 
     def get(self, *targets: str) -> Any:
         """Return the JSON at a path; for several paths a list, after asking for all of them at the same time."""
@@ -51,20 +56,33 @@ class Api:
         found = [_json(each) for each in answers]
         return found if len(targets) > 1 else found[0]
 
-    def call(self, method: str, target: str, body: object = None) -> Any:
+    def call(
+        self,
+        method: str,
+        target: str,
+        body: object = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Any:
         """Send a request, and return the JSON in the answer; None if it is empty."""
-        return _json(self._ask(method, target, body))
+        return _json(self._ask(method, target, body, headers=headers))
 
     def stream(self, target: str) -> BinaryIO:
         """Return an answer that may have no end."""
         return _content(self._ask("GET", target, None, timeout=None))
 
     def _ask(
-        self, method: str, target: str, body: object, timeout: float | None = CALL_TIMEOUT
+        self,
+        method: str,
+        target: str,
+        body: object,
+        timeout: float | None = CALL_TIMEOUT,
+        headers: Mapping[str, str] | None = None,
     ) -> BinaryIO:
         """Send a request, and return the answer to be read."""
         data = b"" if body is None else json.dumps(body).encode()
-        head = f"{method} {target} HTTP/1.0\r\nHost: swarm\r\nContent-Length: {len(data)}\r\n\r\n"
+        fields = {"Host": "swarm", "Content-Length": len(data), **(headers or {})}
+        lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+        head = f"{method} {target} HTTP/1.0\r\n{lines}\r\n"
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout)
             try:
@@ -87,7 +105,7 @@ def path(*parts: str, **query: object) -> str:
 
 def _quote(text: str) -> str:
     """Like :func:`urllib.parse.quote`, which takes long to import."""
-    return re.sub(rb"[^\w.~-]", lambda found: b"%%%02X" % ord(found[0]), text.encode()).decode()
+    return re.sub(rb"[^\w.~-]", lambda found: b"%%%02X" % ord(found[0]), os.fsencode(text)).decode()
 
 
 def _json(answer: BinaryIO) -> Any:
@@ -95,7 +113,7 @@ def _json(answer: BinaryIO) -> Any:
         try:
             data = _content(answer).read()
         except TimeoutError as error:
-            raise UnavailableError("the daemon does not answer") from error
+            raise UnavailableError("the daemon is not responding") from error
         return json.loads(data) if data.strip() else None
 
 
@@ -105,10 +123,23 @@ def _content(answer: BinaryIO) -> BinaryIO:
     while answer.readline().strip():
         pass
     if len(status) < 2:
-        raise UnavailableError("the daemon has closed the connection without an answer")
+        raise UnavailableError("the daemon closed the connection without responding")
     code = int(status[1])
     if code < 400:
         return answer
     with answer:
-        refusal = json.loads(answer.read())
-    raise _ERRORS.get(code, SwarmError)(refusal.get("detail") or refusal["message"])
+        body = answer.read()
+    raise _error(code, body)
+
+
+def _error(status: int, body: bytes) -> SwarmError:
+    """Return the error for a response, by its ``code``, or by its HTTP status if it has none."""
+    try:
+        refusal = json.loads(body)
+        text = refusal.get("detail") or refusal["message"]
+    except (ValueError, KeyError, AttributeError):
+        refusal, text = {}, body.decode(errors="replace").strip() or f"HTTP status {status}"
+    if refusal.get("code") == "STALE_VERSION":
+        return StaleError(text)
+    error = error_of(refusal.get("code", ""), text)
+    return _ERRORS.get(status, SwarmError)(text) if type(error) is SwarmError else error

@@ -13,7 +13,7 @@ import click
 
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.client import Client
-from swarm.errors import SwarmError
+from swarm.errors import StaleError, SwarmError
 from swarm.identity.certs import issuer_id
 from swarm.model import CAConfig, Cluster, Node
 from swarmctl.cli.options import DURATION, flag, option, pass_client
@@ -31,7 +31,9 @@ MANAGER_TIMEOUT: Final = 30.0
 @flag("-d, --detach", "Exit immediately instead of waiting for the root rotation to converge")
 @option("--external-ca", "Not supported", metavar="SPEC", default=None)
 @flag("-q, --quiet", "Suppress progress output")
-@flag("--rotate", "Rotate the swarm CA; without certificate and key, new ones are generated")
+@flag(
+    "--rotate", "Rotate the swarm CA; a certificate and key are generated unless you provide them"
+)
 @pass_client
 def ca(client: Client, detach: bool, quiet: bool, rotate: bool, **flags: Any) -> None:
     """Display and rotate the root CA."""
@@ -69,13 +71,22 @@ def _rotate(client: Client, changes: dict[str, Any]) -> None:
     if "signing_ca_cert" not in changes:
         changes["force_rotate"] = config.force_rotate + 1
     config = dataclasses.replace(config, **changes)
-    client.update_cluster(cluster, dataclasses.replace(cluster.spec, ca_config=config))
+    try:
+        client.update_cluster(cluster, dataclasses.replace(cluster.spec, ca_config=config))
+    except SwarmError as error:
+        # SwarmKit's protocol reports a version conflict with the status UNKNOWN.
+        if error.status == "UNKNOWN" and client.cluster().meta.version != cluster.meta.version:
+            raise StaleError(str(error)) from error
+        raise
     issued = client.client_certificates.ListClientCertificates(
         scheduler_pb2.ListClientCertificatesRequest()
     ).clients
     if issued:
         names = ", ".join(sorted(each.name for each in issued))
-        click.echo(f"These client certificates stop working, create them again: {names}", err=True)
+        click.echo(
+            f"These client certificates will stop working and must be created again: {names}",
+            err=True,
+        )
 
 
 def rotation_progress(cluster: Cluster, nodes: Sequence[Node]) -> tuple[tuple[str, ...], bool]:

@@ -33,8 +33,8 @@ _COLUMNS: Final = columns(
 def client_cert() -> None:
     """Manage client certificates, for schedulers and other programs.
 
-    A client certificate allows to place the tasks of services, and to read nodes, services and networks. With --docker, it
-    is for the docker command on another host instead.
+    A client certificate grants the right to place the tasks of services, and to read nodes, services and networks. With
+    --docker, it grants remote access to the Docker API instead.
     """
 
 
@@ -42,10 +42,10 @@ def client_cert() -> None:
 @click.argument("name")
 @option("-o, --out", "Directory for the certificate and its key (default: ./NAME)", type=DIRECTORY)
 @option("--expiry", "Validity period (default: 90 days)", type=DURATION, default=0)
-@flag("--deploy", "Also allow to create services, which can run any command on every node")
+@flag("--deploy", "Also allow creating services, and thus running any command on any node")
 @option(
     "--docker",
-    "Allow to use Docker's API instead, on managers with 'swarm daemon --api-addr'",
+    "Grant access to the Docker API instead (see 'swarm daemon --api-addr')",
     type=click.Choice(["read-only", "full"]),
 )
 @pass_client

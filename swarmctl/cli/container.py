@@ -7,16 +7,17 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import CALL_TIMEOUT, Client, CommandNotStartedError
 from swarm.errors import SwarmError
 from swarmctl.cli.groups import for_each
-from swarmctl.cli.mounts import volume
+from swarmctl.cli.inputs import environment
 from swarmctl.cli.options import (
     COUNT,
     CPUS,
@@ -47,7 +48,8 @@ _COLUMNS: Final = columns(
     RunningFor="CREATED",
 )
 
-_env_option = repeatable("-e, --env", "Set environment variables", type=KEY_VALUE)
+_env_option = repeatable("-e, --env", "Set environment variables", "KEY[=VALUE]")
+_env_file_option = repeatable("--env-file", "Read environment variables from a file", "FILE")
 _interactive_option = flag("-i, --interactive", "Keep STDIN open even if not attached")
 _tty_option = flag("-t, --tty", "Allocate a pseudo-TTY")
 _containers_argument = click.argument("containers", metavar="CONTAINER...", nargs=-1, required=True)
@@ -78,9 +80,10 @@ def _exit_code_125() -> Iterator[None]:
 @option("--ip", "IPv4 address on the first network (e.g., 172.30.100.104)")
 @option("--ip6", "IPv6 address on the first network (e.g., 2001:db8::33)")
 @_env_option
+@_env_file_option
 @option("-w, --workdir", "Working directory inside the container", default="/")
-@option("--hostname", "Container host name")
-@repeatable("-l, --label", "Set meta data on a container", type=KEY_VALUE)
+@option("--hostname", "Container hostname")
+@repeatable("-l, --label", "Set metadata on a container", type=KEY_VALUE)
 @repeatable("--dns", "Set custom DNS servers", "ADDRESS")
 @repeatable("--dns-search", "Set custom DNS search domains", "DOMAIN")
 @option("-m, --memory", "Memory limit, such as 512m", type=SIZE)
@@ -98,12 +101,13 @@ def _exit_code_125() -> Iterator[None]:
 def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
     """Create and run a new container.
 
-    The container has the programs of the host, but its own files, network and host name.
+    The container runs a program of this host, with its own writable files, network and hostname. To run an image, use
+    'docker run --network NAME IMAGE'.
     """
     request = local_pb2.CreateContainerRequest(
         name=flags["name"],
         argv=argv,
-        env=map("=".join, dict(flags["env"]).items()),
+        env=environment(flags["env_file"], flags["env"]),
         cwd=flags["workdir"],
         hostname=flags["hostname"],
         tty=flags["tty"],
@@ -142,6 +146,25 @@ def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
     return run_stream(client.local.AttachContainer, first, on_attached=start)
 
 
+def volume(text: str) -> specs_pb2.Mount:
+    """Parse ``SOURCE:TARGET[:ro|rw]``, the value of ``--volume``.
+
+    Raises:
+        click.BadParameter: it is invalid.
+    """
+    source, _, rest = text.partition(":")
+    if source.startswith("."):
+        source = str(Path(source).absolute())
+    target, _, mode = rest.partition(":")
+    if not source.startswith("/") or not target.startswith("/") or mode not in {"", "ro", "rw"}:
+        raise click.BadParameter(
+            f"{text!r} is not SOURCE:TARGET[:ro] with two absolute paths", param_hint="--volume"
+        )
+    return specs_pb2.Mount(
+        type=specs_pb2.MOUNT_TYPE_BIND, source=source, target=target, read_only=mode == "ro"
+    )
+
+
 def _networks(flags: dict[str, Any]) -> list[local_pb2.EndpointSettings]:
     networks = [
         local_pb2.EndpointSettings(network=name, aliases=flags["aliases"])
@@ -156,6 +179,7 @@ def _networks(flags: dict[str, Any]) -> list[local_pb2.EndpointSettings]:
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
 @_env_option
+@_env_file_option
 @option("-w, --workdir", "Working directory inside the container")
 @_interactive_option
 @_tty_option
@@ -167,7 +191,8 @@ def exec_(
     client: Client,
     container: str,
     argv: tuple[str, ...],
-    env: tuple[tuple[str, str], ...],
+    env: tuple[str, ...],
+    env_file: tuple[str, ...],
     workdir: str,
     interactive: bool,
     tty: bool,
@@ -180,7 +205,7 @@ def exec_(
         cwd=workdir,
         tty=tty,
         stdin_open=interactive,
-        env=map("=".join, dict(env).items()),
+        env=environment(env_file, env),
         rows=rows,
         columns=columns,
     )

@@ -32,10 +32,10 @@ _COLUMNS: Final = columns("Network", "Name", "Address", "Mac", "Host", "ID", ID=
 @click.command()
 @click.argument("name", metavar="[NETWORK]", default="", shell_complete=complete_networks)
 @list_options(no_trunc=True, quiet="")
-@flag("-a, --all, show_all", "Show endpoints without a name, too")
+@flag("-a, --all, show_all", "Include unnamed endpoints")
 @pass_client
 def endpoints(client: Client, name: str, options: ListOptions, show_all: bool) -> None:
-    """List the endpoints that this node knows, on all hosts."""
+    """List the local and remote endpoints known to this node."""
     found = client.local.ListEndpoints(local_pb2.ListEndpointsRequest())
     if name:
         found = endpoints_on(found, find_network(client, name).id)
@@ -106,7 +106,7 @@ def attach(
     endpoint ID to detach it.
     """
     if bool(netns) == bool(pid):
-        raise click.UsageError("give --netns or --pid")
+        raise click.UsageError("specify either --netns or --pid")
     request = local_pb2.AttachNamespaceRequest(
         network=local_pb2.EndpointSettings(network=network, aliases=alias, ipv4=ip, ipv6=ip6),
         name=name,
@@ -164,12 +164,12 @@ def disconnect_network(client: Client, name: str, container: str, force: bool) -
 @click.command("update")
 @_network_argument
 @repeatable("--subnet", "Add a subnet in CIDR format; 0.0.0.0/20 means any free /20", "CIDR")
-@repeatable("--ip-range", "Allocate container ip from a sub-range", "CIDR")
-@repeatable("--gateway", "IPv4 or IPv6 Gateway for the master subnet", "ADDRESS")
-@repeatable("--aux-address", "IPv4 or IPv6 addresses that containers never get", type=KEY_VALUE)
+@repeatable("--ip-range", "Allocate container addresses from a sub-range", "CIDR")
+@repeatable("--gateway", "IPv4 or IPv6 gateway of a subnet", "ADDRESS")
+@repeatable("--aux-address", "Address to exclude from allocation", type=KEY_VALUE)
 @pass_client
 def update_network(client: Client, name: str, **flags: Any) -> None:
-    """Add subnets to a network, which may be in use."""
+    """Add subnets to a network, even while it is in use."""
     subnets = [
         types_pb2.IPAMConfig(
             subnet=each["Subnet"],
@@ -182,7 +182,7 @@ def update_network(client: Client, name: str, **flags: Any) -> None:
         )
     ]
     if not subnets:
-        raise click.UsageError("name the subnet to add with --subnet")
+        raise click.UsageError("specify the subnet to add with --subnet")
     if not client.info().manager:
         raise PreconditionError("this node is not a manager: change networks on a manager node")
     network_id = find_network(client, name).id

@@ -108,9 +108,9 @@ def _member_row(member: dict[str, Any], self_name: str) -> dict[str, Any]:
 @click.command("rotate-keys")
 @pass_client
 def rotate_keys(client: Client) -> None:
-    """Rotate the encryption keys of gossip and encrypted networks.
+    """Rotate the encryption keys for gossip and encrypted networks.
 
-    The managers do this every 12 hours, too. Traffic is not interrupted.
+    The managers also rotate them every 12 hours. Traffic is not interrupted.
     """
     answer = client.keys.RotateKeys(keys_pb2.RotateKeysRequest())
     click.echo(f"Successfully rotated the network keys to number {answer.lamport_time}.")

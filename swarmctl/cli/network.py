@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 import click
 
-from swarm.errors import NotFoundError, PreconditionError, SwarmError
+from swarm.errors import NotFoundError, PreconditionError
 from swarmctl.cli.api import SWARM_INFO, Api, path
 from swarmctl.cli.completion import complete_networks
 from swarmctl.cli.groups import Group, for_each
 from swarmctl.cli.options import (
-    DURATION,
     KEY_VALUE,
     flag,
     format_option,
     list_options,
     option,
     parse_filters,
+    parse_time,
     pass_api,
     repeatable,
 )
@@ -28,7 +27,7 @@ from swarmctl.cli.output import ListOptions, has_label, timestamp
 from swarmctl.cli.views import list_networks, show_networks, swarm_networks
 
 _DSR_NOTE: Final = (
-    "Note: in this swarm, services always see their clients' own addresses and answer them directly."
+    "Note: in this swarm, services always see the client's address and reply directly."
     " The dsr option only affects Docker engines on the network."
 )
 
@@ -51,19 +50,19 @@ def network() -> None:
 
 @network.command()
 @click.argument("name", metavar="NETWORK")
-@option("-d, --driver", "Driver to manage the Network", default="overlay")
+@option("-d, --driver", "Network driver", default="overlay")
 @repeatable("-o, --opt", "Set driver specific options", type=KEY_VALUE)
 @repeatable("--label", "Set metadata on a network", type=KEY_VALUE)
 @flag("--internal", "Restrict external access to the network")
 @flag("--attachable", "Enable manual container attachment")
 @flag("--ingress", "Create swarm routing-mesh network")
 @flag("--ipv6", "Enable IPv6 address assignment")
-@option("--ipam-driver", "IP Address Management Driver", default="default")
+@option("--ipam-driver", "IP address management driver", default="default")
 @repeatable("--ipam-opt", "Set IPAM driver specific options", type=KEY_VALUE)
 @repeatable("--subnet", "Subnet in CIDR format that represents a network segment", "CIDR")
-@repeatable("--ip-range", "Allocate container ip from a sub-range", "CIDR")
-@repeatable("--gateway", "IPv4 or IPv6 Gateway for the master subnet", "ADDRESS")
-@repeatable("--aux-address", "IPv4 or IPv6 addresses that containers never get", type=KEY_VALUE)
+@repeatable("--ip-range", "Allocate container addresses from a sub-range", "CIDR")
+@repeatable("--gateway", "IPv4 or IPv6 gateway of a subnet", "ADDRESS")
+@repeatable("--aux-address", "Address to exclude from allocation", type=KEY_VALUE)
 @pass_api
 def create(api: Api, name: str, **flags: Any) -> None:
     """Create a network."""
@@ -101,9 +100,10 @@ def ipam_configs(
     """Assign ranges, gateways and auxiliary addresses to the subnets that contain them."""
     import ipaddress
 
+    any_network = partial(ipaddress.ip_network, strict=False)  # Docker ignores host bits, too
     configs: dict[Any, dict[str, Any]] = {}
     for text in subnets:
-        subnet = _parse_address(ipaddress.ip_network, text, "--subnet")
+        subnet = _parse_address(any_network, text, "--subnet")
         for other in configs:
             if other.version == subnet.version and other.overlaps(subnet):
                 raise click.BadParameter(f"{subnet} overlaps {other}", param_hint="--subnet")
@@ -116,7 +116,7 @@ def ipam_configs(
         raise click.BadParameter(f"{address} is not in any --subnet", param_hint=option)
 
     for text in ranges:
-        ip_range = _parse_address(ipaddress.ip_network, text, "--ip-range")
+        ip_range = _parse_address(any_network, text, "--ip-range")
         config = config_of(ip_range.network_address, "--ip-range")
         if "IPRange" in config:
             raise click.BadParameter(
@@ -138,7 +138,7 @@ def ipam_configs(
 
 def _parse_address(kind: Any, text: str, option: str) -> Any:
     try:
-        return kind(text)
+        return kind(text.strip())
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from error
 
@@ -158,7 +158,7 @@ def ls(api: Api, options: ListOptions) -> None:
 @network.command()
 @_networks_argument
 @format_option
-@flag("-v, --verbose", "Show the endpoints on other hosts, too")
+@flag("-v, --verbose", "Include services and the endpoints on other hosts")
 @pass_api
 def inspect(api: Api, names: tuple[str, ...], form: str, verbose: bool) -> None:
     """Display detailed information on one or more networks."""
@@ -228,10 +228,8 @@ def _remove_unused(api: Api, network_id: str) -> bool:
     """Remove a network and return True, unless it is in use."""
     try:
         _remove(api, network_id)
-    except SwarmError as error:
-        if f"network {network_id} is in use" in str(error):  # docker tells it by this text, too
-            return False
-        raise
+    except (PreconditionError, NotFoundError):
+        return False
     return True
 
 
@@ -240,12 +238,5 @@ def _parse_time(texts: list[str]) -> int | None:
     if not texts:
         return None
     if len(texts) > 1:
-        raise click.BadParameter("until is given twice", param_hint="--filter")
-    (text,) = texts
-    if text.isascii() and text.isdigit():
-        return int(text) * 10**9
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        return time.time_ns() - DURATION.convert(text, None, None)
-    return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()) * 10**9
+        raise click.BadParameter("only one 'until' filter is allowed", param_hint="--filter")
+    return parse_time(texts[0])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -16,6 +17,11 @@ from swarmctl.cli.output import ListOptions
 FORMAT_HELP: Final = (
     "Format output as 'table', 'json', 'table TEMPLATE' or with a Go template such as '{{.Name}}'"
 )
+
+BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
+"""Go's spellings, in lower case."""
+TURNED_OFF: Final = "swarm.turned_off"
+"""Key in click's ``Context.meta``: the parameters that were given as ``--NAME=false``."""
 
 _NANOSECONDS: Final = {
     "ns": 1,
@@ -29,7 +35,7 @@ _NANOSECONDS: Final = {
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 _SIZE: Final = re.compile(r"(\d{1,15}(?:\.\d*)?) ?([kmgtp])?i?b?", re.IGNORECASE | re.ASCII)
 _DECIMAL: Final = re.compile(r"\d{1,6}(?:\.\d*)?|\.\d+", re.ASCII)
-_DURATION_PART: Final = re.compile(r"(\d+(?:\.\d*)?)(ns|us|µs|ms|s|m|h)")
+_DURATION_PART: Final = re.compile(r"(\d{1,19}(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
 
 
 def option(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], FunctionT]:
@@ -48,6 +54,20 @@ def repeatable(
 
 def flag(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], FunctionT]:
     return option(names, help_text, is_flag=True, **settings)
+
+
+def switch(names: str, help_text: str) -> Callable[[FunctionT], FunctionT]:
+    """Like :func:`flag`, but the value is False only for ``--NAME=false``, and None if the flag is absent."""
+    return flag(
+        names,
+        help_text,
+        callback=lambda ctx, param, on: on or (False if is_turned_off(ctx, param) else None),
+    )
+
+
+def is_turned_off(ctx: click.Context, param: click.Parameter) -> bool:
+    """Return whether a flag was given as ``--NAME=false``; :class:`swarmctl.cli.groups.Group` notes this."""
+    return param in ctx.meta.get(TURNED_OFF, ())
 
 
 def add_options(
@@ -106,13 +126,6 @@ def pass_api(command: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-detach_option = flag(
-    "-d, --detach",
-    "Accepted for compatibility: commands never wait for the service to converge",
-    expose_value=False,
-)
-
-
 class _Duration(click.ParamType[int]):
     name = "duration"
 
@@ -127,7 +140,7 @@ class _Duration(click.ParamType[int]):
         parts = _DURATION_PART.findall(text)
         if not parts or "".join(number + unit for number, unit in parts) != text:
             self.fail(f"{text!r} is not a duration such as 90s, 1h30m or 2160h", param, ctx)
-        return int(sum(float(number) * _NANOSECONDS[unit] for number, unit in parts))
+        return sum(round(float(number) * _NANOSECONDS[unit]) for number, unit in parts)
 
 
 DURATION: Final = _Duration()
@@ -185,6 +198,37 @@ KEY_VALUE: Final = _KeyValue()
 """``KEY=VALUE`` as a pair; ``KEY`` alone has an empty value."""
 
 
+def csv_fields(text: str) -> list[tuple[str, str]]:
+    """Split ``KEY=VALUE,KEY,"KEY=A,B"`` into pairs, with the keys in lower case."""
+    import csv
+
+    try:
+        fields = [field.partition("=") for field in next(csv.reader([text]))]
+    except csv.Error as error:
+        raise click.BadParameter(f"{text!r} is not a comma-separated list") from error
+    return [(key.strip().lower(), value) for key, _, value in fields]
+
+
+def put(target: dict[str, Any], keys: Sequence[str], value: object) -> None:
+    """Set a value in nested dicts, creating those that are missing."""
+    for key in keys[:-1]:
+        target[key] = target.get(key) or {}
+        target = target[key]
+    target[keys[-1]] = value
+
+
+def parse_time(text: str) -> int:
+    """Return nanoseconds since the epoch for a Unix time, an ISO 8601 time (local unless it has a zone), or a duration before now."""
+    from datetime import datetime
+
+    if found := re.fullmatch(r"(\d{1,12})(?:\.(\d{1,9}))?", text, re.ASCII):
+        return int(found[1] + (found[2] or "").ljust(9, "0"))
+    try:
+        return round(datetime.fromisoformat(text).timestamp() * 10**6) * 1000
+    except ValueError:
+        return time.time_ns() - DURATION.convert(text, None, None)
+
+
 # Lists
 
 
@@ -199,7 +243,7 @@ def parse_filters(texts: Iterable[str], *, known: Iterable[str]) -> dict[str, li
             )
         if name not in known:
             raise click.BadParameter(
-                f"invalid filter {name!r}; supported are {', '.join(sorted(known))}",
+                f"invalid filter {name!r}; use one of: {', '.join(sorted(known))}",
                 param_hint="--filter",
             )
         result.setdefault(name, []).append(value)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 import click
 
-from swarm.model import PortConfig, PortProtocol, PublishMode
+Port = dict[str, Any]
+"""A ``PortConfig`` of the Docker API."""
 
 MAX_SERVICE_PORTS: Final = 1024
 
@@ -29,7 +30,7 @@ def container_ports(text: str) -> list[str]:
     """
     address, ports = _parse_short(text)
     return [
-        f"{address}{port.published_port}:{port.target_port}/{port.protocol.name.lower()}"
+        f"{address}{port['PublishedPort']}:{port['TargetPort']}/{port['Protocol']}"
         for port in ports
     ]
 
@@ -41,9 +42,9 @@ def show_container_port(text: str) -> str:
     return f"{address or '0.0.0.0'}:{number}->{target}"
 
 
-def service_ports(texts: Iterable[str]) -> tuple[PortConfig, ...]:
+def service_ports(texts: Iterable[str]) -> tuple[Port, ...]:
     """Parse ``[PUBLISHED:]TARGET[/PROTOCOL]`` or ``published=PORT,target=PORT,protocol=...,mode=...``."""
-    ports: list[PortConfig] = []
+    ports: list[Port] = []
     for text in texts:
         if "=" in text:
             ports.append(_parse_long(text))
@@ -57,7 +58,7 @@ def service_ports(texts: Iterable[str]) -> tuple[PortConfig, ...]:
     return tuple(ports)
 
 
-def _parse_short(text: str) -> tuple[str, list[PortConfig]]:
+def _parse_short(text: str) -> tuple[str, list[Port]]:
     found = _SHORT_FORM.fullmatch(text)
     if found is None:
         raise _invalid(f"{text!r} is not of the form [[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]")
@@ -68,12 +69,12 @@ def _parse_short(text: str) -> tuple[str, list[PortConfig]]:
     protocol = _protocol(found["protocol"] or "tcp")
     address = f"{found['address']}:" if found["address"] else ""
     return address, [
-        PortConfig(protocol=protocol, target_port=target, published_port=port)
+        _config(protocol, target, port, "ingress")
         for target, port in zip(targets, published, strict=True)
     ]
 
 
-def _parse_long(text: str) -> PortConfig:
+def _parse_long(text: str) -> Port:
     fields: dict[str, str] = {}
     for part in text.split(","):
         key, equals, value = part.partition("=")
@@ -87,18 +88,29 @@ def _parse_long(text: str) -> PortConfig:
     mode = fields.get("mode", "ingress")
     if mode not in {"ingress", "host"}:
         raise _invalid(f"{text!r}: mode must be ingress or host")
-    return PortConfig(
-        protocol=_protocol(fields.get("protocol", "tcp")),
-        target_port=_port(fields["target"]),
-        published_port=_port(fields["published"]) if fields.get("published") else 0,
-        publish_mode=PublishMode[mode.upper()],
+    published = _port(fields["published"]) if fields.get("published", "0") not in {"", "0"} else 0
+    return _config(
+        _protocol(fields.get("protocol", "tcp")), _port(fields["target"]), published, mode
     )
 
 
-def matches_target(port: PortConfig, text: str) -> bool:
-    """Return whether ``--publish-rm TARGET[/PROTOCOL]`` means this port."""
-    target, _, protocol = text.partition("/")
-    return (port.target_port, port.protocol) == (_port(target), _protocol(protocol or "tcp"))
+def _config(protocol: str, target: int, published: int, mode: str) -> Port:
+    return {
+        "Protocol": protocol,
+        "TargetPort": target,
+        "PublishedPort": published,
+        "PublishMode": mode,
+    }
+
+
+def matches_target(port: Mapping[str, Any], text: str) -> bool:
+    """Return whether a value of ``--publish-rm`` selects a port. It has the syntax of ``--publish``."""
+    return any(
+        (port["TargetPort"], port["Protocol"]) == (wanted["TargetPort"], wanted["Protocol"])
+        and wanted["PublishedPort"] in {0, port.get("PublishedPort")}
+        and ("mode=" not in text or wanted["PublishMode"] == port["PublishMode"])
+        for wanted in service_ports([text])
+    )
 
 
 def _range(text: str) -> list[int]:
@@ -115,11 +127,10 @@ def _port(text: str) -> int:
     return int(text)
 
 
-def _protocol(text: str) -> PortProtocol:
-    try:
-        return PortProtocol[text.upper()]
-    except KeyError:
-        raise _invalid(f"{text!r} is not tcp, udp or sctp") from None
+def _protocol(text: str) -> str:
+    if text.lower() not in {"tcp", "udp", "sctp"}:
+        raise _invalid(f"{text!r} is not tcp, udp or sctp")
+    return text.lower()
 
 
 def _invalid(text: str) -> click.BadParameter:

@@ -1,4 +1,4 @@
-"""Logins for image registries, as ``docker login`` keeps them.
+"""Registry credentials, as ``docker login`` stores them.
 
 Source: docker/cli ``cli/config``, docker-credential-helpers.
 """
@@ -17,6 +17,8 @@ from swarm.errors import HostError
 DOCKER_HUB: Final = "https://index.docker.io/v1/"
 HELPER_SECONDS: Final = 30
 
+_HUB_HOSTS: Final = frozenset({"docker.io", "index.docker.io", "registry-1.docker.io"})
+
 
 def registry_auth(image: str) -> str:
     """Return the login for an image's registry as the Engine API takes it; empty if there is none.
@@ -29,11 +31,20 @@ def registry_auth(image: str) -> str:
     if not (directory / "config.json").exists():
         return ""
     try:
-        config: dict[str, Any] = json.loads((directory / "config.json").read_bytes())
-        helper = config.get("credHelpers", {}).get(registry) or config.get("credsStore")
-        login = _from_helper(helper, registry) if helper else _from_file(config, registry)
-    except (OSError, ValueError, AttributeError, subprocess.SubprocessError) as error:
-        raise HostError(f"cannot read the login for {registry}: {error}") from error
+        data = (directory / "config.json").read_bytes()
+        config: dict[str, Any] = json.loads(data) if data.strip() else {}
+        login = _login(config, registry)
+    except (
+        OSError,
+        ValueError,
+        AttributeError,
+        KeyError,
+        TypeError,
+        subprocess.SubprocessError,
+    ) as error:
+        raise HostError(
+            f"cannot read the credentials for {registry} with {directory / 'config.json'}: {error}. Run 'docker login' again"
+        ) from error
     if not login:
         return ""
     text = json.dumps({**login, "serveraddress": registry})
@@ -43,16 +54,40 @@ def registry_auth(image: str) -> str:
 def registry_of(image: str) -> str:
     """Return the registry of an image, as ``docker login`` names it."""
     first, slash, _ = image.partition("/")
-    if slash and ("." in first or ":" in first or first == "localhost") and first != "docker.io":
-        return first
+    if slash and ("." in first or ":" in first or first == "localhost"):
+        return _normalized(first)
     return DOCKER_HUB
 
 
-def _from_file(config: dict[str, Any], registry: str) -> dict[str, str]:
-    entry = config.get("auths", {}).get(registry, {})
+def _normalized(key: str) -> str:
+    """Return the registry for a key of ``config.json``, which may be a URL."""
+    host = key.strip().lower().rpartition("://")[2].partition("/")[0]
+    return DOCKER_HUB if host in _HUB_HOSTS else host
+
+
+def _keys(entries: dict[str, Any] | None, registry: str) -> list[str]:
+    """Return the keys that mean a registry, an exact match first."""
+    found = [key for key in entries or {} if _normalized(key) == registry]
+    return sorted(found, key=lambda key: key != registry)
+
+
+def _login(config: dict[str, Any], registry: str) -> dict[str, str]:
+    helpers, auths = config.get("credHelpers") or {}, config.get("auths") or {}
+    helper = next((helpers[key] for key in _keys(helpers, registry)), config.get("credsStore"))
+    keys = _keys(auths, registry)
+    if helper:
+        logins = (_from_helper(helper, key) for key in dict.fromkeys([registry, *keys]))
+    else:
+        logins = (_from_entry(auths[key]) for key in keys)
+    return next(filter(None, logins), {})
+
+
+def _from_entry(entry: dict[str, str]) -> dict[str, str]:
     if token := entry.get("identitytoken"):
         return {"identitytoken": token}
     user, _, password = base64.b64decode(entry.get("auth", "")).decode().partition(":")
+    if not user:
+        user, password = entry.get("username", ""), entry.get("password", "")
     return {"username": user, "password": password} if user else {}
 
 

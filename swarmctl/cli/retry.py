@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Final, ParamSpec, TypeVar
 
-from swarm.errors import SwarmError
+from swarm.errors import StaleError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -24,11 +25,8 @@ def retry_if_changed(update: Callable[P, T]) -> Callable[P, T]:
     @functools.wraps(update)
     def repeat(*args: P.args, **kwargs: P.kwargs) -> T:
         for _ in range(UPDATE_ATTEMPTS - 1):
-            try:
+            with contextlib.suppress(StaleError):
                 return update(*args, **kwargs)
-            except SwarmError as error:
-                if "update out of sequence" not in str(error):
-                    raise
         return update(*args, **kwargs)
 
     return repeat

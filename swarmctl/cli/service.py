@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import click
 
 from swarm.errors import InvalidArgumentError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.groups import Group, for_each
 from swarmctl.cli.options import (
-    detach_option,
     flag,
     format_option,
     list_options,
     pass_api,
 )
-from swarmctl.cli.output import ListOptions, Row
+from swarmctl.cli.output import ListOptions, Row, printable
 from swarmctl.cli.retry import retry_if_changed
+from swarmctl.cli.service_wait import wait_options, wait_until_converged
 from swarmctl.cli.views import list_services, list_tasks, show_services
 
 _services_argument = click.argument("names", metavar="SERVICE...", nargs=-1, required=True)
@@ -44,7 +46,7 @@ def ls(api: Api, options: ListOptions) -> None:
 @service.command()
 @_services_argument
 @format_option
-@flag("--pretty", "Print the information in a human friendly format")
+@flag("--pretty", "Print the information in a human-friendly format")
 @pass_api
 def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
     """Display detailed information on one or more services."""
@@ -62,10 +64,10 @@ def ps(api: Api, names: tuple[str, ...], options: ListOptions) -> None:
 
 @service.command()
 @click.argument("targets", metavar="SERVICE=REPLICAS...", nargs=-1, required=True)
-@detach_option
+@wait_options
 @pass_api
-def scale(api: Api, targets: tuple[str, ...]) -> int:
-    """Scale one or multiple replicated services."""
+def scale(api: Api, targets: tuple[str, ...], wait: bool, quiet: bool) -> int:
+    """Scale one or more replicated services."""
     for target in targets:
         replicas = target.partition("=")[2]
         if not replicas.isascii() or not replicas.isdigit():
@@ -75,30 +77,56 @@ def scale(api: Api, targets: tuple[str, ...]) -> int:
     def scale_one(target: str) -> str:
         name, _, replicas = target.partition("=")
         found = api.get(path("services", name))
-        if "Replicated" not in found["Spec"]["Mode"]:
-            raise InvalidArgumentError("scale can only be used with replicated mode")
-        found["Spec"]["Mode"]["Replicated"]["Replicas"] = int(replicas)
-        _update(api, found)
+        set_replicas(found["Spec"], int(replicas))
+        send_update(api, found)
+        scaled.append(name)
         return f"{name} scaled to {replicas}"
 
-    return for_each(targets, scale_one)
+    scaled: list[str] = []
+    status = for_each(targets, scale_one)
+    for name in scaled if wait else ():
+        wait_until_converged(api, name, quiet=quiet)
+    return status
 
 
 @service.command()
-@detach_option
+@wait_options
 @click.argument("name", metavar="SERVICE")
 @pass_api
-def rollback(api: Api, name: str) -> None:
+def rollback(api: Api, name: str, wait: bool, quiet: bool) -> None:
     """Revert changes to a service's configuration."""
-    _update(api, api.get(path("services", name)), rollback="previous")
+    send_update(api, api.get(path("services", name)), rollback="previous")
     click.echo(name)
+    if wait:
+        wait_until_converged(api, name, quiet=quiet, is_rollback=True)
 
 
-def _update(api: Api, service: Row, **query: str) -> None:
-    """Send a service's spec back."""
+def set_replicas(spec: Row, replicas: int) -> None:
+    """Set the number of tasks of a replicated service or job.
+
+    Raises:
+        InvalidArgumentError: the service has another mode.
+    """
+    mode = spec["Mode"]
+    if "Replicated" in mode:
+        mode["Replicated"]["Replicas"] = replicas
+    elif "ReplicatedJob" in mode:
+        mode["ReplicatedJob"]["TotalCompletions"] = replicas
+    else:
+        raise InvalidArgumentError(
+            "replicas can only be used with replicated or replicated-job mode"
+        )
+
+
+def send_update(
+    api: Api, service: Row, headers: Mapping[str, str] | None = None, **query: str
+) -> None:
+    """Store the spec of a service that was read from the API, and print the API's warnings."""
     version = service["Version"]["Index"]
     target = path("services", service["ID"], "update", version=version, **query)
-    api.call("POST", target, service["Spec"])
+    answer = api.call("POST", target, service["Spec"], headers) or {}
+    for warning in answer.get("Warnings") or ():
+        click.echo(f"Warning: {printable(warning)}", err=True)
 
 
 @service.command()

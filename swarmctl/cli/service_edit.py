@@ -1,126 +1,170 @@
-"""``swarm service create`` and ``update``.
-
-They use gRPC, because Docker's API has no services without an image.
-"""
+"""``swarm service create`` and ``update``."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 import click
 
-from swarm.api import codec
-from swarm.api.docker.swarmkit import control_pb2
-from swarm.client import Client
-from swarmctl.cli.container_flags import container_flags, refuse_image_flags
-from swarmctl.cli.lookup import find_service
+from swarm.errors import NotFoundError
+from swarmctl.cli.api import Api, path
 from swarmctl.cli.options import (
     COUNT,
-    DURATION,
     KEY_VALUE,
-    detach_option,
+    add_options,
     flag,
     option,
-    pass_client,
+    pass_api,
     repeatable,
+    switch,
 )
 from swarmctl.cli.retry import retry_if_changed
-from swarmctl.cli.service_spec import new_spec, updated_spec
+from swarmctl.cli.service import send_update
+from swarmctl.cli.service_flags import COLLECTIONS, SETTINGS
+from swarmctl.cli.service_spec import MODES, Flags, is_given, new_spec, update_spec
+from swarmctl.cli.service_values import Json, words
+from swarmctl.cli.service_wait import wait_options, wait_until_converged
 
-MODES: Final = ("replicated", "global", "replicated-job", "global-job")
-_ENDPOINT_MODE: Final = click.Choice(["vip", "dnsrr"])
-_RESTART: Final = click.Choice(["none", "on-failure", "any"])
-_UPDATE_ORDER: Final = click.Choice(["stop-first", "start-first"])
+_LOCAL_NETWORKS: Final = frozenset({"host", "bridge"})
 
-_parallelism_option = option(
-    "--update-parallelism", "Tasks updated simultaneously (0 to update all at once)", type=COUNT
-)
-_delay_option = option("--update-delay", "Delay between updates", type=DURATION)
-_failure_option = option(
-    "--update-failure-action",
-    "Action on update failure (default pause)",
-    type=click.Choice(["pause", "continue", "rollback"]),
-)
+
+def _options(*, for_update: bool) -> list[Any]:
+    """Return the options that both commands have, for :func:`add_options`."""
+    options = [
+        option(
+            "--replicas", "Number of tasks" + ("" if for_update else " (default 1)"), type=COUNT
+        ),
+        option("--max-concurrent", "Number of a job's tasks that run at a time", type=COUNT),
+        *_collection_options(for_update=for_update),
+        *(
+            switch(setting.names, setting.help)
+            if setting.type is bool
+            else option(
+                setting.names, setting.help, type=setting.type, metavar=_metavar(setting.type)
+            )
+            for setting in SETTINGS
+        ),
+        repeatable("--log-opt", "Logging driver option", type=KEY_VALUE),
+        repeatable("--cap-add", "Add a Linux capability", "NAME"),
+        repeatable("--cap-drop", "Drop a Linux capability", "NAME"),
+        switch("--no-healthcheck", "Disable the HEALTHCHECK of the image"),
+        switch("--with-registry-auth", "Send your registry credentials to the nodes"),
+        flag(
+            "--no-resolve-image",
+            "No effect: tags are never resolved to digests",
+            expose_value=False,
+        ),
+    ]
+    return options[::-1]
+
+
+def _metavar(kind: object) -> str | None:
+    return None if kind is str or isinstance(kind, click.ParamType) else "COMMAND"
+
+
+def _collection_options(*, for_update: bool) -> Iterator[Any]:
+    for collection in COLLECTIONS:
+        name, noun, metavar = collection.names.split()[-1], collection.noun, collection.metavar
+        if for_update:
+            yield repeatable(f"{name}-add", f"Add or update {noun}", metavar)
+            yield repeatable(f"{name}-rm", f"Remove {noun}", collection.removed_by or metavar)
+        else:
+            yield repeatable(collection.names, f"Add {noun}", metavar)
 
 
 @click.command()
-@click.argument("command", nargs=-1)
-@option("--name", "Service name")
-@option("--image", "Image to run; COMMAND replaces the command of the image")
-@option("--mode", "Service mode", type=click.Choice(MODES), default="replicated")
-@option("--replicas", "Number of tasks (default 1)", type=COUNT)
-@option("--max-concurrent", "Number of tasks of a job that run at once", type=COUNT)
-@option("--endpoint-mode", "Endpoint mode", type=_ENDPOINT_MODE, default="vip")
-@repeatable("-p, --publish", "Publish a port as a node port", "[PORT:]PORT|target=PORT,...")
-@repeatable("--network", "Network attachments: NAME or name=NAME,alias=ALIAS", "NETWORK")
-@repeatable("-e, --env", "Set environment variables", "KEY=VALUE")
-@option("-w, --workdir", "Working directory inside the container")
-@option("--hostname", "Container hostname")
-@repeatable("-l, --label", "Service labels", type=KEY_VALUE)
-@repeatable("--constraint", "Placement constraints, such as node.role==worker", "EXPRESSION")
-@repeatable("--placement-pref", "Add a placement preference", "spread=node.labels.NAME")
-@option("--replicas-max-per-node", "Maximum number of tasks per node", type=COUNT, default=0)
-@option("--restart-condition", "Restart when condition is met (default any)", type=_RESTART)
-@option("--restart-delay", "Delay between restart attempts (default 5s)", type=DURATION)
-@option("--restart-max-attempts", "Maximum number of restarts", type=COUNT, default=0)
-@_parallelism_option
-@_delay_option
-@_failure_option
-@option("--update-order", "Update order (default stop-first)", type=_UPDATE_ORDER)
-@container_flags
-@detach_option
-@pass_client
-def create(client: Client, command: tuple[str, ...], **flags: Any) -> None:
-    """Create a new service."""
-    if flags["mode"].startswith("global") and flags["replicas"] is not None:
-        raise click.UsageError("replicas can only be used with replicated or replicated-job mode")
-    if flags["mode"] != "replicated-job" and flags["max_concurrent"] is not None:
-        raise click.UsageError("max-concurrent can only be used with replicated-job mode")
-    if not command and not flags["image"]:
-        raise click.UsageError("a COMMAND or --image is required")
-    if not flags["image"]:
-        refuse_image_flags(flags)
-    request = control_pb2.CreateServiceRequest(spec=codec.encode(new_spec(client, command, flags)))
-    click.echo(client.control.CreateService(request).service.id)
+@click.argument("command", metavar="[--] [COMMAND [ARG...]]", nargs=-1)
+@option("--name", "Service name (default: the name of the command or image)")
+@option("--image", "Image to run")
+@option("--mode", "Service mode", type=click.Choice(list(MODES)), default="replicated")
+@repeatable("--env-file", "Read environment variables from a file", "FILE")
+@add_options(_options(for_update=False))
+@wait_options
+@pass_api
+def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values: Any) -> None:
+    """Create a new service.
+
+    With --image, tasks are containers of Docker or Podman, and COMMAND replaces the command of the image. Without it,
+    tasks run COMMAND from the files of their node.
+    """
+    flags = _by_option(values)
+    spec = new_spec(command, flags, partial(_resolve, api))
+    service_id = api.call("POST", "/services/create", spec, _credentials(spec, flags))["ID"]
+    click.echo(service_id)
+    if wait:
+        wait_until_converged(api, service_id, quiet=quiet)
 
 
 @click.command()
 @click.argument("name", metavar="SERVICE")
-@option("--image", "Service image tag")
-@option("--args", "Service command args", metavar="COMMAND", default=None)
-@option("--replicas", "Number of tasks", type=COUNT)
-@option("--endpoint-mode", "Endpoint mode", type=_ENDPOINT_MODE)
-@repeatable("--publish-add", "Add or update a published port", "PORT")
-@repeatable("--publish-rm", "Remove a published port by its target port", "TARGET[/PROTOCOL]")
-@repeatable("--network-add", "Add a network", "NETWORK")
-@repeatable("--network-rm", "Remove a network", "NETWORK")
-@repeatable("--env-add", "Add or update an environment variable", "KEY=VALUE")
-@repeatable("--env-rm", "Remove an environment variable", "KEY")
-@repeatable("--label-add", "Add or update a service label", type=KEY_VALUE)
-@repeatable("--label-rm", "Remove a label by its key", "KEY")
-@_parallelism_option
-@_delay_option
-@_failure_option
-@option("--update-order", "Update order", type=_UPDATE_ORDER)
-@flag("--force", "Force update even if no changes require it")
-@flag("--rollback", "Rollback to previous specification")
-@detach_option
-@pass_client
-def update(client: Client, name: str, **flags: Any) -> None:
+@option("--image", "Image to run", default=None)
+@option(
+    "--args",
+    "Arguments of the image, or the whole command of a service without one",
+    type=words,
+    metavar="COMMAND",
+)
+@switch("--force", "Replace the tasks even if nothing has changed")
+@switch("--rollback", "Roll back to the previous spec")
+@add_options(_options(for_update=True))
+@wait_options
+@pass_api
+def update(
+    api: Api, name: str, rollback: bool | None, wait: bool, quiet: bool, **values: Any
+) -> None:
     """Update a service."""
-    if all(value in (None, "", (), False) for value in flags.values()):
-        raise click.UsageError("nothing to change: use at least one flag")
-    send = _update if flags["rollback"] else retry_if_changed(_update)
-    send(client, name, flags)
-    click.echo(name)
-
-
-def _update(client: Client, name: str, flags: dict[str, Any]) -> None:
-    found = find_service(client, name)
-    request = control_pb2.UpdateServiceRequest(service_id=found.id)
-    request.service_version.index = found.meta.version.index
-    if flags["rollback"]:
-        request.rollback = control_pb2.UpdateServiceRequest.PREVIOUS
+    flags = _by_option(values)
+    given = [option for option, value in flags.items() if is_given(value)]
+    if rollback and given:
+        raise click.UsageError(f"{given[0]} cannot be combined with --rollback")
+    if rollback:
+        send_update(api, api.get(path("services", name)), rollback="previous")
+    elif given:
+        _update(api, name, flags)
     else:
-        request.spec.CopyFrom(codec.encode(updated_spec(client, found.spec, flags)))
-    client.control.UpdateService(request)
+        raise click.UsageError("nothing to change: use at least one option")
+    click.echo(name)
+    if wait:
+        wait_until_converged(api, name, quiet=quiet, is_rollback=bool(rollback))
+
+
+@retry_if_changed
+def _update(api: Api, name: str, flags: Flags) -> None:
+    service = api.get(path("services", name))
+    update_spec(service["Spec"], flags, partial(_resolve, api))
+    send_update(api, service, _credentials(service["Spec"], flags))
+
+
+def _by_option(values: dict[str, Any]) -> Flags:
+    return {f"--{name.replace('_', '-')}": value for name, value in values.items()}
+
+
+def _resolve(api: Api, kind: str, name: str) -> str:
+    """Return the ID of a network, secret or config."""
+    try:
+        found = api.get(path(f"{kind}s", name, scope="swarm"))
+    except NotFoundError:
+        if kind == "network" and name in _LOCAL_NETWORKS:  # the API knows them by name
+            return name
+        raise
+    return str(found.get("ID") or found["Id"])
+
+
+def _credentials(spec: Json, flags: Flags) -> dict[str, str]:
+    """Return the header for ``--with-registry-auth``."""
+    if not flags["--with-registry-auth"]:
+        return {}
+    from swarmctl.cli.registry import registry_auth, registry_of
+
+    container = spec["TaskTemplate"].get("ContainerSpec")
+    if container is None:
+        raise click.UsageError(
+            "--with-registry-auth applies only to services that were created with --image"
+        )
+    if encoded := registry_auth(container["Image"]):
+        return {"X-Registry-Auth": encoded}
+    registry = registry_of(container["Image"])
+    click.echo(f"Warning: no credentials for {registry}; run 'docker login' first", err=True)
+    return {}

@@ -5,16 +5,14 @@ from __future__ import annotations
 import contextlib
 import struct
 import sys
-import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from typing import Any, BinaryIO, Final
 
 import click
 
 from swarm.errors import NotFoundError
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.options import DURATION, flag, option, pass_api
+from swarmctl.cli.options import flag, option, parse_time, pass_api
 from swarmctl.cli.output import ID_LENGTH, harmless
 from swarmctl.cli.views import hostname
 
@@ -56,14 +54,19 @@ def logs(
         "details": int(not raw),
     }
     kind, found = _selected(api, name)
-    tty = found["Spec"].get("TaskTemplate", found["Spec"])["ContainerSpec"].get("TTY", False)
+    tty = (
+        found["Spec"].get("TaskTemplate", found["Spec"]).get("ContainerSpec", {}).get("TTY", False)
+    )
     prefixes = _Prefixes(api, None if no_trunc else ID_LENGTH)
     with api.stream(path(kind, found["ID"], "logs", **query)) as answer:
         for stream, line in _lines(answer, tty=tty):
             output = sys.stderr if stream == _STDERR else sys.stdout
+            if stream == _STDERR:
+                sys.stdout.flush()  # keeps the order of the two streams
             text = line if raw else prefixes.replace(line, timestamps=timestamps)
             output.buffer.write(harmless(text) if output.isatty() else text)
-            output.flush()
+            if follow or stream == _STDERR:
+                output.flush()
 
 
 def _selected(api: Api, name: str) -> tuple[str, Any]:
@@ -123,9 +126,5 @@ def _since(text: str) -> str:
     """Return a time in seconds since the epoch."""
     if not text:
         return "0"
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        nanoseconds = time.time_ns() - DURATION.convert(text, None, None)
-        return f"{nanoseconds // 10**9}.{nanoseconds % 10**9:09d}"
-    return f"{(moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp():.6f}"
+    seconds, fraction = divmod(max(parse_time(text), 0), 10**9)
+    return f"{seconds}.{fraction:09d}"

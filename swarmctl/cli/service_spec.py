@@ -1,275 +1,211 @@
-"""Builds and changes the specs of services according to the flags of ``swarm service create`` and ``update``."""
+"""Builds and changes service specs, in the form of the Docker API, from the options in :mod:`swarmctl.cli.service_flags`.
+
+An option that was not given is None, or an empty tuple if it is repeatable. Zero, False and the empty string are values.
+"""
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import click
-from google.protobuf import any_pb2
 
-from swarm.api.docker.swarmkit import specs_pb2
-from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.client import Client
 from swarm.contract import PROCESS_KIND
-from swarm.errors import InvalidArgumentError
-from swarm.model import (
-    Annotations,
-    EndpointResolutionMode,
-    EndpointSpec,
-    GenericRuntimeSpec,
-    NetworkAttachmentConfig,
-    ReplicatedJob,
-    ReplicatedService,
-    ServiceSpec,
-    TaskSpec,
-)
-from swarm.scheduler.constraints import is_key
-from swarm.scheduler.constraints import parse as parse_constraint
-from swarmctl.cli.container_flags import container, log_driver, resources
-from swarmctl.cli.lookup import find_network
-from swarmctl.cli.mounts import mount
-from swarmctl.cli.ports import matches_target, service_ports
+from swarmctl.cli.inputs import env_file
+from swarmctl.cli.options import put
+from swarmctl.cli.service import set_replicas
+from swarmctl.cli.service_flags import COLLECTIONS, PROCESS_FIELDS, SETTINGS, Collection
+from swarmctl.cli.service_values import Json
 
-_RESTART_CONDITIONS: Final = {
-    "none": specs_pb2.RESTART_CONDITION_NONE,
-    "on-failure": specs_pb2.RESTART_CONDITION_ON_FAILURE,
-    "any": specs_pb2.RESTART_CONDITION_ANY,
-}
-_UPDATE_ORDERS: Final = {
-    "stop-first": specs_pb2.UPDATE_ORDER_STOP_FIRST,
-    "start-first": specs_pb2.UPDATE_ORDER_START_FIRST,
-}
-_FAILURE_ACTIONS: Final = {
-    "pause": specs_pb2.UPDATE_FAILURE_ACTION_PAUSE,
-    "continue": specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE,
-    "rollback": specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK,
+Flags = Mapping[str, Any]
+"""Values by the long name of their option, such as ``--replicas``."""
+Resolver = Callable[[str, str], str]
+"""Returns the ID for a kind (``network``, ``secret`` or ``config``) and a name."""
+
+MODES: Final = {
+    "replicated": "Replicated",
+    "global": "Global",
+    "replicated-job": "ReplicatedJob",
+    "global-job": "GlobalJob",
 }
 
 
-def new_spec(client: Client, command: tuple[str, ...], flags: dict[str, Any]) -> ServiceSpec:
-    """Build the spec that the flags of ``create`` describe.
+def is_given(value: object) -> bool:
+    return value is not None and value != ()
+
+
+def new_spec(command: Sequence[str], flags: Flags, resolve: Resolver) -> Json:
+    """Return the spec that the options of ``create`` describe.
 
     Raises:
-        click.BadParameter: a flag has an invalid value.
-        NotFoundError: a network does not exist.
+        click.UsageError: an option is invalid, or does not apply to this service.
+        NotFoundError: a network, secret or config does not exist.
     """
-    if flags["image"]:
-        spec = container(flags["image"], command, flags)
-        spec.env.extend(_env(flags["env"]))
-        spec.hostname = flags["hostname"]
-        task = TaskSpec(container=spec.SerializeToString(deterministic=True))
+    image = flags["--image"]
+    if not command and not image:
+        raise click.UsageError("a COMMAND or --image is required")
+    if image:
+        task: Json = {"ContainerSpec": {"Image": image, "Args": list(command)}}
     else:
-        process = scheduler_pb2.Process(
-            argv=command,
-            cwd=flags["workdir"],
-            env=_env(flags["env"]),
-            hostname=flags["hostname"],
-            user=flags["user"],
-            read_only=flags["read_only"],
-            mounts=map(mount, flags["mount"]),
-            pids_limit=flags["limit_pids"] or 0,
-        )
-        task = TaskSpec(generic=GenericRuntimeSpec(kind=PROCESS_KIND, payload=_packed(process)))
-    name = flags["name"] or (command[0] if command else flags["image"]).rpartition("/")[2]
-    mode = flags["mode"]
-    replicas = 1 if flags["replicas"] is None else flags["replicas"]
-    job = ReplicatedJob(
-        total_completions=replicas, max_concurrent=flags["max_concurrent"] or replicas
-    )
-    return ServiceSpec(
-        annotations=Annotations(name=name.partition(":")[0], labels=dict(flags["label"])),
-        task=replace(
-            task,
-            networks=tuple(_attachment(client, text) for text in flags["network"]),
-            resources=resources(flags),
-            log_driver=log_driver(flags),
-            restart=_restart_policy(flags),
-            placement=_placement(flags),
-        ),
-        replicated=ReplicatedService(replicas=replicas) if mode == "replicated" else None,
-        global_=b"" if mode == "global" else None,
-        replicated_job=job if mode == "replicated-job" else None,
-        global_job=b"" if mode == "global-job" else None,
-        update=_update_config(None, flags),
-        endpoint=EndpointSpec(
-            mode=EndpointResolutionMode[flags["endpoint_mode"].upper()],
-            ports=service_ports(flags["publish"]),
-        ),
-    )
-
-
-def updated_spec(client: Client, spec: ServiceSpec, flags: dict[str, Any]) -> ServiceSpec:
-    """Apply the flags of ``update`` to a spec. Raises as :func:`new_spec`."""
-    labels = {
-        key: value for key, value in spec.annotations.labels.items() if key not in flags["label_rm"]
+        task = {"Runtime": PROCESS_KIND, "ProcessSpec": {"Args": list(command)}}
+    program = (command[0] if command else image).partition("@")[0].rpartition("/")[2]
+    spec: Json = {
+        "Name": flags["--name"] or program.partition(":")[0],
+        "TaskTemplate": task,
+        "Mode": {MODES[flags["--mode"]]: {}},
+        "EndpointSpec": {"Mode": "vip"},
     }
-    labels |= dict(flags["label_add"])
-    endpoint, mode = spec.endpoint or EndpointSpec(), flags["endpoint_mode"]
-    ports = tuple(
-        port
-        for port in endpoint.ports
-        if not any(matches_target(port, text) for text in flags["publish_rm"])
-    )
-    return replace(
-        spec,
-        annotations=replace(spec.annotations, labels=labels),
-        task=_updated_task(client, spec, flags),
-        networks=(),
-        replicated=(
-            spec.replicated if flags["replicas"] is None else scaled(spec, flags["replicas"])
-        ),
-        update=_update_config(spec.update, flags),
-        endpoint=replace(
-            endpoint,
-            mode=endpoint.mode if mode is None else EndpointResolutionMode[mode.upper()],
-            ports=(*ports, *service_ports(flags["publish_add"])),
-        ),
-    )
+    flags = dict(flags)
+    if flags["--mode"].startswith("replicated") and flags["--replicas"] is None:
+        flags["--replicas"] = 1
+    if flags["--mode"] == "replicated-job" and not flags["--max-concurrent"]:
+        flags["--max-concurrent"] = flags["--replicas"]
+    from_files = (entry for file in flags["--env-file"] for entry in env_file(file))
+    flags["--env"] = (*from_files, *flags["--env"])
+    _Editor(spec, flags, resolve).apply(suffix="")
+    return spec
 
 
-def scaled(spec: ServiceSpec, replicas: int) -> ReplicatedService:
-    """Return the mode of a replicated service with another number of tasks.
-
-    Raises:
-        InvalidArgumentError: the service is not replicated.
-    """
-    if spec.replicated is None:
-        raise InvalidArgumentError("scale can only be used with replicated mode")
-    return ReplicatedService(replicas=replicas)
-
-
-def _updated_task(client: Client, spec: ServiceSpec, flags: dict[str, Any]) -> TaskSpec:
-    removed = {
-        *flags["network_rm"],
-        *(find_network(client, each).id for each in flags["network_rm"]),
-    }
-    kept = [each for each in spec.task.networks or spec.networks if each.target not in removed]
-    task = replace(
-        spec.task,
-        networks=(*kept, *(_attachment(client, text) for text in flags["network_add"])),
-        force_update=spec.task.force_update + bool(flags["force"]),
-    )
-    args = None if flags["args"] is None else shlex.split(flags["args"])
-    if task.container is not None:
-        container = specs_pb2.ContainerSpec.FromString(task.container)
-        container.image = flags["image"] or container.image
-        container.args[:] = container.args if args is None else args
-        container.env[:] = _updated_env(container.env, flags)
-        return replace(task, container=container.SerializeToString(deterministic=True))
-    process = process_of(task)
-    if process is None or task.generic is None:
-        return task
-    if flags["image"]:
-        raise InvalidArgumentError("this service runs a command, not an image")
-    process.argv[:] = process.argv if args is None else args
-    process.env[:] = _updated_env(process.env, flags)
-    return replace(task, generic=replace(task.generic, payload=_packed(process)))
+def update_spec(spec: Json, flags: Flags, resolve: Resolver) -> None:
+    """Apply the options of ``update`` to a spec. Raises as :func:`new_spec`."""
+    task = spec["TaskTemplate"]
+    if "ProcessSpec" in task:
+        task.pop("ContainerSpec", None)  # a copy for clients that expect an image
+    editor = _Editor(spec, flags, resolve)
+    for name, path in (("--image", "Container.Image"), ("--args", "Container.Args")):
+        if flags[name] is not None:
+            editor.set(name, path, flags[name])
+    if flags["--force"]:
+        task["ForceUpdate"] = task.get("ForceUpdate", 0) + 1
+    editor.apply(suffix="-add")
 
 
-def process_of(spec: TaskSpec) -> scheduler_pb2.Process | None:
-    """Return the process that a task runs; None for other kinds of tasks."""
-    if spec.generic is None or spec.generic.kind != PROCESS_KIND or spec.generic.payload is None:
-        return None
-    payload, process = any_pb2.Any.FromString(spec.generic.payload), scheduler_pb2.Process()
-    return process if payload.Unpack(process) else None
+class _Editor:
+    """Applies the options that ``create`` and ``update`` have in common."""
 
+    def __init__(self, spec: Json, flags: Flags, resolve: Resolver) -> None:
+        self._spec, self._flags, self._resolve = spec, flags, resolve
+        self._has_image = "ContainerSpec" in spec["TaskTemplate"]
 
-def _packed(process: scheduler_pb2.Process) -> bytes:
-    payload = any_pb2.Any()
-    payload.Pack(process)
-    return payload.SerializeToString(deterministic=True)
+    def apply(self, suffix: str) -> None:
+        """Change the spec; ``suffix`` ends the names of the options that add to a collection."""
+        self._set_mode()
+        self._set_health_check()
+        self._set_log_options()
+        self._set_capabilities()
+        for setting in SETTINGS:
+            name = setting.names.split()[-1]
+            if (value := self._flags[name]) is not None:
+                if setting.path.startswith(("UpdateConfig", "RollbackConfig")):
+                    self._spec.setdefault(setting.path.partition(".")[0], {"Parallelism": 1})
+                self.set(name, setting.path, value)
+        for collection in COLLECTIONS:
+            name = collection.names.split()[-1]
+            added, removed = self._flags[name + suffix], self._flags.get(f"{name}-rm", ())
+            given = name + suffix if added else f"{name}-rm"
+            try:
+                if added or removed:
+                    self._edit(given, collection, added, removed)
+            except click.BadParameter as error:
+                error.param_hint = given
+                raise
 
+    def set(self, option: str, path: str, value: object) -> None:
+        put(self._spec, self._keys(option, path), value)
 
-def _env(texts: Sequence[str]) -> list[str]:
-    for text in texts:
-        if text.find("=") < 1:
-            raise click.BadParameter(f"{text!r} is not KEY=VALUE", param_hint="--env")
-    return list(texts)
+    def _get(self, option: str, path: str) -> Any:
+        value: Any = self._spec
+        for key in self._keys(option, path):
+            value = (value or {}).get(key)
+        return value
 
-
-def _updated_env(env: Sequence[str], flags: dict[str, Any]) -> list[str]:
-    added = _env(flags["env_add"])
-    removed = {*flags["env_rm"], *(text.partition("=")[0] for text in added)}
-    return [*(text for text in env if text.partition("=")[0] not in removed), *added]
-
-
-def _attachment(client: Client, text: str) -> NetworkAttachmentConfig:
-    """Parse ``NAME`` or ``name=NAME,alias=ALIAS,driver-opt=KEY=VALUE``."""
-    if "=" not in text:
-        return NetworkAttachmentConfig(target=find_network(client, text).id)
-    name, aliases, options = "", [], {}
-    for part in text.split(","):
-        key, _, value = part.partition("=")
-        match key:
-            case "name":
-                name = value
-            case "alias":
-                aliases.append(value)
-            case "driver-opt":
-                option, _, content = value.partition("=")
-                options[option] = content
-            case _:
-                raise click.BadParameter(
-                    f"{part!r} is not name=, alias= or driver-opt=", param_hint="--network"
-                )
-    if not name:
-        raise click.BadParameter(f"{text!r} has no name=", param_hint="--network")
-    return NetworkAttachmentConfig(
-        target=find_network(client, name).id, aliases=tuple(aliases), driver_attachment_opts=options
-    )
-
-
-def _restart_policy(flags: dict[str, Any]) -> bytes | None:
-    condition, delay = flags["restart_condition"], flags["restart_delay"]
-    attempts = flags["restart_max_attempts"]
-    if condition is None and delay is None and not attempts:
-        return None
-    policy = specs_pb2.RestartPolicy(
-        condition=_RESTART_CONDITIONS[condition or "any"], max_attempts=attempts
-    )
-    if delay is not None:
-        policy.delay.FromNanoseconds(delay)
-    return policy.SerializeToString()
-
-
-def _placement(flags: Mapping[str, Any]) -> bytes | None:
-    placement = specs_pb2.Placement(
-        constraints=flags["constraint"], max_replicas=flags["replicas_max_per_node"]
-    )
-    for text in flags["placement_pref"]:
-        strategy, _, key = text.partition("=")
-        if strategy != "spread" or not is_key(key):
-            raise click.BadParameter(
-                f"{text!r} is not spread=KEY with a key like node.labels.zone",
-                param_hint="--placement-pref",
+    def _keys(self, option: str, path: str) -> list[str]:
+        first, *rest = path.split(".")
+        if not self._has_image and (
+            rest[:1] == ["LogDriver"] or (first == "Container" and rest[0] not in PROCESS_FIELDS)
+        ):
+            raise click.UsageError(
+                f"{option} applies only to services that were created with --image"
             )
-        placement.preferences.add().spread.spread_descriptor = key
-    data = placement.SerializeToString()
-    try:
-        for text in flags["constraint"]:
-            parse_constraint(text)
-    except InvalidArgumentError as error:
-        raise click.BadParameter(str(error)) from error
-    return data or None
+        container = "ContainerSpec" if self._has_image else "ProcessSpec"
+        aliases = {"Task": ["TaskTemplate"], "Container": ["TaskTemplate", container]}
+        return [*aliases.get(first, [first]), *rest]
 
+    def _edit(
+        self, option: str, collection: Collection, added: Sequence[str], removed: Sequence[str]
+    ) -> None:
+        current = self._get(option, collection.path) or {}
+        entries = list(current.items() if collection.is_map else current)
+        key = collection.key
+        removes = collection.removes or (lambda entry, text: key(entry) == text)
+        for text in removed:
+            name = self._resolve("network", text) if collection.path == "Task.Networks" else text
+            entries = [entry for entry in entries if not removes(entry, name)]
+        new: list[Any] = []
+        for parsed in map(collection.parse, added):
+            new += parsed if isinstance(parsed, list) else [parsed]
+        for entry in new:
+            self._insert_id(collection.path, entry)
+        if collection.is_map or collection.path == "Container.Env":  # the last value wins
+            new = list({key(entry): entry for entry in new}.values())
+        replaced = set(map(key, new))
+        entries = [*(entry for entry in entries if key(entry) not in replaced), *new]
+        if collection.path == "Container.Env" and not self._has_image:
+            entries = [
+                entry for entry in entries if "=" in entry
+            ]  # a bare name unsets a variable of the image
+        if entries or current:  # an empty parent object would restart the tasks
+            self.set(option, collection.path, dict(entries) if collection.is_map else entries)
 
-def _update_config(previous: bytes | None, flags: Mapping[str, Any]) -> bytes | None:
-    parallelism, order = flags["update_parallelism"], flags["update_order"]
-    delay, action = flags["update_delay"], flags["update_failure_action"]
-    if all(value is None for value in (parallelism, order, delay, action)):
-        return previous
-    config = specs_pb2.UpdateConfig.FromString(previous or b"")
-    if parallelism is not None:
-        config.parallelism = parallelism
-    elif previous is None:
-        config.parallelism = 1
-    if order is not None:
-        config.order = _UPDATE_ORDERS[order]
-    if delay is not None:
-        config.delay.FromNanoseconds(delay)
-    if action is not None:
-        config.failure_action = _FAILURE_ACTIONS[action]
-    return config.SerializeToString()
+    def _insert_id(self, path: str, entry: Any) -> None:
+        if path == "Task.Networks":
+            entry["Target"] = self._resolve("network", entry["Target"])
+        for kind in ("Secret", "Config"):
+            if path == f"Container.{kind}s":
+                entry[f"{kind}ID"] = self._resolve(kind.lower(), entry[f"{kind}Name"])
+
+    def _set_mode(self) -> None:
+        replicas, concurrent = self._flags["--replicas"], self._flags["--max-concurrent"]
+        if replicas is not None:
+            set_replicas(self._spec, replicas)
+        if concurrent is not None:
+            if "ReplicatedJob" not in self._spec["Mode"]:
+                raise click.UsageError("max-concurrent can only be used with replicated-job mode")
+            self._spec["Mode"]["ReplicatedJob"]["MaxConcurrent"] = concurrent
+
+    def _set_health_check(self) -> None:
+        given = [
+            name
+            for name, value in self._flags.items()
+            if name.startswith("--health-") and value is not None
+        ]
+        disable, path = self._flags["--no-healthcheck"], "Container.Healthcheck"
+        if disable and given:
+            raise click.UsageError("--no-healthcheck conflicts with --health-* options")
+        if disable:
+            self.set("--no-healthcheck", path, {"Test": ["NONE"]})
+        elif (
+            (given or disable is False)
+            and self._has_image
+            and self._get("", f"{path}.Test") == ["NONE"]
+        ):
+            self.set("", f"{path}.Test", [])
+
+    def _set_log_options(self) -> None:
+        driver, options = self._flags["--log-driver"], dict(self._flags["--log-opt"])
+        if driver is not None and driver != self._get("--log-driver", "Task.LogDriver.Name"):
+            self.set("--log-driver", "Task.LogDriver", {})  # another driver has other options
+        if options:
+            current = self._get("--log-opt", "Task.LogDriver.Options") or {}
+            self.set("--log-opt", "Task.LogDriver.Options", current | options)
+
+    def _set_capabilities(self) -> None:
+        """Add and drop capabilities. Adding wins if both options name one, as in Docker."""
+        for option, own, opposite in (("--cap-drop", "Drop", "Add"), ("--cap-add", "Add", "Drop")):
+            new = [name.upper() for name in self._flags[option]]
+            names = {name.removeprefix("CAP_") for name in new}
+            for side, extra in ((own, new), (opposite, [])) if new else ():
+                path = f"Container.Capability{side}"
+                current = self._get(option, path) or ()
+                kept = [name for name in current if name.removeprefix("CAP_") not in names]
+                self.set(option, path, kept + extra)

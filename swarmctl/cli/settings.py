@@ -105,7 +105,13 @@ def print_unlock_key(key: str) -> None:
 
 
 @click.command()
-@option("--autolock", "Change manager autolocking setting (true|false)", type=bool)
+@option(
+    "--autolock",
+    "Lock managers when they restart (true|false)",
+    type=bool,
+    is_flag=False,
+    flag_value=True,
+)
 @LOG_CERT
 @option(
     "--log",
@@ -113,7 +119,7 @@ def print_unlock_key(key: str) -> None:
     metavar="etcd://HOST:PORT,.../PREFIX|raft",
     default=None,
 )
-@option("--scheduler", "Use the built-in scheduler, or only your own (true|false)", type=bool)
+@option("--scheduler", "Enable the built-in scheduler (true|false)", type=bool)
 @add_options(option(name, text, type=kind) for name, text, kind, _ in SETTINGS)
 @click.pass_context
 def update(ctx: click.Context, /, log: str | None, log_cert: str | None, **flags: Any) -> None:

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import click
 
+from swarmctl.cli.api import Api
 from swarmctl.cli.groups import Group
 from swarmctl.cli.options import flag, option
 from swarmctl.cli.output import print_error
@@ -16,9 +17,11 @@ _COMMANDS: Final = {
     "ca": "swarmctl.cli.ca:ca",
     "client-cert": "swarmctl.cli.client_cert:client_cert",
     "completion": "swarmctl.cli.tree:completion",
+    "config": "swarmctl.cli.secrets_configs:config",
     "connectivity": "swarmctl.cli.diagnose:connectivity",
     "daemon": "swarmctl.cli.daemon:daemon",
     "detach": "swarmctl.cli.endpoint:detach",
+    "docker-socket": "swarmctl.cli.daemon:docker_socket",
     "doctor": "swarmctl.cli.diagnose:doctor",
     "endpoints": "swarmctl.cli.endpoint:endpoints",
     "exec": "swarmctl.cli.container:exec_",
@@ -37,7 +40,9 @@ _COMMANDS: Final = {
     "rm": "swarmctl.cli.container:rm",
     "rotate-keys": "swarmctl.cli.gossip:rotate_keys",
     "run": "swarmctl.cli.container:run",
+    "secret": "swarmctl.cli.secrets_configs:secret",
     "service": "swarmctl.cli.service:service",
+    "stack": "swarmctl.cli.stack:stack",
     "stop": "swarmctl.cli.container:stop",
     "trace": "swarmctl.cli.diagnose:trace",
     "ui": "swarmctl.cli.ui:ui",
@@ -53,6 +58,73 @@ _CONTEXT_SETTINGS: Final = {
 }
 INVALID_FLAG: Final = 125
 
+_DOCKER_COMMANDS: Final = frozenset(
+    {
+        "build",
+        "compose",
+        "container",
+        "context",
+        "cp",
+        "events",
+        "image",
+        "images",
+        "inspect",
+        "kill",
+        "login",
+        "logout",
+    }
+    | {
+        "plugin",
+        "pull",
+        "push",
+        "restart",
+        "start",
+        "stats",
+        "system",
+        "tag",
+        "top",
+        "version",
+        "volume",
+    }
+)
+_DOCKER_OPTIONS: Final = frozenset(
+    {
+        "--add-host",
+        "--cap-add",
+        "--cap-drop",
+        "--config-from",
+        "--config-only",
+        "--credential-spec",
+        "--details",
+        "--device",
+    }
+    | {
+        "--driver",
+        "--entrypoint",
+        "--gpus",
+        "--ipv4",
+        "--isolation",
+        "--mount",
+        "--no-resolve",
+        "--no-task-ids",
+    }
+    | {"--privileged", "--restart", "--scope"}
+)
+
+
+class DockerCommandError(click.UsageError):
+    """Only Docker's client has the command."""
+
+
+class _Root(Group):
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] in _DOCKER_COMMANDS and not ctx.resilient_parsing:
+            ctx.obj = ctx.params["host"]
+            raise DockerCommandError(f"No such command {args[0]!r}", ctx)
+        return super().resolve_command(ctx, args)
+
 
 def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
@@ -62,7 +134,7 @@ def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
         ctx.exit()
 
 
-@click.command(cls=Group, lazy=_COMMANDS, context_settings=_CONTEXT_SETTINGS)
+@click.command(cls=_Root, lazy=_COMMANDS, context_settings=_CONTEXT_SETTINGS)
 @option(
     "--host",
     "Daemon socket to connect to (default: $SWARM_HOST)",
@@ -85,6 +157,8 @@ def swarm(ctx: click.Context, host: str | None) -> None:
     and run containers on any host with 'swarm run --network NAME -- COMMAND'.
 
     To try it on one machine, run 'swarm lab up'.
+
+    Commands for the swarm follow Docker's names and options. For images, volumes and everything else, use the docker command.
     """
     ctx.obj = host
 
@@ -104,6 +178,19 @@ def completion(ctx: click.Context, shell: str) -> None:
     click.echo(kind(ctx.find_root().command, {}, "swarm", "_SWARM_COMPLETE").source())
 
 
+def _docker_hint(error: click.UsageError) -> str:
+    """Return where to find a command or option that only Docker has; empty for other errors."""
+    if error.ctx is None:
+        return ""
+    command = error.ctx.command_path.split()[1:]
+    if isinstance(error, click.NoSuchOption) and error.option_name in _DOCKER_OPTIONS:
+        if command == ["run"]:
+            return " Use 'docker run --network NAME' for this option."
+    elif not isinstance(error, DockerCommandError):
+        return ""
+    return f" Use Docker's client: docker -H {Api(error.ctx.obj).address} {' '.join([*command, '...'])}"
+
+
 def call(arguments: list[str]) -> int:
     """Run a command and return its exit code. Errors other than click's are left to the caller."""
     try:
@@ -112,7 +199,11 @@ def call(arguments: list[str]) -> int:
         return stop.exit_code
     except click.UsageError as error:
         hint = f" See '{error.ctx.command_path} --help'." if error.ctx is not None else ""
-        print_error(error.format_message().rstrip(".") + "." + hint)
+        message = error.format_message()
+        print_error(
+            (message if message.endswith((".", "?", "?)")) else f"{message}.")
+            + (_docker_hint(error) or hint)
+        )
         invalid_flag = isinstance(
             error, click.NoSuchOption | click.BadOptionUsage | click.BadParameter
         ) and not isinstance(error, click.MissingParameter)

@@ -24,7 +24,7 @@ def ui(host: str | None, listen: str) -> None:
     """Show the cluster in a web browser, until Ctrl-C.
 
     The page shows what runs where, which paths and services fail, and traces the path between two containers. Run this on
-    a manager. It listens on this host only; to open the page from another one, forward the port:
+    a manager. It listens on loopback only; to open the page from another host, forward the port:
 
     \b
       ssh -L 8377:127.0.0.1:8377 MANAGER swarm ui
@@ -41,7 +41,7 @@ def ui(host: str | None, listen: str) -> None:
         )
     with connect(host) as client:
         if not client.info().manager:
-            raise PreconditionError("this node is not a manager: run 'swarm ui' on one")
+            raise PreconditionError("this node is not a manager: run 'swarm ui' on a manager node")
     asyncio.run(_serve(host, address.strip("[]"), int(port)))
 
 

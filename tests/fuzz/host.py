@@ -22,15 +22,15 @@ from agent.engines import driver
 from agent.engines.cni import requests, server
 from agent.networks import Networks, NetworksGate
 from agent.runtime.spec import decode_spec, encode_spec, validate
-from agent.tasks import image_spec
 from fuzz.source import JSON_TEXTS, Source
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
+from swarm.docker.task_templates import expand_sample
 from swarm.docker.template import _FUNCTIONS, TemplateError
 from swarm.errors import InvariantError, SwarmError
 from swarm.facts import ConnectionFacts, Question
-from swarm.model import Task, TaskSpec
+from swarm.model import Annotations
 from swarm.untrusted import json_untrusted
 
 ENDPOINT: Final = "e" * 64
@@ -164,7 +164,9 @@ def docker_plugin(data: bytes) -> None:
             return tasks[-1]
 
         group: Any = SimpleNamespace(create_task=create_task)
-        made = driver.Driver(networks, joining=joining, settled=settled, group=group)
+        gate = NetworksGate()
+        gate.current = networks
+        made = driver.Driver(gate, joining=joining, settled=settled, group=group)
         source = Source(data, (*TEXTS, *JSON_TEXTS))
         while choice := source.byte():
             name, valid = _DOCKER_CALLS[(choice - 1) % len(_DOCKER_CALLS)]
@@ -259,9 +261,8 @@ def membership(data: bytes) -> None:
 def template(data: bytes) -> None:
     """A template in a service, which the agent fills in."""
     text = "".join(chr(each) if each < 128 else _TEMPLATE[each % len(_TEMPLATE)] for each in data)
-    spec = TaskSpec(container=specs_pb2.ContainerSpec(hostname=text).SerializeToString())
     with contextlib.suppress(TemplateError):
-        image_spec.container_spec(Task(spec=spec, slot=1), "w1")
+        expand_sample(specs_pb2.ContainerSpec(hostname=text), Annotations())
 
 
 EXAMPLES: Final = {

@@ -29,13 +29,18 @@ def no_daemon(tmp_path: Path) -> str:
         (["exec", "c", "true"], 125, "cannot connect to the Swarm daemon"),
         (["node", "ls", "--frob"], 125, "No such option"),
         (["network", "create"], 1, "Missing argument"),
+        (["volume", "ls"], 1, "Use Docker's client: docker -H unix://"),
+        (["service", "create", "--isolation", "process"], 125, "docker.sock service create ..."),
+        (["run", "--privileged", "true"], 125, "Use 'docker run --network NAME'"),
+        (["network", "create", "--attachable=true", "--internal=false", "n"], 1, "cannot connect"),
+        (["update", "--autolock"], 1, "cannot connect"),
         (["frob"], 1, "No such command"),
         (["init", "--data-path-port", "80"], 125, "not between 1024 and 49151"),
         (["init", "--log-cert", "/"], 1, "--log-cert needs --log"),
         (["update", "--log-cert", "/", "--log", "raft"], 1, "--log-cert needs --log"),
         (["node", "ls", "--filter", "color=red"], 125, "invalid filter 'color'"),
         (["network", "create", "n", "--gateway", "10.0.0.1"], 125, "is not in any --subnet"),
-        (["attach", "--network", "n"], 1, "give --netns or --pid"),
+        (["attach", "--network", "n"], 1, "specify either --netns or --pid"),
         (["node", "update", "n"], 1, "nothing to change"),
         (["node", "list"], 1, "cannot connect to the Swarm daemon"),
         (["network", "remove", "n"], 1, "cannot connect to the Swarm daemon"),
@@ -103,6 +108,32 @@ def test_key_values_and_filters() -> None:
     assert parse_filters(["name=a", "name=b"], known={"name"}) == {"name": ["a", "b"]}
 
 
+def test_host_bits_of_subnets_and_ranges_are_ignored() -> None:
+    configs = ipam_configs(["10.5.0.1/24"], ["10.5.0.130/25"], [], [])
+    assert configs == [{"Subnet": "10.5.0.0/24", "IPRange": "10.5.0.128/25"}]
+
+
+def test_stack_runs_docker_against_the_daemon(tmp_path: Path, no_daemon: str) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "swarmctl.cli.main",
+        "--host",
+        no_daemon,
+        "stack",
+        "ls",
+        "--format",
+        "json",
+    ]
+    environment = {"PATH": os.environ["PATH"], "DOCKER_CONTEXT": "other", "HOME": str(tmp_path)}
+    shown = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert f"{tmp_path}/docker.sock" in shown.stderr
+    shown = subprocess.run(
+        command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False
+    )
+    assert "stacks need the docker command" in shown.stderr
+
+
 def test_ipam_options_are_assigned_to_subnets() -> None:
     configs = ipam_configs(
         ["10.5.0.0/16", "2001:db8:5::/64"],
@@ -124,7 +155,6 @@ def test_ipam_options_are_assigned_to_subnets() -> None:
     ("subnets", "ranges", "gateways", "message"),
     [
         (["10.0.0.0/24", "10.0.0.0/25"], [], [], "overlaps"),
-        (["10.0.0.1/24"], [], [], "host bits set"),
         (["10.0.0.0/24"], ["10.0.1.0/28"], [], "is not in any --subnet"),
         (["10.0.0.0/24"], [], ["10.0.0.1", "10.0.0.2"], "two gateways"),
         (["10.0.0.0/24"], ["10.0.0.0/28", "10.0.0.32/28"], [], "two ranges"),
@@ -161,7 +191,9 @@ def test_simple_commands_import_little() -> None:
 HEAVY = {"aiohttp", "asyncio", "google", "grpc", "rich", "ssl", "structlog"}
 
 
-@pytest.mark.parametrize("module", ["node", "network", "service", "service_logs"])
+@pytest.mark.parametrize(
+    "module", ["node", "network", "service", "service_logs", "service_edit", "secrets_configs"]
+)
 def test_commands_for_the_cluster_start_without_large_libraries(module: str) -> None:
     """They would take longer than the commands themselves."""
     code = f"import sys, swarmctl.cli.main, swarmctl.cli.{module}; print(*sys.modules)"

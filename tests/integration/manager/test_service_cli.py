@@ -198,6 +198,53 @@ async def test_refusals_are_one_line(
     assert err.count("\n") == 1
 
 
+async def test_a_command_keeps_its_settings_through_updates(swarm: Any, cli: Cli) -> None:
+    mount = "type=bind,src=/srv,dst=/data,ro"
+    await cli(
+        "create",
+        "--name",
+        "tick",
+        "--user",
+        "7",
+        "--read-only",
+        "--mount",
+        mount,
+        "--limit-pids",
+        "9",
+        "true",
+    )
+    (before,) = swarm.view.services.all()
+    await cli("update", "--replicas", "0", "--detach=false", "tick")
+    (after,) = swarm.view.services.all()
+    assert (after.spec.replicated.replicas, after.spec.task) == (0, before.spec.task)
+    await cli("update", "--read-only=false", "--mount-rm", "/data", "--limit-pids", "0", "tick")
+    (shown,) = json.loads(await cli("inspect", "tick"))
+    task = shown["Spec"]["TaskTemplate"]
+    assert {key: value for key, value in task["ProcessSpec"].items() if value} == {
+        "Args": ["true"],
+        "User": "7",
+    }
+    assert "Pids" not in json.dumps(task)
+
+
+@pytest.mark.parametrize("kind", ["secret", "config"])
+async def test_secrets_and_configs(
+    swarm: Any, attempt: Any, cli: Cli, tmp_path: Any, kind: str
+) -> None:
+    (tmp_path / "file").write_bytes(b"\xef\xbb\xbfhunter2\r\n")
+    _, made, _ = await attempt(kind, "create", "-l", "a=b", "pw", str(tmp_path / "file"))
+    (stored,) = getattr(swarm.view, f"{kind}s").all()
+    assert (stored.id, stored.spec.data) == (made.strip(), b"\xef\xbb\xbfhunter2\r\n")
+    assert (await attempt(kind, "ls", "--format", "{{.Name}} {{.Labels}}"))[1] == "pw a=b\n"
+    assert ("hunter2" in (await attempt(kind, "inspect", "--pretty", "pw"))[1]) is (
+        kind == "config"
+    )
+    await cli("create", "--name", "web", "--image", "nginx", f"--{kind}", "pw")
+    assert "in use" in (await attempt(kind, "rm", "pw"))[2]
+    await cli("update", f"--{kind}-rm", "pw", "web")
+    assert (await attempt(kind, "rm", "pw"))[:2] == (0, "pw\n")
+
+
 async def test_scaling_does_not_restart_the_tasks(swarm: Any, cli: Cli) -> None:
     """Clients send back the whole spec, but do not see all of it."""
     await cli("create", "--name", "web", "--image", "nginx", "--limit-pids", "9")

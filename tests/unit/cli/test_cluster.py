@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.errors import SwarmError
+from swarm.errors import StaleError
 from swarmctl.cli.api import Api
 from swarmctl.cli.cluster import join
 from swarmctl.cli.settings import join_token
@@ -45,7 +45,7 @@ def test_a_rotation_tries_again_if_managers_changed_the_cluster(
     def call(_: Api, method: str, target: str, body: object) -> None:
         updates.append((method, target))
         if len(updates) < 3:
-            raise SwarmError("update out of sequence")
+            raise StaleError("changed")
 
     monkeypatch.setattr(Api, "get", get)
     monkeypatch.setattr(Api, "call", call)

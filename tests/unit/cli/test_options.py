@@ -34,7 +34,7 @@ def test_filters() -> None:
 def test_unknown_filter() -> None:
     shown = CliRunner().invoke(full, ["--filter", "colour=red"])
     assert shown.exit_code == 2
-    assert "invalid filter 'colour'; supported are id, name" in shown.output
+    assert "invalid filter 'colour'; use one of: id, name" in shown.output
 
 
 def test_quiet() -> None:

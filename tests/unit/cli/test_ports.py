@@ -7,21 +7,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.model import PortConfig, PortProtocol, PublishMode
 from swarmctl.cli.ports import matches_target, service_ports
 
-TCP, UDP, SCTP = PortProtocol.TCP, PortProtocol.UDP, PortProtocol.SCTP
+TCP, UDP, SCTP = "tcp", "udp", "sctp"
 
 
-def port(
-    target: int,
-    published: int = 0,
-    protocol: PortProtocol = TCP,
-    mode: PublishMode = PublishMode.INGRESS,
-) -> PortConfig:
-    return PortConfig(
-        target_port=target, published_port=published, protocol=protocol, publish_mode=mode
-    )
+def port(target, published=0, protocol=TCP, mode="ingress"):
+    return {
+        "TargetPort": target,
+        "PublishedPort": published,
+        "Protocol": protocol,
+        "PublishMode": mode,
+    }
 
 
 @pytest.mark.parametrize(
@@ -37,12 +34,12 @@ def port(
         ("target=80", [port(80)]),
         (
             "published=8080,target=80,protocol=udp,mode=host",
-            [port(80, 8080, UDP, PublishMode.HOST)],
+            [port(80, 8080, UDP, "host")],
         ),
         ("target=80,mode=ingress", [port(80)]),
     ],
 )
-def test_service_ports(text: str, ports: list[PortConfig]) -> None:
+def test_service_ports(text: str, ports: list[dict]) -> None:
     assert list(service_ports([text])) == ports
 
 
@@ -85,4 +82,4 @@ def test_arbitrary_text_raises_only_bad_parameter(text: str) -> None:
     except click.BadParameter:
         return
     assert ports
-    assert all(1 <= each.target_port <= 65535 for each in ports)
+    assert all(1 <= each["TargetPort"] <= 65535 for each in ports)

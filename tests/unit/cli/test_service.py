@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import click
-import pytest
-
 from swarm.contract import AGENT_VERSION_LABEL
-from swarmctl.cli.service_spec import _placement
 from swarmctl.cli.views import show_source_address, source_address
 
 
@@ -45,9 +41,3 @@ def test_cluster_with_docker_engines() -> None:
 def test_service_without_ports_in_the_routing_mesh() -> None:
     found = source_address(service("host"), TASKS, [node("w1", own=True)])
     assert (found, show_source_address(found)) == ({}, "")
-
-
-@pytest.mark.parametrize("text", ["spread=node.role==manager", "pack=node.labels.zone"])
-def test_an_invalid_placement_preference_is_refused(text: str) -> None:
-    with pytest.raises(click.BadParameter, match="is not spread=KEY"):
-        _placement({"constraint": (), "replicas_max_per_node": 0, "placement_pref": [text]})

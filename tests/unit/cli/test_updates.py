@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
-from swarm.errors import SwarmError
-from swarm.model import Service
+from swarm.errors import StaleError
 from swarmctl.cli import node, service, service_edit
 from swarmctl.cli.api import Api
 from swarmctl.cli.retry import UPDATE_ATTEMPTS
@@ -34,10 +32,10 @@ def test_an_update_starts_again_from_the_current_object(
         spec = {"Labels": {}, "Role": "worker", "Mode": {"Replicated": {}}}
         return {"ID": "a", "Version": {"Index": len(sent) + 1}, "Spec": spec}
 
-    def call(_: Api, method: str, target: str, body: object) -> None:
+    def call(_: Api, method: str, target: str, *_body: object) -> None:
         sent.append(target)
         if len(sent) <= conflicts:
-            raise SwarmError("update out of sequence")
+            raise StaleError("changed")
 
     monkeypatch.setattr(Api, "get", get)
     monkeypatch.setattr(Api, "call", call)
@@ -58,12 +56,10 @@ def test_only_a_rollback_is_not_repeated(
     monkeypatch: pytest.MonkeyPatch, command: Any, words: list[str], attempts: int
 ) -> None:
     """The conflict may be another rollback, which a second one would undo."""
-    send = Mock(side_effect=SwarmError("update out of sequence"))
-    client = Mock(control=Mock(UpdateService=send))
-    monkeypatch.setattr("swarm.client.connect", lambda _: nullcontext(client))
-    monkeypatch.setattr(service_edit, "find_service", lambda *_: Service(id="a"))
-    monkeypatch.setattr(Api, "get", lambda *_: {"ID": "a", "Version": {"Index": 1}, "Spec": {}})
+    send = Mock(side_effect=StaleError("changed"))
+    found = {"ID": "a", "Version": {"Index": 1}, "Spec": {"TaskTemplate": {}}}
+    monkeypatch.setattr(Api, "get", lambda *_: found)
     monkeypatch.setattr(Api, "call", send)
     result = CliRunner().invoke(command, [*words, "web"], standalone_mode=False)
-    assert "out of sequence" in str(result.exception)
+    assert isinstance(result.exception, StaleError)
     assert send.call_count == attempts

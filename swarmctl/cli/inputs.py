@@ -1,0 +1,82 @@
+"""Environment variables from the command line and from files, as editors on any system save them."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import click
+
+MAX_ENV_FILE: Final = 1 << 20
+
+_BYTE_ORDER_MARKS: Final = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+
+
+def variable(text: str) -> str:
+    """Parse ``NAME=VALUE``, or ``NAME``, which takes its value from this process and stays bare if it has none.
+
+    Raises:
+        click.BadParameter: the name is empty.
+    """
+    name, equals, _ = text.partition("=")
+    if not name:
+        raise click.BadParameter(f"{text!r} is not KEY=VALUE", param_hint="--env")
+    return f"{name}={os.environ[name]}" if not equals and name in os.environ else text
+
+
+def environment(files: Iterable[str], variables: Iterable[str]) -> list[str]:
+    """Return ``NAME=VALUE`` for the values of ``--env-file`` and ``--env``; the last value of a name wins."""
+    entries = [*(entry for file in files for entry in env_file(file)), *map(variable, variables)]
+    return list({entry.partition("=")[0]: entry for entry in entries if "=" in entry}.values())
+
+
+def env_file(path: str) -> Iterator[str]:
+    """Yield the variables of a file in Docker's format, where quotes and trailing spaces are part of a value.
+
+    Raises:
+        click.BadParameter: the file is unreadable or malformed. The message names the line, but never a value.
+    """
+    for number, raw in enumerate(re.split(r"\r\n|\r|\n", _read(path)), 1):
+        line = raw.lstrip("\ufeff").lstrip()  # concatenated files have a byte order mark each
+        if not line or line.startswith("#"):
+            continue
+        name = line.partition("=")[0] if "=" in line else line.rstrip()
+        if not name or " " in name or not name.isprintable():
+            raise _invalid(
+                f"{path}:{number}: write NAME=VALUE, with no 'export' and no spaces before the '='"
+            )
+        if "\0" in line:
+            raise _invalid(f"{path}:{number}: the value of {name} contains a NUL character")
+        entry = line if "=" in line else variable(name)
+        if "=" in entry:
+            yield entry
+
+
+def _read(path: str) -> str:
+    try:
+        with open(path, "rb") as file:  # noqa: PTH123
+            data = file.read(MAX_ENV_FILE + 1)
+    except OSError as error:
+        raise _invalid(f"cannot read {path}: {error.strerror}") from error
+    if len(data) > MAX_ENV_FILE:
+        raise _invalid(f"{path} is larger than {MAX_ENV_FILE} bytes")
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
+    try:
+        return data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise _invalid(
+            f"{path}:{line}: invalid {encoding.upper()}; save the file as UTF-8"
+        ) from error
+
+
+def _invalid(message: str) -> click.BadParameter:
+    return click.BadParameter(message, param_hint="--env-file")

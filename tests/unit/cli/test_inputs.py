@@ -1,0 +1,34 @@
+"""Environment files as people save them."""
+
+import click
+import pytest
+
+from swarmctl.cli.inputs import MAX_ENV_FILE, environment
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_encodings_and_line_ends(tmp_path, monkeypatch, encoding, newline):
+    monkeypatch.setenv("MINE", "1")
+    lines = ["A=é=1", "", "  # comment", '\tB="x" # y ', "MINE ", "NOT_SET_ANYWHERE", "C="]
+    (tmp_path / "env").write_bytes(newline.join(lines).encode(encoding))
+    assert environment([str(tmp_path / "env")], []) == ["A=é=1", 'B="x" # y ', "MINE=1", "C="]
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"A=1\nexport B=hunter2", "env:2: write NAME=VALUE"),
+        (b"A = hunter2", "env:1: write NAME=VALUE"),
+        (b"=hunter2", "env:1: write NAME=VALUE"),
+        (b"\nA=hunter2\xe9", "env:2: invalid UTF-8"),
+        ("A=hunter2".encode("utf-16-le"), "env:1: write NAME=VALUE"),
+        (b"A=hunter2\0", "NUL"),
+        pytest.param(b"#" * (MAX_ENV_FILE + 1), "larger than", id="large"),
+    ],
+)
+def test_errors_name_the_line_but_not_the_value(tmp_path, data, message):
+    (tmp_path / "env").write_bytes(data)
+    with pytest.raises(click.BadParameter, match=message) as refusal:
+        environment([str(tmp_path / "env")], [])
+    assert "hunter2" not in str(refusal.value)

@@ -1,0 +1,49 @@
+"""When ``--detach=false`` considers a service converged."""
+
+import pytest
+
+from swarm.errors import PreconditionError
+from swarmctl.cli.service_wait import progress
+
+
+def service(desired, mode=None, update=None, completed=0):
+    return {
+        "Spec": {"Mode": mode or {"Replicated": {}}},
+        "ServiceStatus": {"DesiredTasks": desired, "CompletedTasks": completed},
+        "UpdateStatus": update and {"State": update, "Message": "task x failed"},
+    }
+
+
+def tasks(*states):
+    return [{"ID": str(number), "Status": {"State": state}} for number, state in enumerate(states)]
+
+
+@pytest.mark.parametrize(
+    ("current", "states", "is_done"),
+    [
+        (service(2), ["running", "starting"], False),
+        (service(2), ["running", "running", "shutdown"], True),
+        (service(0), ["running"], False),
+        (service(0), [], True),
+        (service(1, update="updating"), ["running"], False),
+        (service(1, update="completed"), ["running"], True),
+        (service(0, {"Global": {}}), [], False),
+        (service(1, {"ReplicatedJob": {"TotalCompletions": 2}}, completed=1), ["running"], False),
+        (service(0, {"ReplicatedJob": {"TotalCompletions": 2}}, completed=2), [], True),
+        (service(0, {"GlobalJob": {}}, completed=3), [], True),
+    ],
+)
+def test_convergence(current, states, is_done):
+    assert progress(current, tasks(*states)).is_done is is_done
+
+
+@pytest.mark.parametrize("state", ["paused", "rollback_paused", "rollback_completed"])
+def test_a_failed_update_is_an_error(state):
+    with pytest.raises(PreconditionError, match="task x failed"):
+        progress(service(1, update=state), tasks("running"))
+
+
+def test_a_requested_rollback_is_a_success():
+    assert progress(
+        service(1, update="rollback_completed"), tasks("running"), is_rollback=True
+    ).is_done
