@@ -13,6 +13,7 @@ import structlog
 
 from agent.dns.service import DnsService
 from agent.engines.cni.service import runtime_files
+from agent.engines.plugins import Plugins
 from agent.member import backup
 from agent.member.address import Addresses, host_addresses, resolve, source_address
 from agent.member.certificate import is_manager, load_credentials
@@ -116,6 +117,9 @@ class Member:
         self.ready = asyncio.Event()
         self._dns = dns
         self._runtime = runtime
+        self._plugins = Plugins(
+            settings.run_dir, settings.state_dir, settings.engine, self._why_no_networks
+        )
         self._state_dir = StateDirectory(settings.state_dir)
         self._run_dir = RunDirectory(settings.run_dir)
         self._manager_client = ManagerClient(settings.run_dir)
@@ -132,6 +136,7 @@ class Member:
         self.info = self._state_dir.load()
         async with asyncio.TaskGroup() as group:
             self._group = group
+            group.create_task(self._plugins.run())
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:
@@ -192,6 +197,13 @@ class Member:
             detail = self.error or "it is still starting"
             raise PreconditionError(f"this node's networks are not ready: {detail}")
         return self.running.networks
+
+    def _why_no_networks(self) -> str:
+        if self.lifecycle is Lifecycle.INACTIVE:
+            return "this host is not part of a swarm"
+        if self.lifecycle is Lifecycle.LOCKED:
+            return 'the swarm is locked: run "swarm unlock"'
+        return self.error or "no manager has answered yet"
 
     async def started_networks(self) -> Networks:
         """Return the networks of this node, after waiting if it is still starting. Raises as :meth:`networks`."""
@@ -411,6 +423,7 @@ class Member:
             except SwarmError as error:
                 log.warning("dataplane.destroy.failed", reason=str(error))
         await self._stop()
+        await self._plugins.withdraw()
         self.info = None
         self._failure = ""
         await asyncio.to_thread(runtime_files(self.settings.run_dir).remove)
@@ -541,6 +554,7 @@ class Member:
             credentials,
             dns=self._dns,
             runtime=self._runtime,
+            plugins=self._plugins,
             install=self._install,
             accepted=accepted,
         )

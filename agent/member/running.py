@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import ipaddress
 import random
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from agent.dataplane import Dataplane, DataplaneSettings, IpsecKey
 from agent.dns.service import DnsService
-from agent.engines.cni.service import CniService
-from agent.engines.detect import PODMAN, find_engine
+from agent.engines.detect import find_engine
+from agent.engines.plugins import Plugins
 from agent.gossip import Gossip, GossipConfig, GossipKey, MemberState, random_name
 from agent.member.certificate import load_credentials
 from agent.member.describe import describe
@@ -50,9 +49,6 @@ from swarm.model import NodeRole, Peer
 from swarm.net.dialer import TlsDialer
 from swarm.net.sockets import join_address, split_target
 
-if TYPE_CHECKING:
-    from agent.engines.service import EngineService
-
 ENGINE_PAUSE: Final = 2.0
 """Seconds between two looks for a container engine."""
 
@@ -85,6 +81,7 @@ class RunningMember:
         credentials: certificate of this node.
         dns: name server of the containers.
         runtime: containers of the daemon.
+        plugins: through which container engines use the networks.
         install: stores a renewed certificate and follows a change of role.
         accepted: on the first run after init or join, resolved once a manager has accepted this node and
             networks and gossip run. Until then every failure is final.
@@ -102,6 +99,7 @@ class RunningMember:
         *,
         dns: DnsService,
         runtime: Runtime,
+        plugins: Plugins,
         install: Callable[[Credentials], Awaitable[None]],
         accepted: asyncio.Future[None] | None = None,
     ) -> None:
@@ -112,6 +110,7 @@ class RunningMember:
         self._run_dir = RunDirectory(settings.run_dir)
         self._dns = dns
         self._runtime = runtime
+        self._plugins = plugins
         self._accepted = accepted
         saved = self._run_dir.load_session()
         self._node = saved.node
@@ -147,7 +146,6 @@ class RunningMember:
         self.networks: Networks | None = None
         self.dataplane: Dataplane | None = None
         self._tasks: TaskRunner | None = None
-        self._engine: EngineService | None = None
         self.gossip: Gossip | None = None
         self.error = ""
         self.sessions = 0
@@ -189,8 +187,6 @@ class RunningMember:
             group.create_task(self._renewer.run())
             await self._node_known.wait()
             networks = await self._start_networks(group)
-            cni = CniService(self._settings.run_dir, self.session, networks)
-            group.create_task(cni.run())
             await self._keys_known.wait()
             await self._run_gossip(networks)
 
@@ -198,11 +194,7 @@ class RunningMember:
         """Stop tasks, detach everything and leave gossip; cancel ``run`` afterwards."""
         if self._tasks is not None:
             await self._tasks.leave()
-        if self._engine is not None:
-            try:
-                await self._engine.withdraw()
-            except SwarmError as error:
-                log.warning("engine.networks.left", reason=str(error))
+        await self._plugins.withdraw()
         if self.networks is not None:
             await self.networks.leave(DETACH_TIMEOUT)
         if self.gossip is not None:
@@ -244,12 +236,15 @@ class RunningMember:
         networks.exchange.nodes_removed(self._removed)
         if self._node is not None:
             networks.node_changed(self._node)
+        group.create_task(self._plugins.connect(networks, self.session))
         images = Images(
             run_dir=run_dir,
             state_dir=self._settings.state_dir,
             node_id=self._info.node_id,
             hostname=self._settings.hostname,
-            read_file=self.session.file,
+            session=self.session,
+            networks=networks,
+            plugins=self._plugins,
             engine=self._settings.engine,
         )
         group.create_task(self._follow_engine())
@@ -259,20 +254,10 @@ class RunningMember:
         group.create_task(tasks.run())
         await tasks.ready()
         self._tasks = tasks
-        group.create_task(self._serve_engine(networks))
         if self._assignments_complete:
             networks.assignments_complete()
             tasks.assignments_complete()
         return networks
-
-    async def _serve_engine(self, networks: Networks) -> None:
-        """Connect this host's Docker engine with the networks, as soon as there is one."""
-        while (path := find_engine(self._settings.engine)) in {None, PODMAN}:  # noqa: ASYNC110
-            await asyncio.sleep(ENGINE_PAUSE)
-        assert path is not None  # noqa: S101  # for mypy
-        service = await asyncio.to_thread(importlib.import_module, "agent.engines.service")
-        self._engine = service.EngineService(path, networks=networks, session=self.session)
-        await self._engine.run()
 
     async def _follow_engine(self) -> None:
         """Tell managers when this node becomes able to run images, or unable."""
