@@ -1,4 +1,4 @@
-"""A new manager with the state of a cluster from a backup (``swarm restore``).
+"""A new manager with the state of a cluster from a backup (``swarm restore``) or from Docker (``swarm migrate``).
 
 It is the only manager. The former ones become workers, as after ``swarm init --force-new-cluster``, because they may
 still run.
@@ -6,6 +6,7 @@ still run.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -39,7 +40,9 @@ def read_backup(path: Path) -> SavedState:
     clusters = store.view.clusters.all()
     if len(clusters) != 1:
         raise WireError("the backup does not contain a cluster")
-    return SavedState(cluster_id=clusters[0].id, index=state.index, snapshot=state.snapshot)
+    return SavedState(
+        cluster_id=clusters[0].id, index=state.index, snapshot=state.snapshot, node_id=state.node_id
+    )
 
 
 def enter_restored_swarm(
@@ -51,6 +54,12 @@ def enter_restored_swarm(
     """
     cluster = tx.clusters.require(identity.cluster_id)
     certificate = sign_node_certificate(cluster, identity.node_id, NodeRole.MANAGER, csr, tx.now)
-    create_node(tx, certificate, NodeAvailability[config.availability.name])
+    availability = NodeAvailability[config.availability.name]
+    node = tx.nodes.get(identity.node_id)
+    if node is None:
+        create_node(tx, certificate, availability)
+    else:  # it keeps its labels and addresses
+        spec = replace(node.spec, availability=availability)
+        tx.update(replace(node, spec=spec, certificate=certificate))
     demote_lost_managers(tx, {identity.node_id})
     return certificate.certificate

@@ -1,0 +1,48 @@
+"""``python -m manager.migrate DIRECTORY`` converts the files of a Docker manager; ``swarm migrate`` starts it.
+
+Standard input has the unlock key, if there is one. The first line of the output is JSON: the report, or an object with
+``Error`` and ``Status``. With ``--state``, the compressed ``ClusterState`` follows. It contains all keys of the swarm,
+and therefore goes through a pipe and never into a file.
+"""
+
+import json
+import sys
+import time
+import zlib
+from argparse import ArgumentParser
+from pathlib import Path
+
+from manager.migrate.convert import convert
+from manager.migrate.docker_state import read_docker_state
+from manager.migrate.report import describe
+from swarm.contract import MAX_MESSAGE
+from swarm.errors import ExhaustedError, SwarmError
+from swarm.identity.unlock import parse_unlock_key
+
+
+def main() -> int:
+    parser = ArgumentParser(prog="python -m manager.migrate", description="Convert a Docker swarm.")
+    parser.add_argument("directory", type=Path, help="such as /var/lib/docker/swarm")
+    parser.add_argument("--state", action="store_true", help="write the state after the report")
+    options = parser.parse_args()
+    try:
+        text = sys.stdin.readline().strip()
+        docker = read_docker_state(options.directory, parse_unlock_key(text) if text else None)
+        converted = convert(docker, time.time_ns())
+        state = zlib.compress(converted.state.SerializeToString())
+        if len(state) > MAX_MESSAGE - 4096:
+            raise ExhaustedError(
+                f"the swarm's state has {len(state)} bytes after compression, and the limit is"
+                f" {MAX_MESSAGE}: remove secrets and configs that are not in use"
+            )
+    except SwarmError as error:
+        print(json.dumps({"Error": str(error), "Status": error.status}))
+        return 1
+    print(json.dumps(describe(docker, converted.view, converted.findings)), flush=True)
+    if options.state:
+        sys.stdout.buffer.write(state)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,407 @@
+"""Puts the objects of a Docker swarm into our store, and finds out which of them do not fit. No I/O.
+
+There is no list of unsupported features here. Each object passes the checks that the managers apply when a user creates
+it, and then the store's own checks for conflicts. At the end, the scheduler plans for the result without acting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from manager.ca.certificates import sign_node_certificate
+from manager.cluster.cluster import check_cluster_spec
+from manager.cluster.network_spec import (
+    OVERLAY,
+    OVERLAY_OPTIONS,
+    WINDOWS_OPTIONS,
+    canonical,
+    canonical_subnet,
+    check_network_spec,
+    driver_of,
+)
+from manager.cluster.secrets import check_file
+from manager.cluster.service_spec import check_service_spec, service_networks
+from manager.cluster.services import ACTIVE
+from manager.migrate.docker_state import DockerState
+from manager.migrate.report import Code, Finding, hostname_of
+from manager.migrate.sealing import parse_untrusted
+from manager.scheduler.planner import plan_service
+from manager.store import StoreObject, TableId, View, holds_addresses, vnis_of
+from manager.store.log_format import FORMAT, read_object
+from manager.store.state import StoreState
+from manager.store.undo import UndoLog
+from swarm.api import codec
+from swarm.api.docker.swarmkit import objects_pb2, types_pb2
+from swarm.api.overswarm.v1 import backup_pb2, store_pb2
+from swarm.contract import PREDEFINED_LABEL
+from swarm.errors import InvariantError, SwarmError, UnimplementedError, WireError
+from swarm.identity.authority import new_key_and_csr
+from swarm.model import (
+    Cluster,
+    IPAMConfig,
+    Meta,
+    Network,
+    NodeRole,
+    NodeState,
+    Service,
+    TaskState,
+    UpdateState,
+)
+
+_MESSAGES: Final[dict[TableId, Any]] = {
+    TableId.CLUSTER: objects_pb2.Cluster,
+    TableId.NODE: objects_pb2.Node,
+    TableId.NETWORK: objects_pb2.Network,
+    TableId.SERVICE: objects_pb2.Service,
+    TableId.TASK: objects_pb2.Task,
+    TableId.SECRET: objects_pb2.Secret,
+    TableId.CONFIG: objects_pb2.Config,
+}
+_WITHOUT_TABLE: Final = {
+    "volume": ("cluster volumes (CSI)", "remove it with 'docker volume rm'"),
+    "resource": ("custom resources", "remove it with the program that created it"),
+    "extension": ("extensions", "remove it with the program that created it"),
+}
+_PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
+_OLD_INGRESS_LABEL: Final = "com.docker.swarm.internal"
+"""Marks the ingress network of a swarm that was created before Docker 17.05."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Converted:
+    """The result of a conversion. ``state`` and ``view`` lack the objects that the store refuses."""
+
+    state: backup_pb2.ClusterState
+    view: View
+    findings: list[Finding]
+
+
+def convert(docker: DockerState, now: int) -> Converted:
+    """Convert a swarm; ``now`` is in nanoseconds since the epoch.
+
+    Raises:
+        WireError: the state is malformed, or lacks the cluster or its manager.
+    """
+    return _Conversion(docker, now).run()
+
+
+class _Conversion:
+    def __init__(self, docker: DockerState, now: int) -> None:
+        self._docker = docker
+        self._now = now
+        self._store = StoreState()
+        self._view = View(self._store)
+        self._snapshot = store_pb2.StoreSnapshot(format=FORMAT)
+        self._findings: list[Finding] = []
+        self._refused: set[str] = set()
+
+    def run(self) -> Converted:
+        # Objects come after those that they refer to.
+        for message in self._messages(TableId.CLUSTER):
+            self._add(TableId.CLUSTER, message, self._check_cluster)
+        for message in self._messages(TableId.NETWORK):
+            self._add_network(message)
+        for table in (TableId.SECRET, TableId.CONFIG):
+            for message in self._messages(table):
+                self._add(table, message, lambda item: check_file(item.spec))
+        for message in self._messages(TableId.NODE):
+            self._add_node(message)
+        if len(self._view.clusters) != 1 or self._docker.node_id not in self._view.nodes:
+            reasons = "".join(f" ({each.problem})" for each in self._findings[:1])
+            raise WireError(f"Docker's files lack the swarm's settings or this node{reasons}")
+        for message in self._messages(TableId.SERVICE):
+            self._add(TableId.SERVICE, message, self._check_service)
+        self._add_tasks()
+        for service in self._view.services.all():
+            self._check_progress(service)
+        self._check_rest()
+        networks = self._view.networks.all()
+        vnis = [vni for network in networks for vni in vnis_of(network.driver_state)]
+        self._snapshot.last_vni = max(vnis, default=0)
+        versions = (record.version for record in self._snapshot.records)
+        state = backup_pb2.ClusterState(
+            index=max(self._docker.index, *versions),
+            snapshot=self._snapshot.SerializeToString(),
+            node_id=self._docker.node_id,
+        )
+        return Converted(state=state, view=self._view, findings=self._findings)
+
+    def _messages(self, table: TableId) -> Iterator[Any]:
+        for _, data in sorted(self._docker.objects[table.noun].items()):
+            yield parse_untrusted(_MESSAGES[table], data)
+
+    def _note(
+        self, code: Code, kind: str, object_id: str, name: str, problem: str, advice: str
+    ) -> None:
+        finding = Finding(
+            code=code,
+            kind=kind,
+            id=object_id,
+            name=name or object_id,
+            problem=problem,
+            advice=advice,
+        )
+        self._findings.append(finding)
+
+    # The store
+
+    def _add(
+        self, table: TableId, message: Any, check: Callable[[Any], None] | None = None
+    ) -> None:
+        """Store an object and validate it; note what is wrong."""
+        kind = table.noun
+        name = "" if table is TableId.NODE else message.spec.annotations.name
+        try:
+            item = self._store_object(table, message)
+            if check is not None:
+                check(item)
+        except InvariantError:
+            raise
+        except SwarmError as error:
+            self._refused.add(message.id)
+            self._note(Code.UNSUPPORTED, kind, message.id, name, str(error), _advice(table, name))
+            return
+        size = message.spec.ByteSize()
+        message.spec.DiscardUnknownFields()
+        if message.spec.ByteSize() != size:
+            self._note(
+                Code.DIFFERENT,
+                kind,
+                message.id,
+                name,
+                "it has settings of a newer Docker, which Overswarm does not know",
+                "compare the output of 'docker inspect' before and after the migration",
+            )
+
+    def _store_object(self, table: TableId, message: Any) -> StoreObject:
+        meta = codec.decode(Meta, message.meta)
+        times = meta.created_at or 0, meta.updated_at or 0
+        if not all(0 <= each < 1 << 63 for each in times):
+            raise WireError("its timestamps are out of range")
+        message.ClearField("meta")
+        data = message.SerializeToString(deterministic=True)
+        item = read_object(table, data, (), meta, self._view.networks.get)
+        if item.id in self._store.tables[table]:
+            raise WireError("it exists twice")
+        self._store.change(None, item, 0, UndoLog())
+        self._snapshot.records.add(
+            table=int(table),
+            object=data,
+            version=meta.version.index,
+            created_at=times[0],
+            updated_at=times[1],
+        )
+        return item
+
+    def _shorten(self, attachments: Any) -> None:
+        """Replace copies of networks by their ids, as the store writes them."""
+        for attachment in attachments:
+            network_id = attachment.network.id
+            if network_id in self._view.networks:
+                attachment.network.Clear()
+                attachment.network.id = network_id
+
+    # The kinds of objects
+
+    def _check_cluster(self, cluster: Cluster) -> None:
+        check_cluster_spec(cluster.spec)
+        if cluster.fips:
+            raise UnimplementedError("swarms that require FIPS mode are not supported")
+        if cluster.root_ca.root_rotation is not None:
+            self._note(
+                Code.UNSETTLED,
+                "cluster",
+                cluster.id,
+                "",
+                "the root CA is being replaced",
+                "wait until that is complete; nodes that are down block it until they are removed",
+            )
+        _, request = new_key_and_csr()
+        sign_node_certificate(cluster, self._docker.node_id, NodeRole.MANAGER, request, self._now)
+
+    def _add_network(self, message: objects_pb2.Network) -> None:
+        annotations = message.spec.annotations
+        if annotations.name == "ingress" and _OLD_INGRESS_LABEL in annotations.labels:
+            message.spec.ingress = True
+        if message.HasField("driver_state") or PREDEFINED_LABEL in annotations.labels:
+            for config in message.ipam.configs:  # Docker keeps host bits, as in 10.5.0.1/24
+                masked = canonical_subnet(IPAMConfig(subnet=config.subnet, range=config.range))
+                config.subnet, config.range = masked.subnet, masked.range
+            self._add(TableId.NETWORK, message, self._check_network)
+            return
+        self._note(
+            Code.DIFFERENT,
+            "network",
+            message.id,
+            annotations.name,
+            "Docker has not allocated it, usually because its subnet overlaps another; it is left out",
+            "create it again with a free subnet",
+        )
+
+    def _check_network(self, network: Network) -> None:
+        spec, driver = network.spec, network.spec.driver_config
+        if PREDEFINED_LABEL in spec.annotations.labels:
+            return
+        if driver is not None and driver_of(spec) == OVERLAY:
+            # Docker stores any option, and cannot remove one from a network that is in use.
+            kept = {key: text for key, text in driver.options.items() if _is_known(key)}
+            if ignored := sorted(driver.options.keys() - kept.keys()):
+                self._note(
+                    Code.DIFFERENT,
+                    "network",
+                    network.id,
+                    spec.annotations.name,
+                    f"these options have no effect, and new networks cannot have them: {', '.join(ignored)}",
+                    "remove them from the scripts and stack files that create this network",
+                )
+            spec = replace(spec, driver_config=replace(driver, options=kept))
+        check_network_spec(canonical(spec))
+
+    def _add_node(self, message: objects_pb2.Node) -> None:
+        message.ClearField("manager_status")
+        if message.status.state != types_pb2.NODE_STATE_DOWN:
+            message.status.state = types_pb2.NODE_STATE_UNKNOWN
+            message.status.message = "waiting for the node after the takeover from Docker"
+        attachments = message.attachments
+        for place in reversed(range(len(attachments))):
+            if attachments[place].network.id not in self._view.networks:
+                del attachments[place]
+        self._shorten(attachments)
+        self._add(TableId.NODE, message)
+        node = self._view.nodes.get(message.id)
+        if node is not None and node.status.state is NodeState.DOWN:
+            self._note(
+                Code.DIFFERENT,
+                "node",
+                node.id,
+                hostname_of(node),
+                "it is down, and returns only if it already knew this host as a manager",
+                "start it before the migration, or let it join again afterwards",
+            )
+
+    def _check_service(self, service: Service) -> None:
+        check_service_spec(service.spec)
+        for config in service_networks(service.spec):
+            self._view.networks.resolve(config.target)
+
+    def _add_tasks(self) -> None:
+        local: dict[str, int] = {}
+        # If two tasks have the same address, the one that is meant to run keeps it.
+        for task in sorted(self._messages(TableId.TASK), key=_is_stopping):
+            state = task.status.state
+            if state < TaskState.ASSIGNED or task.service_id in self._refused:
+                continue  # nothing runs, and our scheduler creates what is missing
+            if task.desired_state == TaskState.COMPLETE:  # how Docker marks the tasks of jobs
+                task.desired_state = types_pb2.TASK_STATE_RUNNING
+            if task.node_id == self._docker.node_id and state <= TaskState.RUNNING:
+                if not _is_stopping(task):
+                    local[task.service_id] = local.get(task.service_id, 0) + 1
+                if not task.service_id:
+                    continue
+                # Docker stops it when this host leaves swarm mode.
+                task.desired_state = task.status.state = types_pb2.TASK_STATE_SHUTDOWN
+            self._shorten(task.networks)
+            try:
+                self._store_object(TableId.TASK, task)
+            except InvariantError:
+                raise
+            except SwarmError as error:
+                self._note_refused_task(task, str(error))
+        self._note_local_tasks(local)
+
+    def _note_refused_task(self, task: objects_pb2.Task, reason: str) -> None:
+        service = task.service_annotations.name
+        if _is_stopping(task) or task.status.state > TaskState.RUNNING:
+            code, advice = Code.DIFFERENT, "nothing: it is not meant to run, and is left out"
+        elif service:
+            code, advice = Code.UNSUPPORTED, f"replace it: docker service update --force {service}"
+        else:
+            code = Code.UNSUPPORTED
+            advice = f"restart the container {task.spec.attachment.container_id[:12]}"
+        name = f"{service}.{task.slot or task.node_id}" if service else ""
+        self._note(code, "task", task.id, name, reason, advice)
+
+    def _note_local_tasks(self, counts: dict[str, int]) -> None:
+        if not counts:
+            return
+        services = [self._view.services.get(service_id) for service_id in counts]
+        names = sorted(each.spec.annotations.name for each in services if each is not None)
+        if "" in counts:
+            names.append("containers attached to overlay networks")
+        node = self._view.nodes.require(self._docker.node_id)
+        self._note(
+            Code.LOCAL_TASKS,
+            "node",
+            node.id,
+            hostname_of(node),
+            f"this host runs tasks, which cannot keep running through the takeover: {', '.join(names)}",
+            "use a manager without tasks, such as a new one that joins with '--availability drain';"
+            " or add --drain to restart them",
+        )
+
+    # The whole swarm
+
+    def _check_progress(self, service: Service) -> None:
+        """Note a service whose tasks would be replaced right after the takeover."""
+        if service.id in self._refused:
+            return
+        name, status = service.spec.annotations.name, service.update_status
+        if status is not None and status.state in ACTIVE:
+            code, problem = Code.UNSETTLED, "an update or rollback is in progress"
+            advice = f"wait until it has finished: see 'docker service ps {name}'"
+        elif count := self._tasks_to_stop(service):
+            code, problem = Code.UNSETTLED, f"our scheduler would stop {count} of its tasks"
+            advice = f"try again in a moment; if this remains: docker service update --force {name}"
+        elif status is not None and status.state in _PAUSED:
+            code, problem = Code.DIFFERENT, "its last update has failed, and remains paused"
+            advice = "update it again or roll it back, before or after the migration"
+        else:
+            return
+        self._note(code, "service", service.id, name, problem, advice)
+
+    def _tasks_to_stop(self, service: Service) -> int:
+        plan = plan_service(self._view, service, self._now)
+        tasks = [self._view.tasks.require(task_id) for task_id in {*plan.shutdown, *plan.release}]
+        return sum(holds_addresses(task) and not _is_stopping(task) for task in tasks)
+
+    def _check_rest(self) -> None:
+        for kind, (what, advice) in _WITHOUT_TABLE.items():
+            for object_id in sorted(self._docker.objects[kind]):
+                self._note(
+                    Code.UNSUPPORTED, kind, object_id, "", f"{what} are not supported", advice
+                )
+        if self._docker.torn:
+            problem = "its last record is incomplete; Docker never confirmed that change"
+            self._note(Code.DIFFERENT, "log", "", "raft", problem, "nothing: Docker ignores it too")
+        if self._docker.cut_short:
+            self._note(
+                Code.DIFFERENT,
+                "log",
+                "",
+                "raft",
+                "its last file is shorter than Docker creates it, so recent changes may be missing",
+                "nothing if Docker has repaired it after a crash; otherwise use another manager",
+            )
+
+
+def _is_known(option: str) -> bool:
+    return option in OVERLAY_OPTIONS or option.startswith(WINDOWS_OPTIONS)
+
+
+def _is_stopping(task: Any) -> bool:
+    """Return whether a task, as a message or in the model, is meant to end before its work is done."""
+    return bool(task.desired_state > TaskState.COMPLETE)
+
+
+def _advice(table: TableId, name: str) -> str:
+    match table:
+        case TableId.CLUSTER:
+            return "change this with 'docker swarm update' or 'docker swarm ca --rotate', if Docker allows it"
+        case TableId.SERVICE:
+            return f"change it with 'docker service update {name}', or remove it"
+        case TableId.NODE:
+            return "remove the node from the swarm, and let it join again"
+        case _:
+            return f"replace it, and remove it with 'docker {table.noun} rm {name}'"

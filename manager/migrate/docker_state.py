@@ -1,0 +1,206 @@
+"""The objects of a swarm, read from a Docker manager's directory: the last snapshot, and the log after it.
+
+Source: SwarmKit ``manager/state/raft/storage``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import google_crc32c
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from manager.migrate.sealing import data_keys_untrusted, parse_untrusted, unseal_untrusted
+from manager.migrate.wal import Wal
+from swarm.api.overswarm.dockerd import raft_pb2
+from swarm.contract import CERTIFICATES
+from swarm.errors import HostError, WireError
+from swarm.identity.certs import CertificateError, certificates_untrusted, identity_of
+from swarm.identity.keystore import CERT_FILE, KEY_FILE
+
+LOG_DIR: Final = "raft/wal-v3-encrypted"
+SNAPSHOT_DIR: Final = "raft/snap-v3-encrypted"
+
+MAX_FILE: Final = 1 << 30
+"""Largest file that is read, in bytes."""
+
+READ_ATTEMPTS: Final = 5
+"""A running Docker may be writing a record, or replacing files, at the moment they are read."""
+
+_NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")
+_REQUEST, _MEMBER_CHANGE = 0, 1
+_CREATE, _UPDATE, _REMOVE = 1, 2, 3
+_ADD_MEMBER, _REMOVE_MEMBER, _UPDATE_MEMBER = 0, 1, 2
+_NEWER: Final = "this version of Overswarm cannot read it"
+
+
+@dataclass(slots=True, kw_only=True)
+class DockerState:
+    """A swarm as one of its Docker managers has stored it.
+
+    Attributes:
+        node_id: of that manager.
+        index: of the last entry that was applied.
+        objects: encoded objects by kind, such as ``service``, and id.
+        members: the members of the Raft group by Raft id.
+        torn: see :class:`manager.migrate.wal.Wal`.
+        cut_short: likewise.
+    """
+
+    node_id: str = ""
+    index: int = 0
+    objects: defaultdict[str, dict[str, bytes]] = field(
+        default_factory=lambda: defaultdict(dict), repr=False
+    )
+    members: dict[int, raft_pb2.Member] = field(default_factory=dict)
+    torn: bool = False
+    cut_short: bool = False
+
+    def load_snapshot_untrusted(self, data: bytes, keys: Sequence[bytes]) -> None:
+        """Begin with the content of a snapshot file, or raise WireError."""
+        file = parse_untrusted(raft_pb2.SnapshotFile, data)
+        if not file.data or file.crc != google_crc32c.value(file.data):
+            raise WireError("wrong checksum")
+        sealed = parse_untrusted(raft_pb2.RaftSnapshot, file.data)
+        snapshot = parse_untrusted(raft_pb2.Snapshot, unseal_untrusted(sealed.data, keys))
+        if snapshot.version or len(UnknownFieldSet(snapshot.store)):
+            raise WireError(f"it has an unknown version or kind of object; {_NEWER}")
+        self.index = sealed.metadata.index
+        self.members = {member.raft_id: member for member in snapshot.membership.members}
+        for table, items in snapshot.store.ListFields():
+            self.objects[table.name] = {_id_of(item): item for item in items}
+
+    def replay_untrusted(self, wal: Wal, keys: Sequence[bytes]) -> None:
+        """Apply the committed entries of the log, or raise WireError."""
+        self.torn, self.cut_short = wal.torn, wal.cut_short
+        for entry in wal.entries:
+            # An only manager has committed whatever it has written, but notes that only with its next write.
+            if entry.index > wal.commit and len(self.members) > 1:
+                break
+            try:
+                self._apply(entry.type, unseal_untrusted(entry.data, keys))
+            except WireError as error:
+                raise WireError(f"entry {entry.index}: {error}") from error
+            self.index = entry.index
+
+    def _apply(self, entry_type: int, data: bytes) -> None:
+        if entry_type == _MEMBER_CHANGE:
+            self._change_members(parse_untrusted(raft_pb2.MemberChange, data))
+            return
+        if entry_type != _REQUEST:
+            raise WireError(f"it has the unknown type {entry_type}; {_NEWER}")
+        for action in parse_untrusted(raft_pb2.Request, data).actions:
+            kind = action.WhichOneof("target")
+            if kind is None or action.type not in {_CREATE, _UPDATE, _REMOVE}:
+                raise WireError(f"it has an unknown action or kind of object; {_NEWER}")
+            item: bytes = getattr(action, kind)
+            if action.type == _REMOVE:
+                self.objects[kind].pop(_id_of(item), None)
+            else:
+                self.objects[kind][_id_of(item)] = item
+
+    def _change_members(self, change: raft_pb2.MemberChange) -> None:
+        if change.type == _ADD_MEMBER:
+            self.members[change.raft_id] = change.member
+        elif change.type == _REMOVE_MEMBER:
+            self.members.pop(change.raft_id, None)
+        elif change.type != _UPDATE_MEMBER:
+            raise WireError(f"it has an unknown change of managers; {_NEWER}")
+        elif change.raft_id in self.members:
+            self.members[change.raft_id].addr = change.member.addr
+
+
+def read_docker_state(directory: Path, unlock_key: bytes | None = None) -> DockerState:
+    """Read a manager's directory, such as ``/var/lib/docker/swarm``. Docker may be running.
+
+    Raises:
+        HostError: a file cannot be read.
+        PreconditionError: these are not the files of a manager.
+        PermissionDeniedError: the unlock key is missing or wrong.
+        WireError: a file is damaged; the text names it.
+    """
+    for _ in range(READ_ATTEMPTS - 1):
+        before = _modification_times(directory)
+        try:
+            return _read(directory, unlock_key)
+        except (HostError, WireError):
+            if _modification_times(directory) == before:
+                raise
+    return _read(directory, unlock_key)
+
+
+def _read(directory: Path, unlock_key: bytes | None) -> DockerState:
+    state = DockerState()
+    with _content(directory / CERTIFICATES / KEY_FILE) as data:
+        keys = data_keys_untrusted(data, unlock_key)
+    with _content(directory / CERTIFICATES / CERT_FILE) as data:
+        state.node_id = identity_of(certificates_untrusted(data)[0]).node_id
+    for path in _numbered(directory / SNAPSHOT_DIR, ".snap")[-1:]:
+        with _content(path) as data:
+            state.load_snapshot_untrusted(data, keys)
+    wal = Wal(state.index)
+    files = _log_files(directory / LOG_DIR, state.index)
+    for path in files:
+        with _content(path) as data:
+            wal.read_untrusted(data, last=path == files[-1])
+    with _damage_in(directory / LOG_DIR):
+        state.replay_untrusted(wal, keys)
+    return state
+
+
+def _log_files(directory: Path, snapshot_index: int) -> list[Path]:
+    """Return the files that may have entries after the snapshot. They are named SEQUENCE-FIRST_INDEX."""
+    files = _numbered(directory, ".wal")
+    numbers = [[int(part, 16) for part in path.stem.split("-")] for path in files]
+    earlier = [place for place, (_, index) in enumerate(numbers) if index <= snapshot_index]
+    with _damage_in(directory):
+        if not earlier:
+            raise WireError(f"the file with the entries after {snapshot_index} is missing")
+        for sequence, (found, _) in enumerate(numbers[earlier[-1] :], numbers[earlier[-1]][0]):
+            if found != sequence:
+                raise WireError(f"the file {sequence:016x}-*.wal is missing")
+    return files[earlier[-1] :]
+
+
+def _numbered(directory: Path, suffix: str) -> list[Path]:
+    return sorted(path for path in directory.glob(f"*{suffix}") if _NAME.fullmatch(path.stem))
+
+
+def _modification_times(directory: Path) -> dict[Path, int] | None:
+    try:
+        return {path: path.stat().st_mtime_ns for path in directory.glob("raft/*/*")}
+    except OSError:
+        return None
+
+
+def _id_of(item: bytes) -> str:
+    return parse_untrusted(raft_pb2.Object, item).id
+
+
+@contextmanager
+def _content(path: Path) -> Iterator[bytes]:
+    """Read a file, and name it in the errors of the block."""
+    try:
+        if path.stat().st_size > MAX_FILE:
+            raise HostError(f"{path} is larger than {MAX_FILE} bytes")
+        data = path.read_bytes()
+    except OSError as error:
+        raise HostError(f"cannot read {path}: {error.strerror}") from error
+    with _damage_in(path):
+        yield data
+
+
+@contextmanager
+def _damage_in(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (WireError, CertificateError) as error:
+        raise WireError(
+            f"cannot use {path}: {error}. Use another manager, or a copy of the complete directory"
+        ) from error

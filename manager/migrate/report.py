@@ -1,0 +1,89 @@
+"""What a conversion has found, in the form that ``swarm migrate check --format json`` prints."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+from manager.migrate.docker_state import DockerState
+from manager.store import View
+from swarm.model import Node, NodeRole, NodeState, TaskState
+
+
+class Code(StrEnum):
+    """The kinds of findings."""
+
+    UNSUPPORTED = "unsupported"
+    """Our managers refuse the object."""
+    UNSETTLED = "unsettled"
+    """Docker is still changing the object."""
+    LOCAL_TASKS = "local-tasks"
+    """The object has containers on this host, which cannot keep running as they are."""
+    DIFFERENT = "different"
+    """The object is taken over, or left out, with a difference. This is only a warning."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """A problem with one object, and what the user can do about it."""
+
+    code: Code
+    kind: str
+    id: str
+    name: str
+    problem: str
+    advice: str
+
+
+def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[str, Any]:
+    """Return the report."""
+    cluster = view.clusters.only()
+    addresses = {member.node_id: member.addr for member in state.members.values()}
+    running = [task for task in view.tasks.all() if task.status.state is TaskState.RUNNING]
+    return {
+        "ClusterID": cluster.id,
+        "NodeID": state.node_id,
+        "Index": state.index,
+        "Autolock": cluster.spec.encryption_config.auto_lock_managers,
+        "Counts": {
+            "Nodes": len(state.objects["node"]),
+            "Networks": len(state.objects["network"]),
+            "Services": len(state.objects["service"]),
+            "RunningTasks": len(running),
+            "Secrets": len(state.objects["secret"]),
+            "Configs": len(state.objects["config"]),
+        },
+        "Nodes": [_node(node, addresses.get(node.id, "")) for node in view.nodes.all()],
+        "Findings": [
+            {
+                "Severity": "warning" if finding.code is Code.DIFFERENT else "error",
+                "Code": finding.code,
+                "Kind": finding.kind,
+                "ID": finding.id,
+                "Name": finding.name,
+                "Problem": finding.problem,
+                "Advice": finding.advice,
+            }
+            for finding in findings
+        ],
+    }
+
+
+def hostname_of(node: Node) -> str:
+    return (node.description.hostname if node.description else "") or node.id
+
+
+def _node(node: Node, manager_addr: str) -> dict[str, Any]:
+    engine = node.description.engine if node.description else None
+    down = node.status.state is NodeState.DOWN
+    # A demotion is complete when the node has exchanged its certificate.
+    roles = node.role, node.spec.desired_role, None if down else node.certificate.role
+    return {
+        "ID": node.id,
+        "Hostname": hostname_of(node),
+        "Role": "manager" if manager_addr or NodeRole.MANAGER in roles else "worker",
+        "Down": down,
+        "ManagerAddr": manager_addr,
+        "EngineVersion": engine.engine_version if engine else "",
+    }
