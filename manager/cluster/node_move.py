@@ -1,0 +1,77 @@
+"""Drains a node that changes between Docker's swarm mode and our agent, and makes it available again.
+
+An ordinary drain stops all tasks of the node at once, and with them every service whose replicas all run there. So the
+node is only paused at first, and drained once each such service has a replica running elsewhere.
+
+The node asks for both steps itself. It gains nothing by that: it only gets back the availability that it had.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from manager.store import Transaction, View
+from swarm.model import Node, NodeAvailability, Service, Task, TaskState
+
+AVAILABILITY_LABEL: Final = "overswarm.migrate.availability"
+"""Label of a node that is being moved: its availability before."""
+
+
+def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[str]:
+    """Take the next step; return the names of the services that still have tasks on the node."""
+    node = tx.nodes.require(node_id)
+    local = [task for task in tx.tasks.by_node(node_id) if task.status.state <= TaskState.RUNNING]
+    found = [tx.services.get(service_id) for service_id in {task.service_id for task in local}]
+    services = [service for service in found if service is not None]
+    if node.spec.availability is not NodeAvailability.DRAIN:
+        exposed = [] if force else [each for each in services if _runs_only_on(tx, each, node_id)]
+        labels = {
+            AVAILABILITY_LABEL: node.spec.availability.name.lower(),
+            **node.spec.annotations.labels,
+        }
+        _update(tx, node, NodeAvailability.PAUSE if exposed else NodeAvailability.DRAIN, labels)
+        for service in exposed:
+            _send_one_ahead(tx, service, node_id)
+    return sorted(service.spec.annotations.name for service in services)
+
+
+def resume(tx: Transaction, node_id: str) -> None:
+    """Give a node its earlier availability back, unless it was drained by someone else."""
+    node = tx.nodes.require(node_id)
+    labels = dict(node.spec.annotations.labels)
+    before = labels.pop(AVAILABILITY_LABEL, "").upper()
+    _update(tx, node, NodeAvailability.__members__.get(before, node.spec.availability), labels)
+
+
+def _update(
+    tx: Transaction, node: Node, availability: NodeAvailability, labels: dict[str, str]
+) -> None:
+    annotations = replace(node.spec.annotations, labels=labels)
+    spec = replace(node.spec, availability=availability, annotations=annotations)
+    if spec != node.spec:
+        tx.update(replace(node, spec=spec))
+
+
+def _runs_only_on(view: View, service: Service, node_id: str) -> bool:
+    """Return whether a service with several replicas would be unreachable without a node."""
+    if service.spec.replicated is None or service.spec.replicated.replicas < 2:
+        return False
+    return {task.node_id for task in _serving(view, service)} == {node_id}
+
+
+def _send_one_ahead(tx: Transaction, service: Service, node_id: str) -> None:
+    """Stop one task, so that the scheduler replaces it on another node; but only if all replicas run."""
+    serving = _serving(tx, service)
+    assert service.spec.replicated is not None  # noqa: S101  # see _runs_only_on
+    if len(serving) >= service.spec.replicated.replicas:
+        task = max((each for each in serving if each.node_id == node_id), key=lambda t: t.slot)
+        tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
+
+
+def _serving(view: View, service: Service) -> list[Task]:
+    return [
+        task
+        for task in view.tasks.by_service(service.id)
+        if task.status.state is task.desired_state is TaskState.RUNNING
+    ]

@@ -1,0 +1,31 @@
+"""Lets a node drain itself for ``swarm migrate``."""
+
+from __future__ import annotations
+
+from manager.cluster.node_move import drain_step, resume
+from manager.rpc.access import Caller
+from manager.rpc.requests import StoreClient
+from manager.store import Transaction
+from swarm.api.overswarm.v1 import migration_pb2 as pb
+
+
+class NodeMove:
+    """Handler of ``overswarm.v1.NodeMove``."""
+
+    def __init__(self, client: StoreClient) -> None:
+        self._client = client
+
+    async def DrainSelf(self, request: pb.DrainSelfRequest, caller: Caller) -> pb.DrainSelfResponse:
+        pending: list[str] = []
+
+        def build(tx: Transaction) -> None:
+            pending[:] = drain_step(tx, caller.node_id, force=request.force)
+
+        await self._client.transact(caller, build)
+        return pb.DrainSelfResponse(pending=pending)
+
+    async def ResumeSelf(
+        self, request: pb.ResumeSelfRequest, caller: Caller
+    ) -> pb.ResumeSelfResponse:
+        await self._client.write(caller, lambda tx: resume(tx, caller.node_id))
+        return pb.ResumeSelfResponse()
