@@ -1,0 +1,272 @@
+"""``swarm migrate``, ``swarm migrate check`` and ``swarm migrate undo``."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, TextIO
+
+import click
+
+from swarm.client import connect
+from swarm.daemon_socket import DaemonUnreachableError
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.log import configure
+from swarmctl.cli.groups import Group
+from swarmctl.cli.options import add_options, flag, option
+from swarmctl.cli.output import printable
+from swarmctl.migrate import forward
+from swarmctl.migrate.check import CheckFailedError, check_files, check_swarm
+from swarmctl.migrate.converter import Report
+from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.host import Host
+from swarmctl.migrate.journal import Journal
+from swarmctl.migrate.undo import undo as undo_migration
+
+NOT_READY: Final = 2
+"""Exit status if the check has found errors; 1 means that it could not be made."""
+
+RESTART_DOCKER: Final = 3
+"""Exit status of an undo that continues after a restart of Docker."""
+
+SHOWN_STEPS: Final = 12
+
+_COMMON: Final = (
+    option("--engine", "Socket of Docker (default: the one that the daemon uses)", metavar="PATH"),
+    option(
+        "--unlock-key-file, key_file",
+        "File with the unlock key of a swarm with autolock, or '-' (default: ask for it)",
+        type=click.File(errors="replace"),
+        default=None,
+        show_default=False,
+    ),
+)
+_DRAIN: Final = flag("--drain", "On a manager that runs tasks: restart them instead of refusing")
+_TIMEOUT: Final = option(
+    "--timeout",
+    "Seconds that each step waits for other nodes",
+    type=click.IntRange(1),
+    default=300,
+    metavar="SECONDS",
+)
+
+
+@click.group(cls=Group, invoke_without_command=True, subcommand_metavar="[COMMAND]")
+@add_options((*_COMMON, _TIMEOUT, _DRAIN))
+@flag("--force", "On a worker: stop its tasks without waiting for replacements")
+@click.pass_context
+def migrate(ctx: click.Context, /, drain: bool, force: bool, **flags: Any) -> int:
+    """Take over a running Docker swarm.
+
+    Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on that host, and the
+    containers on all other hosts keep running. Then run it on the other hosts whenever it suits you, to move them from
+    Docker's swarm mode to the Swarm daemon.
+
+    If it is interrupted, run it again. On the manager, that also shows which steps are left.
+    """
+    if ctx.invoked_subcommand is not None:
+        default = click.core.ParameterSource.DEFAULT
+        if any(ctx.get_parameter_source(name) is not default for name in ctx.params):
+            raise click.UsageError(f"options must come after '{ctx.invoked_subcommand}'", ctx)
+        return 0
+    with _host(ctx.obj, **flags) as host:
+        try:
+            record = forward.migrate(host, drain=drain, force=force)
+        except CheckFailedError as failed:
+            _print_findings(failed.report)
+            click.echo(f"Error: {failed}", err=True)
+            ctx.exit(NOT_READY)
+        if not record.manager or not host.daemon.info().manager:
+            click.echo(
+                f"This node ({record.node_id}) runs on the Swarm daemon now.\n"
+                "To see which steps are left, run 'swarm migrate' on the host that took the swarm over."
+            )
+            return 0
+        click.echo(f"The swarm runs on Overswarm, with this node ({record.node_id}) as a manager.")
+        _print_steps(forward.next_steps(host.daemon.nodes(), record))
+    return 0
+
+
+@migrate.command()
+@add_options((*_COMMON, _DRAIN))
+@option(
+    "--docker-dir",
+    "Check this copy of /var/lib/docker/swarm, without asking Docker",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    default=None,
+    show_default=False,
+)
+@option("-f, --format, form", "Output format", type=click.Choice(["text", "json"]), default="text")
+@click.pass_obj
+def check(
+    daemon: str | None,
+    engine: str,
+    key_file: TextIO | None,
+    drain: bool,
+    docker_dir: Path | None,
+    form: str,
+) -> int:
+    """Find out whether this host can take the swarm over. Nothing is changed.
+
+    The exit status is 0 if it can, 2 if there are errors to resolve, and 1 if the check could not be made.
+    """
+    ask_key = _key_source(key_file)
+    if docker_dir is not None:
+        report = check_files(docker_dir, ask_key, drain=drain)
+    else:
+        _require_root()
+        docker = Docker(engine or _engine_of(daemon))
+
+        def fetch_key() -> str:
+            return str(docker.call("GET", "/swarm/unlockkey")["UnlockKey"])
+
+        report = check_swarm(docker, ask_key if key_file else fetch_key, drain=drain)
+    if form == "json":
+        click.echo(json.dumps(report, indent=2))
+    else:
+        _print_report(report, drain=drain)
+    return 0 if report["Ready"] else NOT_READY
+
+
+@migrate.command()
+@add_options((*_COMMON, _TIMEOUT))
+@flag("-y, --yes", "Do not ask for confirmation")
+@flag("--force", "Go on although the managers cannot be asked, or tasks have no replacement")
+@click.pass_obj
+def undo(daemon: str | None, /, yes: bool, force: bool, **flags: Any) -> int:
+    """Give this host back to Docker, and the swarm too if this host took it over.
+
+    It first lists the changes that will be lost. Docker must then be restarted (exit status 3), and a second run finishes.
+    """
+
+    def confirm(losses: list[str]) -> None:
+        click.echo("Going back to Docker loses:" if losses else "No changes will be lost.")
+        for line in losses:
+            click.echo(f"  {printable(line)}")
+        if yes:
+            return
+        if not sys.stdin.isatty():
+            raise PreconditionError("there is no terminal to ask for confirmation: use --yes")
+        click.confirm("Go back to Docker?", abort=True)
+
+    with _host(daemon, **flags) as host:
+        if undo_migration(host, confirm, force=force):
+            click.echo("This host is back in Docker's swarm mode.")
+            return 0
+    click.echo(
+        "Docker has its files back, and reads them when it starts. Next, on this host:\n\n"
+        "  systemctl restart docker\n  swarm migrate undo"
+    )
+    return RESTART_DOCKER
+
+
+class _Progress:
+    """Prints each step as a line on standard error, so that all of them stay visible."""
+
+    def step(self, text: str) -> None:
+        click.echo(f"==> {printable(text)}", err=True)
+
+    def detail(self, text: str) -> None:
+        click.echo(f"    {printable(text)}", err=True)
+
+    def warn(self, text: str) -> None:
+        click.echo(f"Warning: {printable(text)}", err=True)
+
+
+@contextmanager
+def _host(daemon: str | None, engine: str, key_file: TextIO | None, timeout: int) -> Iterator[Host]:
+    _require_root()
+    configure(level="error")
+    with connect(daemon) as client:
+        found = client.info().engine
+        if not engine and not found:
+            raise HostError("the Swarm daemon finds no Docker engine on this host: start Docker")
+        docker = Docker(engine or found)
+        journal = Journal(docker.root())
+        with journal.locked():
+            yield Host(
+                docker=docker,
+                daemon=client,
+                journal=journal,
+                progress=_Progress(),
+                unlock_key=_key_source(key_file),
+                timeout=timeout,
+            )
+
+
+def _require_root() -> None:
+    if os.geteuid() != 0:
+        raise HostError("only root can read Docker's files: use sudo")
+
+
+def _engine_of(daemon: str | None) -> str:
+    try:
+        with connect(daemon) as client:
+            return str(client.info().engine)
+    except DaemonUnreachableError:  # a check needs none
+        return ""
+
+
+def _key_source(file: TextIO | None) -> Callable[[], str]:
+    """Return a function that gets the unlock key from the user.
+
+    A migration does not fetch it from Docker: whoever does not have it could not continue after an interruption.
+    """
+
+    @functools.cache
+    def unlock_key() -> str:
+        if file is not None:
+            return file.readline().strip()
+        if not sys.stdin.isatty():
+            raise InvalidArgumentError(
+                "this swarm uses autolock: give its key with --unlock-key-file"
+                " ('docker swarm unlock-key -q' shows it)"
+            )
+        return str(click.prompt("Please enter unlock key", hide_input=True, err=True)).strip()
+
+    return unlock_key
+
+
+def _print_report(report: Report, *, drain: bool) -> None:
+    names = {"RunningTasks": "running task"}
+    counts = [
+        f"{count} {names.get(kind, kind.lower()[:-1])}{'s' * (count != 1)}"
+        for kind, count in report["Counts"].items()
+    ]
+    managers = [node for node in report["Nodes"] if node["Role"] == "manager"]
+    others = sorted(node["Hostname"] for node in managers if node["ID"] != report["NodeID"])
+    click.echo(f"Swarm {printable(report['ClusterID'])}: {', '.join(counts)}")
+    click.echo(printable(f"Managers: {', '.join(['this host', *others])}"))
+    click.echo(f"Autolock: {'on; have the unlock key ready' if report['Autolock'] else 'off'}\n")
+    _print_findings(report)
+    if not report["Ready"]:
+        click.echo("The swarm cannot be taken over until these errors are resolved.")
+        return
+    click.echo(f"Ready. Next, on this host: swarm migrate{' --drain' * drain}")
+    if others:
+        click.echo(printable(f"It demotes {', '.join(others)}; their containers keep running."))
+
+
+def _print_findings(report: Report) -> None:
+    for finding in report["Findings"]:
+        click.echo(printable("{Severity}: {Kind} {Name}: {Problem}".format_map(finding)))
+        click.echo(f"  What to do: {printable(finding['Advice'])}\n")
+
+
+def _print_steps(steps: list[tuple[str, str, str]]) -> None:
+    if not steps:
+        click.echo("All nodes run on the Swarm daemon; no step is left.")
+        return
+    click.echo("\nNext, one at a time, with the Swarm daemon running on each host:\n")
+    shown = [(printable(f"on {where}: {command}"), why) for where, command, why in steps]
+    width = max(len(step) for step, _ in shown[:SHOWN_STEPS])
+    for step, why in shown[:SHOWN_STEPS]:
+        click.echo(f"  {step:<{width}}  # {why}")
+    if len(steps) > SHOWN_STEPS:
+        click.echo(f"  and {len(steps) - SHOWN_STEPS} more")
+    click.echo("\nEngines may also stay in swarm mode as workers. To go back: swarm migrate undo")

@@ -1,0 +1,108 @@
+"""What has changed since the takeover, and is therefore lost when Docker continues with its old files."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from typing import Any, Final, TypeAlias
+
+from swarm.api.docker.swarmkit import ca_pb2, control_pb2
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.contract import PREDEFINED_LABEL
+from swarm.model import TaskState
+
+Inventory: TypeAlias = dict[str, Any]
+"""For each kind of object, the name and a digest by id; and digests of the cluster's keys and settings."""
+
+_CONSEQUENCES: Final = {
+    "service": ("is removed", "returns", "gets its earlier spec back"),
+    "network": ("is removed", "returns", "gets its earlier subnets back"),
+    "secret": ("is removed", "returns", "gets its earlier labels back"),
+    "config": ("is removed", "returns", "gets its earlier labels back"),
+    "node": (
+        "is unknown to Docker, and must join again",
+        "is a member again",
+        "gets its earlier labels and availability back",
+    ),
+}
+"""What becomes of an object that was created, removed or changed."""
+
+_CLUSTER: Final = {
+    "settings": "the swarm's settings were changed: the earlier ones apply again",
+    "tokens": "the join tokens were replaced: the earlier ones are valid again",
+    "unlock key": "the unlock key was changed: Docker needs the one from before the migration",
+    "root": "the root CA was replaced: all nodes must leave the swarm and join it again",
+}
+
+
+def inventory(daemon: Client) -> Inventory:
+    """Describe the swarm of our manager."""
+    control = daemon.control
+    services = control.ListServices(control_pb2.ListServicesRequest()).services
+    networks = control.ListNetworks(control_pb2.ListNetworksRequest()).networks
+    cluster = control.ListClusters(control_pb2.ListClustersRequest()).clusters[0]
+    running = defaultdict(list)
+    for task in control.ListTasks(control_pb2.ListTasksRequest()).tasks:
+        if max(task.desired_state, task.status.state) <= TaskState.RUNNING:
+            running[task.service_id].append(task.id)
+    return {
+        "service": _specs(services),
+        "network": {
+            each.id: [each.spec.annotations.name, _digest(each.ipam)]
+            for each in networks
+            if PREDEFINED_LABEL not in each.spec.annotations.labels
+        },
+        "secret": _specs(control.ListSecrets(control_pb2.ListSecretsRequest()).secrets),
+        "config": _specs(control.ListConfigs(control_pb2.ListConfigsRequest()).configs),
+        "node": {
+            each.id: [each.description.hostname or each.id, _digest(each.spec)]
+            for each in control.ListNodes(control_pb2.ListNodesRequest()).nodes
+        },
+        "tasks": dict(running),
+        "settings": _digest(cluster.spec),
+        "tokens": _digest(cluster.root_ca.join_tokens),
+        "unlock key": _digest(daemon.ca.GetUnlockKey(ca_pb2.GetUnlockKeyRequest()).unlock_key),
+        "root": _digest(cluster.root_ca.ca_cert),
+        "gossip keys": list(
+            daemon.local.GossipStatus(local_pb2.GossipStatusRequest()).key_fingerprints
+        ),
+    }
+
+
+def lost_changes(before: Inventory, now: Inventory) -> list[str]:
+    """Return a sentence for each change."""
+    lines = []
+    for kind, (created, removed, changed) in _CONSEQUENCES.items():
+        old, new = before[kind], now[kind]
+        for object_id, (name, digest) in sorted({**old, **new}.items(), key=lambda item: item[1]):
+            if object_id not in old:
+                lines.append(f"{kind} {name} is new: it {created}")
+            elif object_id not in new:
+                lines.append(f"{kind} {name} was removed: it {removed}")
+            elif old[object_id][1] != digest:
+                lines.append(f"{kind} {name} was changed: it {changed}")
+    for service_id, task_ids in sorted(now["tasks"].items()):
+        count = len(set(task_ids) - set(before["tasks"].get(service_id, ())))
+        if count and not service_id:
+            lines.append(f"containers were attached to networks ({count}): they must be restarted")
+        elif count and service_id in before["service"]:
+            name = before["service"][service_id][0]
+            lines.append(f"service {name} has new tasks ({count}): they are stopped or replaced")
+    lines += [text for key, text in _CLUSTER.items() if before[key] != now[key]]
+    # An engine can follow a change of one key, in either direction.
+    if len(set(before["gossip keys"]) - set(now["gossip keys"])) > 1:
+        lines.append(
+            "the network keys were rotated more than once: restart Docker on every node afterwards,"
+            " one at a time"
+        )
+    return lines
+
+
+def _specs(items: Any) -> dict[str, list[str]]:
+    return {each.id: [each.spec.annotations.name, _digest(each.spec)] for each in items}
+
+
+def _digest(value: Any) -> str:
+    data = value if isinstance(value, bytes) else value.SerializeToString(deterministic=True)
+    return hashlib.sha256(data).hexdigest()[:16]

@@ -1,0 +1,38 @@
+"""Runs :mod:`manager.migrate`, which has the managers' validation and their store."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from swarm.errors import HostError, error_of
+
+Report: TypeAlias = dict[str, Any]
+"""See :func:`manager.migrate.report.describe`."""
+
+
+def convert(directory: Path, unlock_key: str, *, state: bool = False) -> tuple[Report, bytes]:
+    """Return the report on a Docker manager's directory and, if asked for, the state to restore.
+
+    Raises:
+        PermissionDeniedError: the unlock key is missing or wrong.
+        SwarmError: the files cannot be used.
+    """
+    options = ["--state"] if state else []
+    result = subprocess.run(
+        [sys.executable, "-P", "-m", "manager.migrate", *options, "--", str(directory)],
+        input=unlock_key.encode(),
+        capture_output=True,
+        check=False,
+    )
+    line, _, rest = result.stdout.partition(b"\n")
+    report: Report = json.loads(line) if line.endswith(b"}") else {}
+    if "Error" in report:
+        raise error_of(report["Status"], report["Error"])
+    if result.returncode or not report:
+        last = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise HostError(f"the conversion has ended with status {result.returncode}: {last}")
+    return report, rest

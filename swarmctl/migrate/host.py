@@ -1,0 +1,121 @@
+"""The host that is being migrated: its engine, our daemon, and the steps that managers and workers share."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.docker.client import EngineError
+from swarm.errors import DeadlineError, HostError, PreconditionError, SwarmError
+from swarm.files import read_json
+from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.journal import Journal, Record
+
+POLL_SECONDS: Final = 0.5
+ENTER_TIMEOUT: Final = 120.0
+"""Seconds for our daemon to enter or leave the swarm."""
+
+
+class Progress(Protocol):
+    """Tells the user what is going on."""
+
+    def step(self, text: str) -> None: ...
+    def detail(self, text: str) -> None: ...
+    def warn(self, text: str) -> None: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Host:
+    """This host.
+
+    Attributes:
+        unlock_key: returns the unlock key; called only if it is needed.
+        timeout: seconds that each step waits for other nodes.
+    """
+
+    docker: Docker
+    daemon: Client
+    journal: Journal
+    progress: Progress
+    unlock_key: Callable[[], str]
+    timeout: float
+
+    def wait(self, pending: Callable[[], str], *, timeout: float | None = None) -> None:
+        """Wait until ``pending`` returns nothing, and show what it is waiting for.
+
+        Errors that a change of leader causes are waited out, too.
+
+        Raises:
+            DeadlineError: the time is up.
+        """
+        seconds = self.timeout if timeout is None else timeout
+        deadline, shown = time.monotonic() + seconds, ""
+        while True:
+            try:
+                text = pending()
+            except SwarmError as error:
+                if not error.retryable and not isinstance(error, EngineError):
+                    raise
+                text = f"an answer ({error})"
+            if not text:
+                return
+            if time.monotonic() > deadline:
+                raise DeadlineError(f"still waiting for {text} after {seconds:.0f} s")
+            if text != shown:
+                self.progress.detail(f"waiting for {text}")
+                shown = text
+            time.sleep(POLL_SECONDS)
+
+    def is_member(self, record: Record) -> bool:
+        """Return whether our daemon is the node of the record, or in no swarm; raise PreconditionError otherwise."""
+
+        def changing() -> str:
+            info = self.daemon.info()
+            busy = info.lifecycle == local_pb2.NODE_LIFECYCLE_PENDING and not info.node_id
+            return "the daemon to finish an earlier request" if busy else ""
+
+        self.wait(changing)
+        node_id = self.daemon.info().node_id
+        if node_id not in {"", record.node_id}:
+            raise PreconditionError(
+                "the Swarm daemon on this host is already part of a swarm: run 'swarm leave' first"
+            )
+        return bool(node_id)
+
+    def new_record(self, swarm: dict[str, Any]) -> Record:
+        """Return the record of this host's Docker node; ``swarm`` is :meth:`Docker.swarm`."""
+        path = self.journal.swarm_dir / "docker-state.json"
+        saved = read_json(path)
+        if not isinstance(saved, dict):
+            raise HostError(f"{path} is missing or damaged")
+        return Record(
+            node_id=swarm["NodeID"],
+            manager=swarm["ControlAvailable"],
+            listen_addr=saved.get("ListenAddr") or "",
+            advertise_addr=saved.get("AdvertiseAddr") or swarm.get("NodeAddr") or "",
+            data_path_addr=saved.get("DataPathAddr") or "",
+        )
+
+    def leave_swarm_mode(self, record: Record) -> None:
+        """Move Docker's files aside, and take the engine out of swarm mode.
+
+        Leaving deletes the directory's content, so the files are moved first. Docker finishes its log through the
+        descriptor that it has open. The engine keeps running, and so do containers that are not tasks.
+        """
+        swarm = self.docker.swarm()
+        active = swarm["LocalNodeState"] != "inactive"
+        has_files = (self.journal.swarm_dir / "certificates").exists()
+        if self.journal.aside.exists() and (
+            has_files or swarm["NodeID"] not in {"", record.node_id}
+        ):
+            raise PreconditionError(
+                "Docker on this host has entered a swarm again since the migration began:"
+                " run 'docker swarm leave' first"
+            )
+        self.journal.move_aside()
+        if active:
+            self.docker.call("POST", "/swarm/leave", query={"force": "1"})

@@ -1,0 +1,120 @@
+"""What a migration must remember, and where Docker's files are meanwhile. Both are in Docker's data directory.
+
+The rename of Docker's directory is the point at which the host changes sides. Before it, a repeated command starts over;
+after it, the command continues.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from swarm.errors import HostError, PreconditionError
+from swarm.files import read_json, sync_directory, write_json
+
+SWARM_DIR: Final = "swarm"
+ASIDE_DIR: Final = "swarm.before-overswarm"
+JOURNAL_FILE: Final = "overswarm-migration.json"
+
+
+@dataclass(slots=True, kw_only=True)
+class Record:
+    """The migration of one host. It contains no keys.
+
+    Attributes:
+        manager: the host takes the swarm over; otherwise it moves as a worker.
+        availability: of the manager, before it was drained.
+        autolock: Docker's files need the unlock key.
+        demoted: ids of the other Docker managers.
+        managers: addresses at which the worker finds the managers.
+        attached: standalone containers that are still to be connected again, see ``attached``.
+        joined: our daemon has entered the swarm. It must never do so from Docker's files again.
+        finished: no step is left.
+        inventory: the swarm right after the takeover, see ``changes``.
+        undoing: the user has agreed to go back.
+    """
+
+    node_id: str
+    manager: bool
+    listen_addr: str = ""
+    advertise_addr: str = ""
+    data_path_addr: str = ""
+    availability: str = ""
+    autolock: bool = False
+    demoted: list[str] = field(default_factory=list)
+    managers: list[str] = field(default_factory=list)
+    attached: list[dict[str, Any]] = field(default_factory=list)
+    joined: bool = False
+    finished: bool = False
+    inventory: dict[str, Any] = field(default_factory=dict)
+    undoing: bool = False
+
+
+class Journal:
+    """The files of a migration in Docker's data directory. All methods raise HostError."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.swarm_dir = root / SWARM_DIR
+        self.aside = root / ASIDE_DIR
+        self._path = root / JOURNAL_FILE
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep a second migration from running on this host."""
+        with _errors(f"open {self.root}"):
+            descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise PreconditionError("'swarm migrate' is already running on this host") from None
+            yield
+        finally:
+            os.close(descriptor)
+
+    def load(self) -> Record | None:
+        content = read_json(self._path)
+        if content is None:
+            if self.aside.exists():
+                raise HostError(f"{self._path} is missing: restore it, or remove {self.aside}")
+            return None
+        try:
+            return Record(**content)
+        except TypeError as error:
+            raise HostError(f"{self._path} is damaged: {error}") from error
+
+    def save(self, record: Record) -> None:
+        write_json(self._path, dataclasses.asdict(record), durable=True)
+
+    def remove(self) -> None:
+        with _errors(f"remove {self._path}"):
+            self._path.unlink(missing_ok=True)
+
+    def move_aside(self) -> None:
+        """Give Docker an empty directory instead of its own, unless that has been done."""
+        with _errors(f"move {self.swarm_dir} to {self.aside}"):
+            if not self.aside.exists():
+                self.swarm_dir.rename(self.aside)
+            self.swarm_dir.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(self.root)
+
+    def move_back(self) -> None:
+        """Replace the empty directory by Docker's own."""
+        with _errors(f"move {self.aside} to {self.swarm_dir}"):
+            self.aside.rename(self.swarm_dir)
+            sync_directory(self.root)
+
+
+@contextmanager
+def _errors(action: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise HostError(f"cannot {action}: {error.strerror}") from error

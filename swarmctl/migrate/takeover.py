@@ -1,0 +1,146 @@
+"""Continues a Docker swarm with our manager on one of its managers' hosts.
+
+There is never more than one set of managers. Docker itself demotes the other managers first, so that this host has the
+only copy of the log. That manager then stops for good, and only after that are its files converted. Our manager starts on
+the same address with the same CA, so the other engines reconnect to it as they would after a restart.
+"""
+
+from __future__ import annotations
+
+import socket
+from functools import partial
+from typing import Any, Final
+
+from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.errors import DeadlineError, PreconditionError
+from swarm.model import NodeState
+from swarm.net.sockets import split_target
+from swarmctl.migrate import attached
+from swarmctl.migrate.changes import inventory
+from swarmctl.migrate.check import UNSUPPORTED, CheckFailedError, check_swarm
+from swarmctl.migrate.converter import Report, convert
+from swarmctl.migrate.docker import hostname
+from swarmctl.migrate.host import ENTER_TIMEOUT, Host
+from swarmctl.migrate.journal import Record
+
+PROBE_TIMEOUT: Final = 2.0
+RECONNECT_TIMEOUT: Final = 60.0
+"""Seconds to wait for the nodes after the takeover. An engine tries at least every 8 s."""
+
+_ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
+
+
+def prepare(host: Host, record: Record, *, drain: bool) -> None:
+    """Do everything that comes before Docker leaves the swarm. Raises CheckFailedError."""
+    host.progress.step("Checking the swarm")
+    report = _checked(host, drain=drain)
+    for finding in report["Findings"]:
+        host.progress.warn(f"{finding['Kind']} {finding['Name']}: {finding['Problem']}")
+    nodes = host.docker.nodes()
+    own = next(node for node in nodes if node["ID"] == record.node_id)
+    others = [node for node in nodes if "ManagerStatus" in node and node is not own]
+    record.advertise_addr = own["ManagerStatus"]["Addr"]
+    record.autolock = report["Autolock"]
+    record.availability = record.availability or own["Spec"]["Availability"]
+    record.demoted += [node["ID"] for node in others if node["ID"] not in record.demoted]
+    host.journal.save(record)
+    if drain:
+        host.progress.step("Draining this node")
+        host.wait(partial(_drain, host, record.node_id))
+    # The leader comes last, so that there is at most one election.
+    for node in sorted(others, key=lambda node: node["ManagerStatus"].get("Leader", False)):
+        host.progress.step(f"Demoting the manager {hostname(node)}; its containers keep running")
+        host.wait(partial(_demote, host, node))
+    if record.demoted or drain:
+        host.progress.step("Checking the swarm again")
+        host.wait(partial(_unsettled_nodes, host))
+        host.wait(partial(_remaining_managers, host, drain=drain))
+    elif names := _other_managers(report):
+        raise PreconditionError(f"the role of {names} is changing: try again in a moment")
+    if drain:
+        attached.disconnect(host, record)
+
+
+def restore(host: Host, record: Record) -> None:
+    """Convert the files of the stopped Docker manager, and start ours on them."""
+    host.progress.step("Converting the swarm's state")
+    key = host.unlock_key() if record.autolock else ""
+    report, state = convert(host.journal.aside, key, state=True)
+    # An update that has begun since the check is finished by our scheduler.
+    for finding in report["Findings"]:
+        if finding["Code"] == UNSUPPORTED:
+            raise PreconditionError(
+                f"{finding['Kind']} {finding['Name']} has changed since the check: {finding['Problem']}"
+            )
+    if names := _other_managers(report):
+        raise PreconditionError(f"{names} has become a manager since the check")
+    host.progress.step(f"Starting the manager on {record.advertise_addr}")
+    request = local_pb2.RestoreRequest(
+        state=state,
+        listen_addr=record.listen_addr,
+        advertise_addr=record.advertise_addr,
+        data_path_addr=record.data_path_addr,
+        availability=types_pb2.NodeAvailability.Value(
+            f"NODE_AVAILABILITY_{record.availability.upper()}"
+        ),
+    )
+    host.daemon.local.Restore(request, timeout=ENTER_TIMEOUT)
+
+
+def finish(host: Host, record: Record) -> None:
+    """Remember the state for an undo, and wait for the other nodes."""
+    if not record.inventory:
+        record.inventory = inventory(host.daemon)
+        host.journal.save(record)
+    host.progress.step("Waiting for the nodes to reconnect")
+
+    def pending() -> str:
+        absent = [node for node in host.daemon.nodes() if node.status.state is NodeState.UNKNOWN]
+        return f"{len(absent)} node{'s' * (len(absent) > 1)}" if absent else ""
+
+    try:
+        host.wait(pending, timeout=min(RECONNECT_TIMEOUT, host.timeout))
+    except DeadlineError as error:
+        host.progress.warn(f"{error}: see 'swarm node ls'")
+
+
+def _checked(host: Host, *, drain: bool) -> Report:
+    report = check_swarm(host.docker, host.unlock_key, drain=drain)
+    if not report["Ready"]:
+        raise CheckFailedError(report)
+    return report
+
+
+def _drain(host: Host, node_id: str) -> str:
+    host.docker.update_node(node_id, Availability="drain")
+    count = sum(task["Status"]["State"] not in _ENDED for task in host.docker.tasks_on(node_id))
+    return f"{count} task{'s' * (count > 1)} to stop" if count else ""
+
+
+def _demote(host: Host, node: dict[str, Any]) -> str:
+    host.docker.update_node(node["ID"], Role="worker")
+    if "ManagerStatus" in host.docker.call("GET", f"/nodes/{node['ID']}"):
+        return f"{hostname(node)} to leave the Raft group"
+    try:
+        socket.create_connection(split_target(node["ManagerStatus"]["Addr"]), PROBE_TIMEOUT).close()
+    except OSError:
+        return ""
+    return f"the manager on {hostname(node)} to stop"
+
+
+def _unsettled_nodes(host: Host) -> str:
+    """Name the nodes that have not reconnected since a demotion. The others know that this is the only manager."""
+    nodes = host.docker.nodes()
+    names = [hostname(node) for node in nodes if node["Status"]["State"] not in {"ready", "down"}]
+    return f"{', '.join(sorted(names))} to reconnect" if names else ""
+
+
+def _remaining_managers(host: Host, *, drain: bool) -> str:
+    names = _other_managers(_checked(host, drain=drain))
+    return f"{names} to get a worker's certificate" if names else ""
+
+
+def _other_managers(report: Report) -> str:
+    others = [node for node in report["Nodes"] if node["ID"] != report["NodeID"]]
+    return ", ".join(sorted(node["Hostname"] for node in others if node["Role"] == "manager"))
