@@ -168,7 +168,9 @@ def _check(key: str, value: object) -> None:
 
 
 def _convert(key: str, value: Any) -> object:
-    convert = _CONVERTERS.get(key, lambda same: same)
+    if isinstance(value, bool):
+        return value
+    convert = _CONVERTERS.get(key, str)
     if _DEFAULTS[key] == ():
         return tuple(map(convert, value if isinstance(value, list) else [value]))
     return convert(value)

@@ -6,6 +6,7 @@ defence, everything passes through :func:`redact`.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import re
@@ -24,6 +25,7 @@ from swarm.errors import SwarmError
 from swarm.files import replace_file
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
+from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check
 from swarmctl.diagnose.output import as_json
 
@@ -34,13 +36,9 @@ COMMAND_TIMEOUT: Final = 10.0
 
 HOST_COMMANDS: Final = {
     "system": "uname -a; cat /etc/os-release; uptime; free -m; df -h",
-    "links": "ip -d -s link",
-    "addresses": "ip addr",
-    "routes": "ip rule; ip route show table all",
     "sockets": "ss -lntup",
     "ipsec-policies": "ip xfrm policy",  # the list of associations would show their keys
 }
-ROUTER_COMMAND: Final = "ip -d -s link; ip addr; ip route; ip neigh; bridge fdb"
 LOG_COMMAND: Final = "journalctl --unit swarm --lines 10000 --no-pager --output cat"
 
 _SECRETS: Final = re.compile(
@@ -88,11 +86,12 @@ def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterato
             yield f"{name}.error", str(error)
     for name, command in HOST_COMMANDS.items():
         yield f"host/{name}.txt", _run(command)
+    yield "host/network.json", _network(None)
     yield "host/firewall.txt", _rules(Path("/proc/self/ns/net"))
     routers = run_dir / "netns"
     for router in sorted(routers.iterdir()) if routers.is_dir() else ():
-        state = _run(ROUTER_COMMAND, "nsenter", f"--net={router}")
-        yield f"routers/{router.name}.txt", f"{state}\n{_rules(router)}"
+        yield f"routers/{router.name}/network.json", _network(router)
+        yield f"routers/{router.name}/firewall.txt", _rules(router)
     yield "log.txt", _log(run_dir)
 
 
@@ -100,10 +99,10 @@ def _json(content: Any) -> str:
     return json.dumps(content, indent=1, default=str)
 
 
-def _run(command: str, *prefix: str) -> str:
+def _run(command: str) -> str:
     try:
         result = subprocess.run(
-            [*prefix, "sh", "-c", f"({command}) 2>&1"],
+            ["sh", "-c", f"({command}) 2>&1"],
             capture_output=True,
             timeout=COMMAND_TIMEOUT,
             check=False,
@@ -111,6 +110,15 @@ def _run(command: str, *prefix: str) -> str:
     except (OSError, subprocess.TimeoutExpired) as error:
         return str(error)
     return result.stdout.decode(errors="replace")
+
+
+def _network(netns: Path | None) -> str:
+    """Return the configuration of a network namespace, by default of ours."""
+    try:
+        with in_netns(netns) if netns else contextlib.nullcontext():
+            return _json(netstate.dump())
+    except SwarmError as error:
+        return _json({"error": str(error)})
 
 
 def _rules(netns: Path) -> str:

@@ -45,6 +45,7 @@ class ClusterFacts:
 
     Attributes:
         nodes: as managers see them, by host name; none on a worker.
+        problems: why nodes cannot work, as they say themselves, by host name; the caller reports these.
         answers: of the nodes, by host name.
         skews: how much their clocks are ahead of this one, in nanoseconds.
         errors: why nodes have not answered.
@@ -57,6 +58,7 @@ class ClusterFacts:
     """
 
     nodes: Mapping[str, Node] = field(default_factory=dict)
+    problems: Mapping[str, str] = field(default_factory=dict)
     answers: Mapping[str, NodeFacts] = field(default_factory=dict)
     skews: Mapping[str, int] = field(default_factory=dict)
     errors: Mapping[str, str] = field(default_factory=dict)
@@ -73,6 +75,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     if facts.nodes:
         yield from _or_passed(_judge_nodes(facts), "nodes", f"{_count(facts.nodes)} ready")
         yield _judge_managers(list(facts.nodes.values()), has_etcd=facts.has_etcd)
+    facts = _without_cut_off_nodes(facts)
     count = _count(facts.answers)
     versions = Counter(each.version for each in facts.answers.values())
     has_all = facts.nodes and len(facts.probes) >= len(facts.answers) * (len(facts.answers) - 1)
@@ -94,16 +97,43 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
             f"full-size packets pass between {'all nodes' if has_all else 'this node and all others'}",
         ),
     ):
-        yield from _or_passed(problems, name, text)
+        if facts.answers or facts.errors:
+            is_tested = facts.probes or name not in {"ports", "tunnels"}
+            yield from _or_passed(problems, name, text if is_tested else "no other node was tested")
     yield from _judge_warnings(facts)
     yield from _judge_clients(facts)
     yield from _judge_exposure(facts)
     if facts.autolock is False:
         yield warning(
             "autolock",
-            "who can read a manager's disk or its backup can read the swarm's keys",
+            "anyone with access to a manager's disk or backup can read the swarm's keys",
             "swarm update --autolock=true",
         )
+
+
+def judge_problem(check: str, node: str, problem: str) -> Check:
+    """Return the failure of a node that has found out why it cannot work; the remedy follows the last colon."""
+    cause, colon, remedy = problem.rpartition(": ")
+    text = f"{node} gets no tasks, because {cause if colon else problem}"
+    return failed(check, text, remedy if colon else "see 'swarm info' on that node", "cut-off")
+
+
+def _problem(node: Node) -> str:
+    return node.status.message if node.status.state is NodeState.DISCONNECTED else ""
+
+
+def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:
+    """Leave out nodes with a known problem such as NAT, whose effects would look like closed ports."""
+    known = {*facts.problems, *(name for name, node in facts.nodes.items() if _problem(node))}
+    return replace(
+        facts,
+        answers={name: each for name, each in facts.answers.items() if name not in known},
+        errors={name: each for name, each in facts.errors.items() if name not in known},
+        connections=[
+            each for each in facts.connections if known.isdisjoint((each.source, each.target))
+        ],
+        probes={pair: each for pair, each in facts.probes.items() if known.isdisjoint(pair)},
+    )
 
 
 def _count(nodes: Sized) -> str:
@@ -118,7 +148,9 @@ def _or_passed(problems: Iterator[Check], name: str, text: str) -> Iterator[Chec
 
 def _judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
     for name, node in facts.nodes.items():
-        if node.status.state is not NodeState.READY:
+        if problem := _problem(node):
+            yield judge_problem("nodes", name, problem)
+        elif node.status.state is not NodeState.READY:
             yield failed(
                 "nodes",
                 f"{name} is {node.status.state.name.lower()}: {node.status.message or 'no heartbeat'}",
@@ -182,7 +214,7 @@ def _judge_certificates(facts: ClusterFacts) -> Iterator[Check]:
             judge = warning if left > 0 else failed
             yield judge(
                 "certificates",
-                f"that of {name} {when}, and was not renewed",
+                f"the certificate of {name} {when}, and was not renewed",
                 f"check that {name} reaches a manager on TCP 2377; after the expiry, it has to join again",
             )
 

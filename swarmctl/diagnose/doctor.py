@@ -22,7 +22,7 @@ from swarm.facts import (
 )
 from swarm.net.sockets import split_target
 from swarmctl.diagnose.check import Check, failed, passed, warning
-from swarmctl.diagnose.cluster import ClusterFacts, Connection, judge_cluster
+from swarmctl.diagnose.cluster import ClusterFacts, Connection, judge_cluster, judge_problem
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.text import natural
@@ -62,10 +62,12 @@ def examine(
         return
     yield from check_host(state_dir, daemon_runs=True)
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
-        text = f"version {info.version} runs; this host is in no cluster"
+        text = f"version {info.version} runs; this host is not part of a swarm"
         yield passed("daemon", text)
         return
-    if info.lifecycle in _STATES:
+    if info.problem:
+        yield judge_problem("daemon", "this node", info.problem)
+    elif info.lifecycle in _STATES:
         locked = info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED
         yield failed(
             "daemon",
@@ -84,7 +86,7 @@ def examine(
 
 
 def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> ClusterFacts:
-    """Ask all nodes about themselves, then test the ways between this node and the others."""
+    """Ask all nodes about themselves, then test the paths between this node and the others."""
     progress("Asking the nodes")
     start = time.time_ns()
     answers: dict[str, NodeFacts] = {}
@@ -97,10 +99,12 @@ def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> C
             skews[answer.node] = _skew(facts.time or 0, start, time.time_ns())
         elif not answer.unasked:
             errors[answer.node] = answer.error
-    progress("Testing the ways to the other nodes")
-    connections, probes = _test_ways(client, nodes, answers)
+    progress("Testing the paths to the other nodes")
+    connections, probes = _test_paths(client, nodes, answers)
     cluster = None if nodes.limit else client.cluster()
+    info = client.info()
     return ClusterFacts(
+        problems={nodes.name(nodes.local): info.problem} if info.problem else {},
         nodes={nodes.name(node.id): node for node in nodes.all},
         answers={
             nodes.name(node_id): answers[node_id]
@@ -111,7 +115,7 @@ def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> C
         connections=connections,
         probes=probes,
         autolock=cluster.spec.encryption_config.auto_lock_managers if cluster else None,
-        has_etcd=client.info().log == "etcd",
+        has_etcd=info.log == "etcd",
         clients=cluster.client_certificates if cluster else (),
         now=time.time_ns(),
     )
@@ -124,7 +128,7 @@ def _skew(there: int, start: int, end: int) -> int:
     return min(there - start, 0)
 
 
-def _test_ways(
+def _test_paths(
     client: Client, nodes: Nodes, answers: Mapping[str, NodeFacts]
 ) -> tuple[list[Connection], dict[tuple[str, str], ProbeFacts]]:
     """Test the ports between this node and the others, and all tunnels, at the same time.

@@ -9,16 +9,27 @@ import threading
 PORT = 7007
 
 
+def bound(kind: socket.SocketKind) -> socket.socket:
+    """Return a socket for both IPv4 and IPv6, or for IPv4 if the kernel has no IPv6."""
+    try:
+        sock = socket.socket(socket.AF_INET6, kind)
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    except OSError:
+        sock = socket.socket(socket.AF_INET, kind)
+    sock.bind(("", PORT))
+    return sock
+
+
 def accept_connections() -> None:
-    with socket.create_server(("", PORT), backlog=1000) as listener:
+    with bound(socket.SOCK_STREAM) as listener:
+        listener.listen(1000)
         while True:
             connection, _ = listener.accept()
             connection.close()
 
 
 def echo_datagrams() -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.bind(("", PORT))
+    with bound(socket.SOCK_DGRAM) as sock:
         while True:
             data, sender = sock.recvfrom(65_535)
             sock.sendto(data, sender)

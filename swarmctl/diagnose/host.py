@@ -18,6 +18,7 @@ from swarm.errors import HostError
 from swarm.linux.netns import in_new_netns, own_netns
 from swarm.linux.nftables import Nftables
 from swarm.linux.rtnetlink import RouteSocket, create_vxlan
+from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
 from swarmctl.diagnose.cluster import check_disk
 
@@ -115,12 +116,10 @@ def _check_clock() -> Check:
 
 def _check_vxlan_users() -> Check:
     """Look for VXLAN devices of other programs on our port; ours are not in the host's namespace."""
-    with RouteSocket() as netlink:
-        others = [
-            each.name
-            for each in netlink.links()
-            if each.kind == "vxlan" and each.port == VXLAN_PORT
-        ]
+    try:
+        others = netstate.vxlan_devices(VXLAN_PORT)
+    except HostError as error:
+        return unknown("vxlan", str(error))
     if not others:
         return passed("vxlan", f"no other program uses VXLAN on UDP port {VXLAN_PORT}")
     return warning(

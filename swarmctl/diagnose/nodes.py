@@ -55,13 +55,15 @@ class Nodes:
         limit: why only this node can be asked; empty if all can.
 
     Raises:
-        PreconditionError: this host is in no cluster.
+        PreconditionError: this host is not part of a swarm.
     """
 
     def __init__(self, client: Client) -> None:
         info = client.info()
         if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
-            raise PreconditionError("this host is in no cluster: run 'swarm init' or 'swarm join'")
+            raise PreconditionError(
+                "this host is not part of a swarm: run 'swarm init' or 'swarm join'"
+            )
         self.local = info.node_id
         self.all: list[Node] = []
         self.limit = ""

@@ -34,6 +34,7 @@ class Path:
         port: TCP port to reach; 0 for any.
         errors: why a node has not answered, by host name.
         unasked: why a node cannot be asked, by host name.
+        engines: host names of nodes that are known to be Docker engines, which never answer probes.
         there, back: how the nodes of source and target send packets to each other; None if unknown.
         probe, probe_back: what the tunnels between them carry; None on the same node, or if unknown.
         ping, full_ping: whether small and full-size packets reach the target from the source.
@@ -46,6 +47,7 @@ class Path:
     port: int = 0
     errors: Mapping[str, str] = field(default_factory=dict)
     unasked: Mapping[str, str] = field(default_factory=dict)
+    engines: frozenset[str] = frozenset()
     there: PathFacts | None = None
     back: PathFacts | None = None
     probe: ProbeFacts | None = None
@@ -169,6 +171,8 @@ def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts |
             "the managers distribute the keys: look at 'swarm info' on both nodes, then run 'swarm rotate-keys'",
             "keys",
         )
+    if other is None:
+        return unknown("encryption", f"{node} has a key; whether {peer} has it was not tested")
     return passed("encryption", f"{node} encrypts with a key that {peer} has")
 
 
@@ -179,9 +183,11 @@ def _judge_tunnel(path: Path) -> Iterator[Check]:
     """Yield whether packets of all sizes pass between the nodes."""
     there, back, (source, target) = path.probe, path.probe_back, path.ends
     if there is None or back is None:
-        yield unknown(
-            "underlay", f"not tested, because one of {source} and {target} cannot be asked"
-        )
+        probe, node, peer = (there, source, target) if there else (back, target, source)
+        if probe is None:
+            yield unknown("underlay", f"not tested: neither {source} nor {target} has probed it")
+        else:
+            yield from _judge_from_one_side(path, node, peer, probe)
         return
     if not there.answered or not back.answered:
         yield _judge_silence(path, there, back)
@@ -191,6 +197,28 @@ def _judge_tunnel(path: Path) -> Iterator[Check]:
     yield from found or [
         passed("underlay", f"packets of up to {size} bytes pass between {source} and {target}")
     ]
+
+
+def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
+    """Yield what the probes of ``node`` prove when ``peer`` cannot be asked."""
+    if probe.answered:
+        yield from [*judge_probe(node, peer, probe)] or [
+            passed("underlay", f"{peer} answers packets of up to {probe.mtu} bytes from {node}")
+        ]
+    elif probe.drops:
+        yield _judge_drops(node, peer, probe)
+    elif path.ping is not None and not path.ping.error:
+        yield passed("underlay", f"container traffic passes between {node} and {peer}")
+    elif path.ping is None or peer in path.engines or peer in path.errors:
+        yield unknown("underlay", f"not tested: {peer} does not answer probes")
+    else:
+        yield failed(
+            "underlay",
+            f"VXLAN probes from {node} to {peer} get no answer",
+            f"allow UDP port 4789 between {node} and {peer}, in both directions. A Docker engine or a stopped "
+            "daemon does not answer probes either; 'swarm trace' on a manager can tell these apart",
+            "blocked",
+        )
 
 
 def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
@@ -221,25 +249,28 @@ def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
         )
 
 
+def _judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
+    if any(OWN_TABLES in drop for drop in probe.drops):
+        return failed(
+            "underlay",
+            f"{node} accepts packets from members only, and does not know that {peer} is one",
+            f"nodes learn this by gossip: open TCP and UDP 7946 between {node} and {peer}",
+            "stale",
+        )
+    return failed(
+        "underlay",
+        f"on {node}, {' and '.join(probe.drops)} drops VXLAN packets",
+        f"this rule is not ours. On {node}, accept UDP port 4789 from the other nodes before it",
+        "firewall",
+    )
+
+
 def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
     """Return why probes get no answer, by where they have been seen."""
     ends = path.ends
-    for node, probe in zip(ends, (there, back), strict=True):
-        if any(OWN_TABLES in drop for drop in probe.drops):
-            peer = ends[ends[0] == node]
-            return failed(
-                "underlay",
-                f"{node} accepts packets from members only, and does not know that {peer} is one",
-                f"nodes learn this by gossip: open TCP and UDP 7946 between {node} and {peer}",
-                "stale",
-            )
+    for node, peer, probe in ((*ends, there), (*ends[::-1], back)):
         if probe.drops:
-            return failed(
-                "underlay",
-                f"on {node}, {' and '.join(probe.drops)} drops VXLAN packets",
-                f"this rule is not ours. On {node}, accept UDP port 4789 from the other nodes before it",
-                "firewall",
-            )
+            return _judge_drops(node, peer, probe)
     if there.heard and back.heard:
         return failed(
             "underlay",
@@ -275,19 +306,30 @@ def _judge_container(path: Path) -> Check:
         return failed(
             "container",
             f"{name} does not answer ICMP echo requests ({ping.error})",
-            f"if everything above works, {fix}",
+            _untested(path) or f"if everything above works, {fix}",
             "no-answer",
         )
     if full.error:
         return failed(
             "container",
             f"{name} answers small packets, but not full-size ones ({full.error})",
-            "compare the MTU of the interfaces in both containers with 'ip link'",
+            _untested(path)
+            or "compare the MTU of the interfaces in both containers with 'ip link'",
             "mtu",
         )
     return passed(
         "container", f"{name} answers small and full-size packets within {full.milliseconds:.0f} ms"
     )
+
+
+def _untested(path: Path) -> str:
+    """Return what to do if the cause may lie on a node that could not be asked; else nothing."""
+    for node in path.ends:
+        if node in path.engines:
+            return f"the cause is unknown, because the Docker engine on {node} cannot be examined"
+        if node in path.unasked:
+            return f"the cause is unknown, because {node} was not examined: run 'swarm trace' on a manager"
+    return ""
 
 
 def _judge_virtual_address(path: Path, virtual: ConnectionFacts) -> Check:
@@ -308,6 +350,13 @@ def _judge_process(path: Path) -> Check:
     if path.connection is not None and not path.connection.error:
         process = next((each.process for each in listeners if each.port == port), "")
         return passed("process", f"{process or name} accepts connections to port {port}")
+    if path.target.endpoint.remote and path.connection is not None:
+        return failed(
+            "process",
+            f"port {port} of {name} does not accept connections ({path.connection.error})",
+            _untested(path) or f"check that a process in {name} listens on it",
+            "no-answer",
+        )
     if path.target.endpoint.remote:
         return unknown("process", f"{name}: its node cannot be asked")
     if not port and listeners:

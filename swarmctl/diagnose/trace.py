@@ -223,6 +223,9 @@ def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
         port=port,
         errors={each.node: each.error for each in answers if each.error and not each.unasked},
         unasked={each.node: each.error for each in answers if each.unasked},
+        engines=frozenset(
+            each.node for each in (source, target) if nodes.is_docker_engine(each.node_id)
+        ),
         there=there.path,
         back=back.path,
         probe=_first_probe(probes[:1]),

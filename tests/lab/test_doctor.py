@@ -56,6 +56,11 @@ def test_a_cluster_is_healthy_and_the_bundle_has_no_secrets(
     assert {"swarm/doctor.json", "swarm/log.txt", "swarm/host/firewall.txt"} <= texts.keys()
     assert b"daemon.started" in texts["swarm/log.txt"]
     assert b"doc-a" in texts["swarm/networks.json"]
+    host = json.loads(texts["swarm/host/network.json"])
+    assert lab.state.require("m1").address in {each["address"] for each in host["addresses"]}
+    assert "192.0.2.254" in {each.get("gateway") for each in host["routes"]}
+    routers = [text for name, text in texts.items() if name.startswith("swarm/routers/")]
+    assert any(b'"info_kind": "vxlan"' in text for text in routers)
     assert b"table inet overswarm-tunnel" in texts["swarm/host/firewall.txt"]
     for name, text in texts.items():
         for each in secrets:
@@ -81,10 +86,16 @@ def test_a_tunnel_between_two_other_nodes_is_blocked(cluster: Cluster) -> None:
 
 def test_hosts_without_a_cluster_or_a_daemon(cluster: Cluster) -> None:
     checks = examine(cluster, "w3")
-    assert checks["daemon"]["Text"].endswith("this host is in no cluster")
+    assert checks["daemon"]["Text"].endswith("this host is not part of a swarm")
     assert checks["kernel"]["Status"] == "ok"
+    assert checks["vxlan"]["Status"] == "ok"
+    cluster.lab.run("w3", "sh", "-c", "ip link add other type vxlan id 9 dstport 4789")
+    try:
+        assert "other of another program" in examine(cluster, "w3")["vxlan"]["Text"]
+    finally:
+        cluster.lab.run("w3", "ip", "link", "delete", "other")
     for words in (("trace", "a", "b"), ("connectivity",)):
-        assert "this host is in no cluster" in cluster.attempt("w3", *words).stderr
+        assert "this host is not part of a swarm" in cluster.attempt("w3", *words).stderr
     result = cluster.attempt("w3", "--host", "unix:///nonexistent/x.sock", "doctor")
     assert result.returncode == 1
     assert "✗ daemon" in result.stdout

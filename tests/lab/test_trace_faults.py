@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -71,6 +72,19 @@ def test_vxlan_packets_blocked_in_one_direction(site: Cluster, source: str, targ
     assert found["Fault"] == "blocked"
     assert f"from {source} do not arrive at {target}" in failure(found)["Text"]
     assert "other direction" not in failure(found)["Text"]
+
+
+def test_a_worker_probes_the_path_itself(site: Cluster) -> None:
+    def on_the_worker() -> Any:
+        return json.loads(site.attempt("w2", "trace", "client", "web", "--format", "json").stdout)[
+            0
+        ]
+
+    assert {hop["Name"]: hop["Status"] for hop in on_the_worker()["Hops"]}["underlay"] == "ok"
+    with rules(site, "", "bridge", "forward", "udp dport 4789 drop"):
+        found = on_the_worker()
+    assert found["Fault"] == "blocked"
+    assert "allow UDP port 4789 between w2 and 192.0.2.2" in failure(found)["Fix"]
 
 
 @pytest.mark.parametrize("hook", ["input", "output"])

@@ -15,10 +15,10 @@ from swarm.facts import (
     PathFacts,
     ProbeFacts,
 )
-from swarmctl.cli.output import printable
 from swarmctl.diagnose.check import Status, first_failure
 from swarmctl.diagnose.names import Located, Names, judge_source, judge_target
 from swarmctl.diagnose.path import Path, judge_outside, judge_path
+from swarmctl.text import printable
 
 LISTENER = ListenerFacts(protocol="tcp", address="0.0.0.0", port=80, process="nginx")
 
@@ -193,6 +193,7 @@ def test_nodes_that_cannot_be_asked_are_no_failure() -> None:
     """Docker engines, and all others if the command runs on a worker."""
     target = end(2, remote=True, listeners=())
     unasked = {"unasked": {"w2": "it runs a Docker engine"}, "probe": None, "back": None}
+    unasked["probe_back"] = None
     hops = list(judge_path(replace(PATH, target=target, connection=None, port=0, **unasked)))
     assert first_failure(hops) is None
     assert [hop.name for hop in hops if hop.status is Status.UNKNOWN] == [
@@ -200,6 +201,40 @@ def test_nodes_that_cannot_be_asked_are_no_failure() -> None:
         "underlay",
         "process",
     ]
+
+
+ON_A_WORKER = replace(
+    PATH,
+    target=end(2, remote=True, listeners=()),
+    unasked={"w2": "it is a worker"},
+    back=None,
+    probe_back=None,
+    port=0,
+    connection=None,
+    ping=REFUSED,
+)
+
+
+@pytest.mark.parametrize(
+    ("change", "fault", "words"),
+    [
+        ({"probe": SILENT}, "blocked", "allow UDP port 4789 between w1 and w2"),
+        ({"probe": replace(SILENT, drops=("rule x",))}, "firewall", "On w1, accept UDP"),
+        ({"probe": replace(PROBE, mtu=1400, changed=True)}, "mtu", "interfaces to 1400"),
+        ({}, "no-answer", "the cause is unknown, because w2 was not examined"),
+        ({"probe": SILENT, "engines": {"w2"}}, "no-answer", "the cause is unknown"),
+        (
+            {"probe": SILENT, "ping": WORKS, "port": 81, "connection": REFUSED},
+            "no-answer",
+            "unknown",
+        ),
+    ],
+)
+def test_one_end_reports_only_what_it_has_tested(change, fault, words) -> None:
+    failure = first_failure(judge_path(replace(ON_A_WORKER, **change)))
+    assert failure.fault == fault
+    assert words in failure.fix
+    assert "container" not in failure.fix
 
 
 def test_addresses_outside() -> None:

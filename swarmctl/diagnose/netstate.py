@@ -1,0 +1,59 @@
+"""Reads the links, addresses, routes and neighbours of this thread's network namespace, with pyroute2."""
+
+from __future__ import annotations
+
+import socket
+from typing import Any, Final
+
+from pyroute2 import IPRoute, NetlinkError
+
+from swarm.errors import HostError
+
+_NOISE: Final = frozenset(
+    {"header", "attrs", "event", "__align", "IFLA_AF_SPEC", "IFLA_MAP", "IFLA_STATS", "UNKNOWN"}
+)
+
+
+def vxlan_devices(port: int) -> list[str]:
+    """Return the names of the VXLAN devices on a UDP port. Raises as :func:`dump`."""
+    return [
+        link["ifname"]
+        for link in dump("links")["links"]
+        if (info := link.get("linkinfo", {})).get("info_kind") == "vxlan"
+        and info["info_data"]["vxlan_port"] == port
+    ]
+
+
+def dump(*kinds: str) -> dict[str, list[dict[str, Any]]]:
+    """Return the objects of some kinds, by default of all, as JSON values.
+
+    Raises:
+        HostError: the kernel refuses a request.
+    """
+    both = (socket.AF_INET, socket.AF_INET6)
+    try:
+        with IPRoute() as netlink:
+            readers = {
+                "links": netlink.get_links,
+                "addresses": netlink.get_addr,
+                "routes": lambda: [r for family in both for r in netlink.get_routes(family=family)],
+                "rules": lambda: [r for family in both for r in netlink.get_rules(family=family)],
+                "neighbours": netlink.get_neighbours,
+                "forwarding": lambda: netlink.fdb("dump"),
+            }
+            return {kind: [_plain(each) for each in readers[kind]()] for kind in kinds or readers}
+    except (NetlinkError, OSError) as error:
+        raise HostError(f"cannot read the network configuration: {error}") from error
+
+
+def _plain(value: Any) -> Any:
+    """Return a message with its attributes as keys: ``IFLA_MTU`` becomes ``mtu``."""
+    if isinstance(value, list | tuple):
+        return [_plain(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    plain = {key: _plain(each) for key, each in value.items() if key not in _NOISE}
+    for attribute in value.get("attrs", ()):
+        if attribute[0] not in _NOISE:
+            plain[attribute[0].partition("_")[2].lower()] = _plain(attribute[1])
+    return plain
