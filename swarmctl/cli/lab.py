@@ -293,6 +293,15 @@ def demo_docker(name: str) -> int:
     return _run_demo(DockerDemo, name or "demodocker")
 
 
+@lab.command("demo-migrate")
+@click.pass_obj
+def demo_migrate(name: str) -> int:
+    """Take over a running Docker swarm without restarting a container (requires docker.io)."""
+    from swarmctl.lab.demo_migrate import MigrateDemo
+
+    return _run_demo(MigrateDemo, name or "demomigrate")
+
+
 def _run_demo(kind: type[Demo], name: str) -> int:
     with _interruptible():
         try:

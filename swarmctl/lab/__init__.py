@@ -10,5 +10,5 @@ namespace, ``<lab>-underlay``, so the machine's own network is not affected. Fil
 - ``faults`` drops packets, ``capture`` counts them, ``leftovers`` finds what a lab did not remove.
 - ``engine`` runs a Docker engine on a host, ``podman`` configures Podman, ``image`` is their image.
 - ``workloads`` are programs for containers.
-- ``demo``, ``demo_encrypted`` and ``demo_docker`` are the demos.
+- ``demo``, ``demo_encrypted``, ``demo_docker`` and ``demo_migrate`` are the demos.
 """
