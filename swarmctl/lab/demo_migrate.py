@@ -1,0 +1,162 @@
+"""``swarm lab demo-migrate``: takes over a running Docker swarm, and moves one of its nodes to our agent."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from rich.console import Console
+from rich.markup import escape
+
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.demo import Demo, DemoFailedError, Steps
+from swarmctl.lab.demo_docker import SERVICE
+from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, require_engine, start_engines
+from swarmctl.lab.processes import wait_until
+
+HOSTS: Final = ("m1", "m2", "m3")
+STEP_TIMEOUT: Final = 180.0
+
+
+class MigrateDemo(Demo):
+    introduction = (
+        "This demo takes over a running Docker swarm. Its hosts m1, m2 and m3 are network namespaces on this machine,\n"
+        "each with a stock Docker engine and an idle swarm daemon."
+    )
+
+    def __init__(self, lab: Lab, console: Console) -> None:
+        super().__init__(lab, console)
+        require_engine()
+        self._engines: dict[str, DockerEngine] = {}
+
+    def close(self) -> None:
+        destroy_engines(self._engines.values())
+        super().close()
+
+    def steps(self) -> Steps:
+        return (
+            ("Create a Docker swarm with three managers", self.create_swarm),
+            ("Run a service with a secret on it", self.run_service),
+            ("Check whether it can be taken over", self.check_swarm),
+            ("Take it over while containers exchange packets", self.take_over),
+            ("Scale the service with the new manager", self.scale),
+            ("Move a node to the swarm daemon", self.move_node),
+        )
+
+    # Steps
+
+    def create_swarm(self) -> None:
+        self.lab.build(HOSTS)
+        self._engines = start_engines(self.lab, HOSTS)
+        first = self._engines["m1"]
+        self.docker("m1", "swarm", "init", "--advertise-addr", first.address, "--availability", "drain")  # fmt: skip
+        token = first.docker("swarm", "join-token", "-q", "manager").strip()
+        for host in HOSTS[1:]:
+            self.docker(host, "swarm", "join", "--token", token, f"{first.address}:2377")
+        self.print_output(self.docker("m1", "node", "ls"))
+
+    def run_service(self) -> None:
+        secret = self._engines["m1"].folder / "password"
+        secret.write_text("correct horse")
+        self.docker("m1", "secret", "create", "password", str(secret))
+        self.docker("m1", "network", "create", "-d", "overlay", "--attachable", "blue")
+        # Virtual addresses of Docker need IPVS, which not every kernel has.
+        flags = ("--network", "blue", "--secret", "password", "--endpoint-mode", "dnsrr")
+        self.docker("m1", "service", "create", "--name", "web", "--replicas", "2", *flags, *SERVICE)
+        for host in HOSTS[1:]:
+            flags = ("-d", "--stop-timeout", "1", "--name", f"on-{host}", "--network", "blue")
+            self.docker(host, "run", *flags, IMAGE, "sleep", "3600")
+        self.await_replicas(2)
+
+    def check_swarm(self) -> None:
+        self.swarm("m1", "migrate", "check")
+
+    def take_over(self) -> None:
+        before = self.containers()
+        with self.pings():
+            self.migrate("m1")
+        self.check(self.containers() == before, "the same containers", str(self.containers()))
+        self.say(f"none of the {len(before)} containers has restarted")
+        self.swarm("m1", "node", "ls")
+
+    def scale(self) -> None:
+        before = self.containers()
+        self.swarm("m1", "service", "scale", "--detach", "web=3")
+        self.await_replicas(3)
+        ((host, name, _),) = self.containers() - before
+        text = self.docker(host, "exec", name, "cat", "/run/secrets/password")
+        self.check(text == "correct horse", "the secret", text)
+        self.say(f"the new task has the secret that Docker had stored: {text}")
+
+    def move_node(self) -> None:
+        self.migrate("m3")
+        self.await_replicas(3)
+        self.await_ping()
+        self.say("on-m2, on an engine in swarm mode, reaches on-m3, now on the swarm daemon")
+        self.swarm("m1", "node", "ls")
+
+    # Commands
+
+    def docker(self, host: str, *words: str) -> str:
+        """Run a ``docker`` command on a host's engine and return its output."""
+        self.console.print(f"  [magenta]{host}$[/] docker {escape(' '.join(words))}")
+        return self._engines[host].docker(*words)
+
+    def migrate(self, host: str) -> None:
+        self.console.print(f"  [cyan]{host}$[/] swarm migrate")
+        result = self.lab.run(host, "swarm", "migrate", timeout=STEP_TIMEOUT)
+        self.print_output(result.stderr + result.stdout)
+        if result.returncode:
+            raise DemoFailedError(f"'swarm migrate' has failed on {host}")
+
+    def containers(self) -> set[tuple[str, str, str]]:
+        """Return host, name and start time of the running containers."""
+        return {
+            (host, container["Name"].lstrip("/"), container["State"]["StartedAt"])
+            for host, engine in self._engines.items()
+            if (ids := engine.docker("ps", "-q").split())
+            for container in json.loads(engine.attempt("inspect", *ids).stdout)
+        }
+
+    def await_replicas(self, count: int) -> None:
+        wait_until(
+            lambda: sum(name.startswith("web.") for _, name, _ in self.containers()) == count,
+            seconds=STEP_TIMEOUT,
+            what=f"web does not have {count} replicas",
+            pause=0.5,
+        )
+
+    def await_ping(self) -> None:
+        ping = ("exec", "on-m2", "ping", "-c1", "-W1", "on-m3")
+        wait_until(
+            lambda: self._engines["m2"].attempt(*ping).returncode == 0,
+            seconds=STEP_TIMEOUT,
+            what="on-m2 does not reach on-m3",
+            pause=0.2,
+        )
+
+    @contextmanager
+    def pings(self) -> Iterator[None]:
+        """Ping from m2 to m3 while the block runs, and check that every answer arrives."""
+        self.await_ping()
+        engine = self._engines["m2"]
+        ping = ("exec", "on-m2", "sh", "-c", "echo $$; exec ping -i 0.1 on-m3")
+        with subprocess.Popen(
+            ["docker", "-H", f"unix://{engine.socket}", *ping], stdout=subprocess.PIPE, text=True
+        ) as process:
+            assert process.stdout is not None  # noqa: S101  # it is a pipe
+            try:
+                pid = int(process.stdout.readline())
+                yield
+                engine.docker("exec", "on-m2", "sh", "-c", f"kill -INT {pid}")
+                output = process.stdout.read()
+            finally:
+                process.kill()
+        summary = next((line for line in output.splitlines() if "transmitted" in line), "0 0 0 0")
+        sent, received = int(summary.split()[0]), int(summary.split()[3])
+        # The last one may be under way when ping ends.
+        self.check(0 < sent <= received + 1, "no lost packets", summary)
+        self.say(f"result of ping: {summary}")
