@@ -218,6 +218,7 @@ class _Conversion:
                 "the root CA is being replaced",
                 "wait until that is complete; nodes that are down block it until they are removed",
             )
+            return
         _, request = new_key_and_csr()
         sign_node_certificate(cluster, self._docker.node_id, NodeRole.MANAGER, request, self._now)
 

@@ -31,6 +31,10 @@ SECTOR_BYTES: Final = 512
 """What a disk writes completely or not at all."""
 
 _HEADER: Final = 8
+_RECORD_HEAD: Final = re.compile(
+    rb"\x08.\x10[\x80-\xff]*.\x1a([\x80-\xff]{0,8}[\x01-\x7f])", re.DOTALL
+)
+"""Type, checksum and, as a varint, the length of the data."""
 _NOT_ZERO: Final = re.compile(rb"[^\0]")
 
 
@@ -74,6 +78,10 @@ class Wal:
             raise WireError(f"entry {self.commit} is committed, but missing")
 
     def _append(self, entry: raft_pb2.Entry) -> None:
+        if (
+            not entry.data
+        ):  # Docker seals even empty entries, and no checksum covers a record's type
+            raise WireError(f"entry {entry.index} has no content")
         position = entry.index - self._first
         if position > len(self.entries):
             missing = self._first + len(self.entries)
@@ -94,7 +102,7 @@ class Wal:
             try:
                 record = self._verified(data[start:stop])
             except WireError as error:
-                if last and _is_torn(data, start, end):
+                if last and _is_torn(data, start, stop):
                     self.torn = True
                     return
                 raise WireError(f"the record at byte {offset} is damaged ({error})") from error
@@ -119,6 +127,10 @@ def _is_torn(data: bytes, start: int, end: int) -> bool:
     """Return whether an invalid record is the last one, and a part of it never reached the disk."""
     if _NOT_ZERO.search(data, end):
         return False
+    if head := _RECORD_HEAD.match(data, start):
+        size = sum((byte & 0x7F) << 7 * place for place, byte in enumerate(head[1]))
+        if head.end() + size != end:
+            return False  # a damaged frame length has swallowed the records after this one
     boundaries = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES)]
     parts = zip(boundaries, [*boundaries[1:], end], strict=True)
     return any(not _NOT_ZERO.search(data, low, high) for low, high in parts)
