@@ -9,18 +9,19 @@ from collections.abc import Sequence
 from typing import Final
 
 from manager.cluster.annotations import check_labels, check_name
-from manager.cluster.runtime_spec import check_container, check_generic, check_update
-from swarm import balancing
+from manager.cluster.runtime_spec import check_generic
+from manager.cluster.service_container import check_container
+from swarm import balancing, specs
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import (
     EndpointResolutionMode,
     EndpointSpec,
     NetworkAttachmentConfig,
     PublishMode,
+    Resources,
     ServiceSpec,
-    TaskSpec,
 )
-from swarm.scheduler.constraints import check_preferences
+from swarm.scheduler.constraints import check_constraints, check_preferences
 
 MAX_SPEC: Final = 256 * 1024
 """Size of a service or task spec in bytes. Every task sends a copy to its node."""
@@ -32,6 +33,10 @@ MAX_NETWORKS: Final = 64
 MAX_ADDRESSES: Final = 16
 MAX_ALIASES: Final = 256
 """Aliases, and driver options, of one attachment."""
+MAX_DURATION: Final = 2**63 - 1
+"""Nanoseconds; the most that Docker's clients can represent."""
+MIN_NANO_CPUS: Final = 1_000_000
+MIN_MEMORY: Final = 4 * 1024 * 1024
 MAX_TEXT: Final = 256
 """Longest alias, network name or driver option, in characters."""
 
@@ -41,7 +46,7 @@ def check_service_spec(spec: ServiceSpec) -> None:
     check_name(spec.annotations.name)
     check_labels(spec.annotations.labels)
     balancing.parse(spec.annotations.labels)
-    check_task_spec(spec.task)
+    _check_task(spec)
     if spec.task.attachment is not None:
         raise UnimplementedError("RuntimeSpec: unimplemented runtime in service spec")
     if spec.task.container is None and spec.task.generic is None:
@@ -50,20 +55,59 @@ def check_service_spec(spec: ServiceSpec) -> None:
         raise InvalidArgumentError("ServiceSpec: networks are given both here and in the task spec")
     check_networks(spec.networks)
     _check_mode(spec)
-    for config in filter(None, (spec.update, spec.rollback)):
-        check_update(config)
+    _check_update(specs.update_config_of(spec))
+    _check_update(specs.update_config_of(spec, rollback=True))
     if spec.endpoint is not None:
         _check_endpoint(spec.endpoint)
 
 
-def check_task_spec(spec: TaskSpec) -> None:
-    """Check what a task runs, and its networks."""
+def _check_task(service: ServiceSpec) -> None:
+    spec = service.task
+    resources = specs.resources_of(spec)
+    _check_resources(resources.limits)
+    _check_resources(resources.reservations)
+    policy = specs.restart_policy_of(spec)
+    for name, duration in (("delay", policy.delay), ("window", policy.window)):
+        _check_duration(f"restart-{name}", duration)
+    check_constraints(spec.placement)
+    check_preferences(spec.placement)
     if spec.container is not None:
-        check_container(spec.container)
+        check_container(spec, service.annotations)
     if spec.generic is not None:
         check_generic(spec.generic)
-    check_preferences(spec.placement)
+    if spec.resource_references:
+        raise UnimplementedError("TaskSpec: resource references are not supported")
     check_networks(spec.networks)
+
+
+def _check_resources(resources: Resources) -> None:
+    if 0 != resources.nano_cpus < MIN_NANO_CPUS:
+        raise InvalidArgumentError(
+            f"invalid cpu value {resources.nano_cpus / 1e9:g}: Must be at least 0.001"
+        )
+    if 0 != resources.memory_bytes < MIN_MEMORY:
+        raise InvalidArgumentError(
+            f"invalid memory value {resources.memory_bytes}: Must be at least 4MiB"
+        )
+    for resource in resources.generic:
+        if resource.discrete_resource_spec is None or resource.discrete_resource_spec.value < 0:
+            raise InvalidArgumentError("a task requests generic resources by number, such as GPU=2")
+
+
+def _check_update(config: specs.UpdateConfig) -> None:
+    _check_duration("update-delay", config.delay)
+    _check_duration("update-monitor", config.monitor)
+    if not 0 <= config.max_failure_ratio <= 1:
+        raise InvalidArgumentError(
+            "TaskSpec: update-maxfailureratio cannot be less than 0 or bigger than 1"
+        )
+
+
+def _check_duration(name: str, nanoseconds: int) -> None:
+    if nanoseconds < 0:
+        raise InvalidArgumentError(f"TaskSpec: {name} cannot be negative")
+    if nanoseconds > MAX_DURATION:
+        raise InvalidArgumentError(f"TaskSpec: {name} cannot be longer than 292 years")
 
 
 def check_networks(configs: Sequence[NetworkAttachmentConfig]) -> None:
@@ -119,9 +163,7 @@ def _check_mode(spec: ServiceSpec) -> None:
         if job and max(job.total_completions, job.max_concurrent) > MAX_REPLICAS:
             raise InvalidArgumentError(f"a job may have at most {MAX_REPLICAS} tasks")
         if spec.update is not None:
-            raise InvalidArgumentError("Service jobs may not have update options")
-        if spec.endpoint is not None and spec.endpoint.ports:
-            raise InvalidArgumentError("Service jobs may not publish ports")
+            raise InvalidArgumentError("Jobs may not have an update config")
 
 
 def _check_endpoint(spec: EndpointSpec) -> None:

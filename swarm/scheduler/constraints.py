@@ -1,24 +1,27 @@
 """Placement constraints such as ``node.role==worker`` or ``node.labels.disk!=ssd``.
 
-The same as for ``docker service create --constraint``.
+They work as in ``docker service create --constraint``. Source: SwarmKit ``manager/constraint``.
 """
 
 from __future__ import annotations
 
 import re
 from functools import lru_cache
+from ipaddress import ip_address, ip_network
 from typing import Final
 
-from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.errors import InvalidArgumentError
 from swarm.model import Node, Platform
+from swarm.specs import parse_placement
 
 MAX_PREFERENCES: Final = 16
 """Of one service. The cost of ranking a node grows with the square of their number."""
 
 _FORM: Final = re.compile(r"\s*([a-zA-Z0-9_.\-/]+)\s*(==|!=)\s*(\S(?:.*\S)?)\s*")
+_DOCKER_KEY: Final = re.compile(r"[a-zA-Z_][a-zA-Z0-9\-_.]+")
+_DOCKER_VALUE: Final = re.compile(r"[a-zA-Z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.ASCII)
 _KEYS: Final = frozenset(
-    {"node.id", "node.hostname", "node.role", "node.platform.os", "node.platform.arch"}
+    {"node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch"}
 )
 _NODE_LABEL: Final = "node.labels."
 _ENGINE_LABEL: Final = "engine.labels."
@@ -27,7 +30,7 @@ _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 @lru_cache(maxsize=1024)
 def parse(text: str) -> tuple[str, bool, str]:
-    """Return key, whether the value must be equal, and value of a constraint.
+    """Return the key of a constraint, whether its operator is ``==``, and its value.
 
     Raises:
         InvalidArgumentError: it is malformed, or its key is unknown.
@@ -41,18 +44,34 @@ def parse(text: str) -> tuple[str, bool, str]:
     return key, operator == "==", value
 
 
+def check_constraints(placement: bytes | None) -> None:
+    """Raise InvalidArgumentError for the constraints that Docker refuses; it accepts unknown keys."""
+    for text in parse_placement(placement).constraints:
+        key, operator, value = text.partition("==" if "==" in text else "!=")
+        if not operator:
+            raise InvalidArgumentError("constraint expected one operator from ==, !=")
+        if not _DOCKER_KEY.fullmatch(key.strip()):
+            raise InvalidArgumentError(f"key '{key.strip():.256}' is invalid")
+        if not _DOCKER_VALUE.fullmatch(value.strip()):
+            raise InvalidArgumentError(f"value '{value.strip():.256}' is invalid")
+
+
+def is_well_formed(placement: bytes | None) -> bool:
+    """Return whether all constraints have a key, an operator and a value; 0.1.0 also stored others."""
+    return all(map(_FORM.fullmatch, parse_placement(placement).constraints))
+
+
 def is_key(text: str) -> bool:
-    """Return whether constraints and preferences know this key."""
-    return text in _KEYS or text.startswith((_NODE_LABEL, _ENGINE_LABEL))
+    """Return whether constraints and preferences know this key, in any letter case."""
+    return text.lower() in _KEYS or text.lower().startswith((_NODE_LABEL, _ENGINE_LABEL))
 
 
 def satisfies(placement: bytes | None, node: Node) -> bool:
     """Return whether a node satisfies the constraints of a placement; none satisfies an invalid one."""
     try:
-        constraints = [parse(text) for text in _parsed(placement).constraints]
+        return all(_holds(node, *parse(text)) for text in parse_placement(placement).constraints)
     except InvalidArgumentError:
         return False
-    return all(_holds(node, *each) for each in constraints)
 
 
 def spread_keys(placement: bytes | None) -> tuple[str, ...]:
@@ -60,13 +79,12 @@ def spread_keys(placement: bytes | None) -> tuple[str, ...]:
 
     Unknown keys are skipped, as Docker's managers do.
     """
-    keys = (each.spread.spread_descriptor for each in _parsed(placement).preferences)
-    return tuple(filter(is_key, keys))[:MAX_PREFERENCES]
+    return tuple(filter(is_key, parse_placement(placement).spread))[:MAX_PREFERENCES]
 
 
 def check_preferences(placement: bytes | None) -> None:
     """Raise InvalidArgumentError if a placement has too many preferences."""
-    if len(_parsed(placement).preferences) > MAX_PREFERENCES:
+    if len(parse_placement(placement).spread) > MAX_PREFERENCES:
         raise InvalidArgumentError(
             f"a service may have at most {MAX_PREFERENCES} placement preferences"
         )
@@ -74,43 +92,47 @@ def check_preferences(placement: bytes | None) -> None:
 
 def has_platform(placement: bytes | None, node: Node) -> bool:
     """Return whether a node has one of the platforms of a placement, which are those of the image."""
-    wanted = _parsed(placement).platforms
-    platform = (node.description.platform if node.description else None) or Platform()
+    wanted = parse_placement(placement).platforms
+    actual = (node.description.platform if node.description else None) or Platform()
     return not wanted or any(
-        each.os in {"", platform.os}
-        and (not each.architecture or _architecture(each) == _architecture(platform))
-        for each in wanted
+        platform.os in {"", actual.os}
+        and (not platform.architecture or _architecture(platform) == _architecture(actual))
+        for platform in wanted
     )
 
 
-@lru_cache(maxsize=1024)
-def _parsed(placement: bytes | None) -> specs_pb2.Placement:
-    return specs_pb2.Placement.FromString(placement or b"")
-
-
-def _architecture(platform: Platform | types_pb2.Platform) -> str:
+def _architecture(platform: Platform) -> str:
     """Return an architecture as images name it."""
     return _ARCHITECTURES.get(platform.architecture, platform.architecture)
 
 
 def _holds(node: Node, key: str, equal: bool, value: str) -> bool:
-    found = value_of(node, key)
-    return (found.lower() == value.lower()) is equal
+    if key.lower() != "node.ip":
+        return (value_of(node, key).lower() == value.lower()) is equal
+    try:
+        subnet = ip_network(value, strict=False)
+    except ValueError:
+        return False
+    try:
+        return (ip_address(node.status.addr) in subnet) is equal
+    except ValueError:  # the node has not connected yet
+        return not equal
 
 
 def value_of(node: Node, key: str) -> str:
-    """Return what a node has for the key of a constraint, such as ``node.labels.disk``; empty if nothing."""
-    description = node.description
-    if key.startswith(_NODE_LABEL):
-        return node.spec.annotations.labels.get(key.removeprefix(_NODE_LABEL), "")
-    if key.startswith(_ENGINE_LABEL):
+    """Return a node's value for a key such as ``node.labels.disk``; only label names are case-sensitive."""
+    description, folded = node.description, key.lower()
+    if folded.startswith(_NODE_LABEL):
+        return node.spec.annotations.labels.get(key[len(_NODE_LABEL) :], "")
+    if folded.startswith(_ENGINE_LABEL):
         engine = description.engine if description else None
-        return engine.labels.get(key.removeprefix(_ENGINE_LABEL), "") if engine else ""
+        return engine.labels.get(key[len(_ENGINE_LABEL) :], "") if engine else ""
     platform = description.platform if description else None
     return {
         "node.id": node.id,
         "node.hostname": description.hostname if description else "",
+        "node.ip": node.status.addr,
         "node.role": node.role.name.lower(),
         "node.platform.os": platform.os if platform else "",
         "node.platform.arch": platform.architecture if platform else "",
-    }[key]
+    }[folded]

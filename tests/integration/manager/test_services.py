@@ -75,7 +75,7 @@ async def test_a_service_is_returned_unchanged_with_its_endpoint(swarm: Any) -> 
     blue, green = await swarm.network("blue"), await swarm.network("green", ipv6_enabled=True)
     sent = spec("web", "blue", green.id, ports=(port(80), port(53, protocol=UDP)), replicas=3)
     sent.task.container.mounts.add(target="/data", read_only=True)
-    sent.task.resources.reservations.nano_cpus = 5
+    sent.task.resources.reservations.nano_cpus = 5_000_000
     sent.task.restart.max_attempts = 3
     sent.task.placement.constraints.append("node.role==worker")
     sent.task.force_update = 7
