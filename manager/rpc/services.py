@@ -20,6 +20,8 @@ from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
 from manager.rpc.membership import RaftMembership
 from manager.rpc.networks import AttachableNetworks, Networks
+from manager.rpc.node_move import NodeMove
+from manager.rpc.reachability import Reachability
 from manager.rpc.requests import StoreClient
 from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService
@@ -37,8 +39,10 @@ from swarm.api.overswarm.v1 import (
     diagnostics_pb2,
     keys_pb2,
     log_pb2,
+    migration_pb2,
     networks_pb2,
     raft_pb2,
+    reachability_pb2,
     scheduler_pb2,
 )
 from swarm.model import ManagerStatus
@@ -82,6 +86,8 @@ def manager_services(
         (backup_pb2, "Backups", Backups(client)),
         (diagnostics_pb2, "Diagnostics", Diagnostics(client)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
+        (migration_pb2, "NodeMove", NodeMove(client)),
+        (reachability_pb2, "Reachability", Reachability()),
         (raft_pb2, "Raft", raft),
     )
     services = [
