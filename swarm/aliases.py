@@ -1,6 +1,6 @@
-"""Deprecated import paths.
+"""Deprecated import paths, names and arguments.
 
-Importing one issues a :class:`DeprecationWarning` and returns the module at its current path. ``python -m`` works, too.
+Using one issues a :class:`DeprecationWarning` and gives its replacement. ``python -m`` works with old paths, too.
 Every process loads this module, so it imports as little as possible.
 """
 
@@ -8,9 +8,14 @@ from __future__ import annotations
 
 import sys
 import warnings
+from collections.abc import Callable, Sequence
+from functools import partial, wraps
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
+from typing import Any, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 MOVED = {
     "manager.process.garbage": "manager.process.gc_tuning",
@@ -29,6 +34,11 @@ MOVED = {
     "swarm.identity.sockets": "swarm.net.sockets",
     "swarm.identity.tls": "swarm.net.tls",
     "swarm.lab": "swarmctl.lab",
+    **{f"swarm.model.{name}": "swarm.model" for name in ("enums", "objects", "specs", "types")},
+    **{
+        f"swarm.scheduler.{n}": f"swarmctl.compat.{n}"
+        for n in ("keeper", "mirror", "spread", "wire")
+    },
     "swarm.resident": "swarm.footprint",
     "swarm.template": "swarm.docker.template",
     "swarm.turns": "swarm.net.pacer",
@@ -48,6 +58,47 @@ RENAMED = {
 }
 """Old and new names in modules that have moved."""
 
+_PUBLIC = ("swarm.api.", "swarm.client", "swarm.identity.certs", "swarm.model", "swarm.scheduler")
+"""Modules that start with one of these get their lost names from ``swarmctl.compat.NAMES``."""
+
+
+def renamed_arguments(**new_names: str) -> Callable[[F], F]:
+    """Make a function accept the old names of its keyword arguments."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            for old in kwargs.keys() & new_names.keys():
+                _warn(f"the argument {old} is deprecated; use {new_names[old]}")
+                kwargs[new_names[old]] = kwargs.pop(old)
+            return function(*args, **kwargs)
+
+        vars(call)["renamed_arguments"] = new_names
+        return cast("F", call)
+
+    return decorate
+
+
+def _lost_name(module: str, name: str) -> Any:
+    if name.startswith("_") or name not in (
+        names := import_module("swarmctl.compat").NAMES.get(module, ())
+    ):
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    _warn(f"{module}.{name} is deprecated; see docs/compatibility.md")
+    home, _, current = names[name].partition(":")
+    return getattr(import_module(home or module), current)
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, DeprecationWarning, stacklevel=3)
+
+
+def _extend(execute: Callable[[ModuleType], None], module: ModuleType) -> None:
+    execute(module)
+    vars(module)["__getattr__"] = partial(_lost_name, module.__name__)
+    if module.__name__ == "swarm.model":  # it was a package
+        module.__path__ = []
+
 
 def current_path(name: str) -> str:
     """Return the current import path of a module."""
@@ -58,12 +109,15 @@ def current_path(name: str) -> str:
 
 
 class _Importer:
-    """Finds and loads modules under their old paths."""
+    """Loads modules under their old paths, and gives public modules their lost names."""
 
-    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+    def find_spec(self, name: str, path: Sequence[str] | None, *_: object) -> ModuleSpec | None:
         current = current_path(name)
         if current == name:
-            return None
+            spec: Any = name.startswith(_PUBLIC) and PathFinder.find_spec(name, path)
+            if spec and spec.loader:
+                spec.loader.exec_module = partial(_extend, spec.loader.exec_module)
+            return spec or None
         from importlib.util import find_spec
 
         target = find_spec(current)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from threading import Thread
 from typing import Any, Final
 
@@ -47,7 +48,8 @@ class CommandNotStartedError(errors.SwarmError):
 class Client:
     """The stubs of the local API, and the calls for the cluster's objects."""
 
-    def __init__(self, channel: grpc.Channel) -> None:
+    def __init__(self, channel: grpc.Channel, path: str = "") -> None:
+        self.path = Path(path)
         self.local = LocalStub(channel)
         self.control = ControlStub(channel)
         self.logs = LogsStub(channel)
@@ -55,7 +57,7 @@ class Client:
         self.keys = KeysStub(channel)
         self.log = LogStub(channel)
         self.subnets = NetworksStub(channel)
-        self.client_certificates = ClientCertificatesStub(channel)
+        self.client_certificates = self.clients = ClientCertificatesStub(channel)
         self.scheduler = SchedulerStub(channel)
         self.diagnostics = DiagnosticsStub(channel)
 
@@ -107,13 +109,13 @@ def connect(host: str | None = None) -> Iterator[Client]:
     with ExitStack() as stack:
         channel = stack.enter_context(grpc.insecure_channel(f"unix:{path}", options=options))
         try:
-            yield Client(grpc.intercept_channel(channel, _UnaryCalls(path)))
+            yield Client(grpc.intercept_channel(channel, _UnaryCalls(path)), path)
         except KeyboardInterrupt:
             # An interrupted start of a stream would block this for ever.
             Thread(target=stack.pop_all().close, daemon=True).start()
             raise
         except grpc.RpcError as error:  # of a stream
-            raise _translated(error, path) from error
+            raise translate_error(error, path) from error
 
 
 class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):
@@ -129,11 +131,12 @@ class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):
             client_call_details = client_call_details._replace(timeout=CALL_TIMEOUT)
         call = continuation(client_call_details, request)
         if isinstance(call, grpc.RpcError):
-            raise _translated(call, self._path) from call
+            raise translate_error(call, self._path) from call
         return call
 
 
-def _translated(error: Any, path: str) -> errors.SwarmError:
+def translate_error(error: Any, path: str) -> errors.SwarmError:
+    """Return the error for a failed call to the daemon at ``path``."""
     code, details = error.code(), error.details() or ""
     if code is grpc.StatusCode.UNAVAILABLE and not _is_listening(path):
         return DaemonUnreachableError.at(path)

@@ -17,6 +17,7 @@ import grpc
 import grpc.aio
 
 from swarm import errors
+from swarm.aliases import renamed_arguments
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.control_pb2_grpc import ControlStub
@@ -73,6 +74,7 @@ class SchedulerClient:
         call_timeout: seconds a call is retried for.
     """
 
+    @renamed_arguments(open_="open_channel", patience="call_timeout")
     def __init__(
         self,
         targets: Sequence[str],
@@ -265,6 +267,7 @@ class SchedulerClient:
             await asyncio.sleep(backoff.failed())
 
 
+@renamed_arguments(patience="call_timeout")
 @asynccontextmanager
 async def connect(
     targets: Sequence[str],
@@ -301,6 +304,7 @@ async def connect(
                 await asyncio.shield(asyncio.gather(running, return_exceptions=True))
 
 
+@renamed_arguments(patience="call_timeout")
 @asynccontextmanager
 async def connect_local(
     path: Path, *, call_timeout: float = CALL_TIMEOUT

@@ -59,6 +59,8 @@ def gossip(client: Client, form: str) -> None:
     queues: list[dict[str, Any]] = []
     counters: list[dict[str, Any]] = []
     for name, count in sorted(status.counters.items()):
+        if not count and name.startswith("refused."):
+            continue
         rows = queues if name.startswith(_QUEUE_PREFIX) else counters
         rows.append({"Name": name.removeprefix(_QUEUE_PREFIX), "Count": count})
     for table, headings in (

@@ -182,6 +182,8 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
     for each in services:
         own_tasks = [task for task in tasks if task["ServiceID"] == each["ID"]]
         each["Endpoint"]["SourceAddress"] = source_address(each, own_tasks, nodes)  # ours
+        if placement := each["Spec"]["TaskTemplate"].get("Placement"):
+            placement.setdefault("MaxReplicas", 0)  # the API omits it, but this command never has
     if not pretty:
         print_objects(services, form=form)
         return

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from agent.tasks.image_spec import container_spec
 from manager.cluster.service_spec import MAX_SPEC
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.task_templates import expand_sample
 from swarm.errors import InvalidArgumentError
-from swarm.model import Annotations, Task, TaskSpec
+from swarm.model import Annotations
 
 LABELS = {f"label{number}": "x" * 50 for number in range(50)}
 
 
 def environment(*templates: str) -> list[str]:
-    spec = TaskSpec(container=specs_pb2.ContainerSpec(env=templates).SerializeToString())
-    task = Task(spec=spec, service_annotations=Annotations(name="web", labels=LABELS))
-    return list(container_spec(task, "w1").env)
+    spec = specs_pb2.ContainerSpec(env=[f"A={template}" for template in templates])
+    expanded = expand_sample(spec, Annotations(name="web", labels=LABELS))
+    return [entry.removeprefix("A=") for entry in expanded.env]
 
 
 def doubled(times: int) -> str:
@@ -27,7 +27,7 @@ def doubled(times: int) -> str:
 ATTACKS = {
     "nested loops": ["{{range $.Service.Labels}}" * 3 + "{{end}}" * 3],
     "doubling": [doubled(24)],
-    "squaring": [doubled(12) + "{{$a = join $a $a}}"],
+    "squaring": [doubled(12) + '{{$a = join (split $a "x") $a}}'],
     "escaping": ['{{$a := "x"' + " | json" * 24 + "}}"],
     "long output": [doubled(16) + "{{$a}}" * 100],
     "many templates": [doubled(16)] * 100,

@@ -10,8 +10,6 @@ from typing import Final
 import structlog
 
 from agent.engines.cni.files import RuntimeFiles
-from agent.engines.cni.server import CniServer
-from agent.networks import Networks, NetworksGate
 from agent.session.service import Session
 from swarm.errors import HostError, SwarmError, UnimplementedError
 from swarm.model import Network
@@ -32,15 +30,10 @@ def runtime_files(run_dir: Path) -> RuntimeFiles:
 
 
 class CniService:
-    """Keeps the runtimes' configuration files up to date, for all attachable networks and those that tasks use.
+    """Keeps the runtimes' configuration files up to date, for all attachable networks and those that tasks use."""
 
-    With ``networks``, it also answers the plugin.
-    """
-
-    def __init__(self, run_dir: Path, session: Session, networks: Networks | None = None) -> None:
+    def __init__(self, run_dir: Path, session: Session) -> None:
         self._session = session
-        self._socket = run_dir / SOCKET
-        self._networks = networks
         self._files = runtime_files(run_dir)
         self._attachable: tuple[Network, ...] | None = None
         self._provided: tuple[Network, ...] = ()
@@ -52,10 +45,6 @@ class CniService:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow())
             group.create_task(self._keep_files())
-            if self._networks is not None:
-                gate = NetworksGate()
-                with gate.open(self._networks):
-                    await CniServer(self._socket, gate).run()
 
     async def provide(self, networks: Sequence[Network]) -> None:
         """Make these networks known to runtimes, attachable or not, in place of those of the previous call.

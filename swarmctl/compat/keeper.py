@@ -1,0 +1,141 @@
+"""``swarm.scheduler.keeper``: the scheduler behind ``swarm scheduler run``. It is frozen as released."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Final, TypeVar
+
+import structlog
+
+from swarm.errors import SwarmError
+from swarm.model import TaskState
+from swarm.scheduler import Refusal, SchedulerClient, TaskPlacement, WatchKind
+from swarm.scheduler.client import MAX_PLACEMENTS
+from swarmctl.compat.mirror import Mirror
+from swarmctl.compat.spread import SECOND, Plan, plan
+
+AVOID: Final = 5 * SECOND
+"""How long a node that refused a service's task is not asked again."""
+
+GATHER: Final = 0.02
+"""Seconds to wait for further changes before planning."""
+
+RETRY: Final = 1.0
+
+log = structlog.get_logger(__name__)
+T = TypeVar("T")
+
+
+class Keeper:
+    """Keeps the tasks of services running. Run only one: two would remove each other's tasks.
+
+    Args:
+        client: the connection.
+        names: the services to schedule; all if empty.
+        clock: wall time, nanoseconds.
+    """
+
+    def __init__(
+        self,
+        client: SchedulerClient,
+        names: Collection[str] = (),
+        clock: Callable[[], int] = time.time_ns,
+    ) -> None:
+        self.cluster = Mirror()
+        self._client = client
+        self._names = frozenset(names)
+        self._clock = clock
+        self._news = asyncio.Event()
+        self._refused: dict[tuple[str, str], int] = {}  # (service, node) -> not before
+
+    async def run(self) -> None:
+        """Schedule until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow())
+            group.create_task(self._keep())
+
+    async def _follow(self) -> None:
+        kinds = (WatchKind.NODES, WatchKind.SERVICES, WatchKind.TASKS)
+        async for update in self._client.watch(kinds=kinds):
+            self.cluster.apply(update)
+            if update.version:
+                self._news.set()
+
+    async def _keep(self) -> None:
+        seen = 0
+        while True:
+            await self._wait(None)
+            await asyncio.sleep(GATHER)
+            self._news.clear()
+            while self.cluster.version and self.cluster.version >= seen:
+                try:
+                    done, again = await self._round()
+                except SwarmError as error:
+                    log.warning("scheduler.round.failed", detail=str(error))
+                    await asyncio.sleep(RETRY)
+                    self._news.set()
+                    break
+                seen = max(seen, done)
+                if done or again is None or await self._wait(again):
+                    break
+
+    async def _wait(self, until: int | None) -> bool:
+        """Wait for news, or until a time; say whether there is news."""
+        if until is None:
+            await self._news.wait()
+            return True
+        try:
+            async with asyncio.timeout(max(until - self._clock(), 0) / SECOND):
+                await self._news.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    async def _round(self) -> tuple[int, int | None]:
+        """Do what every service needs; return the version that shows it, and when to look again."""
+        now, version, again = self._clock(), 0, None
+        self._refused = {key: until for key, until in self._refused.items() if until > now}
+        for service in tuple(self.cluster.services.values()):
+            if self._names and service.spec.annotations.name not in self._names:
+                continue
+            avoid = {node for owner, node in self._refused if owner == service.id}
+            wanted = plan(self.cluster, service, now, avoid=avoid)
+            version = max(version, await self._act(wanted))
+            for until in (wanted.again, *self._refused.values()):
+                if until is not None:
+                    again = until if again is None else min(again, until)
+        return version, again
+
+    async def _act(self, wanted: Plan) -> int:
+        version = 0
+        for part in _parts(wanted.shutdown):
+            await self._client.set_desired_state(part, TaskState.SHUTDOWN)
+            log.info("tasks.shutdown", count=len(part))
+        for part in _parts(wanted.release):
+            version = max(version, await self._client.release(part))
+            log.info("tasks.released", count=len(part))
+        for placements in _parts(wanted.place):
+            version = max(version, await self._place(placements))
+        return version
+
+    async def _place(self, placements: Sequence[TaskPlacement]) -> int:
+        answer = await self._client.create_tasks(placements)
+        log.info("tasks.placed", count=len(answer.placed), refused=len(answer.refused))
+        for placement, result in zip(placements, answer.results, strict=True):
+            if isinstance(result, Refusal):
+                key = placement.service_id, placement.node_id
+                self._refused[key] = self._clock() + AVOID
+                log.warning(
+                    "placement.refused",
+                    reason=result.reason.name.lower(),
+                    detail=result.message,
+                    help=result.help,
+                )
+        return answer.version if answer.committed else 0
+
+
+def _parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    for start in range(0, len(items), MAX_PLACEMENTS):
+        yield items[start : start + MAX_PLACEMENTS]
