@@ -110,7 +110,7 @@ class Driver:
 
     def __init__(
         self,
-        gate: NetworksGate | Networks,
+        gate: NetworksGate,
         *,
         joining: Callable[[str, str], Awaitable[tuple[str, str]]],
         settled: Callable[[str, str], Awaitable[None]],
@@ -118,10 +118,7 @@ class Driver:
     ) -> None:
         self.root = Path("/")
         self.turned_away = asyncio.Event()
-        if isinstance(gate, Networks):
-            networks, gate = gate, NetworksGate()
-            gate.current = networks
-        self._gate: NetworksGate = gate
+        self._gate = gate
         self._left: deque[str] = deque(maxlen=MAX_LEFT)
         self._joining = joining
         self._settled = settled
@@ -281,7 +278,9 @@ class Driver:
         self._leases = [each for each in self._leases if each is not lease]
         self.await_interface(networks, docker_network, attachment)
         answer = {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}, "StaticRoutes": []}
-        return {**answer, "DisableGatewayService": wanted.outbound}
+        expected = networks.expected.of_container(wanted.container_id)
+        own_gateway = any(each.request.outbound for each in expected)
+        return {**answer, "DisableGatewayService": own_gateway}
 
     def _lease_lost(self) -> SwarmError:
         self.turned_away.set()

@@ -8,12 +8,14 @@ each, which runs the task's command or image as a container on the task's networ
 
 - ``runner``: one ``ServiceTask`` for each assigned task.
 - ``task``: the life of a task. ``ServiceTask.run`` reads from top to bottom.
-- ``container``: what a task needs of its container. ``process`` provides it for commands (:mod:`agent.runtime`),
-  ``images`` and ``image`` for images, with the host's container engine; ``image_spec`` says what the engine is to create.
-- ``spec``: the command, names, ports and load balancing options of a task (pure).
+- ``container``: what a task needs of its container. ``process`` provides it for commands (:mod:`agent.runtime`), and
+  ``images`` and ``image`` for images, with the host's container engine (``host``).
+- ``image_spec``: what the engine is asked to create. ``wiring`` has it connect the container, ``secrets`` writes its files.
+- ``spec``, ``endpoints``: the command, names, ports and load balancing options of a task.
+- ``logs``: sends output to ``service logs``; ``engine_logs`` parses an engine's.
 - ``listening``: whether a command accepts connections; only then the task is announced.
 
-The id of a container follows from the id of its task, so a restarted agent finds running tasks.
+Containers are labelled with the id of their task, so a restarted agent finds running tasks.
 
 More: ``docs/services.md``.
 """

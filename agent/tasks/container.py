@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from agent.runtime.logs import LogEntry
 from agent.runtime.spec import State
 from swarm.model import PortConfig, Task
 
@@ -49,6 +48,23 @@ class LogOptions:
     since: float = 0
 
 
+class LogLine(NamedTuple):
+    """A line of output.
+
+    Attributes:
+        stream: ``stdout`` or ``stderr``.
+        seconds: since the epoch.
+        nanos: of that second.
+        attributes: what the log driver adds, by name.
+    """
+
+    stream: str
+    seconds: int
+    nanos: int
+    data: bytes
+    attributes: tuple[tuple[str, str], ...] = ()
+
+
 class TaskContainer(Protocol):
     """The container of one task. Its methods raise a SwarmError if the runtime fails."""
 
@@ -60,25 +76,17 @@ class TaskContainer(Protocol):
     def grace(self) -> float | None:
         """Seconds between the request to stop and the end by force; None for the default."""
 
-    @property
-    def name_servers(self) -> tuple[str, ...]:
-        """For names outside the cluster; empty for those of the host."""
-
     async def observe(self) -> Observed | None:
         """Look at the container, which an earlier agent may have created."""
 
     async def fetch(self) -> None:
         """Get what the container is made of. This may take long, and be cancelled."""
 
-    async def prepare(self) -> str:
-        """Create everything that can be created before the networks are connected.
+    async def create(self) -> None:
+        """Create the container. It holds no address or port yet, because its predecessor may still run."""
 
-        Returns:
-            The path of the network namespace to connect; empty if the runtime connects the container itself.
-        """
-
-    async def create(self, addresses: Sequence[str]) -> None:
-        """Create the container; ``addresses`` are its own."""
+    async def connect(self) -> None:
+        """Connect the container to its networks, unless its runtime does that in :meth:`start`."""
 
     async def start(self) -> None:
         """Run the command.
@@ -86,6 +94,9 @@ class TaskContainer(Protocol):
         Raises:
             CommandError: it cannot be run.
         """
+
+    async def resume(self) -> None:
+        """Take over a running container from an earlier agent, which may have ended in :meth:`start`."""
 
     async def wait(self) -> None:
         """Wait until the command has ended, or is unhealthy."""
@@ -96,8 +107,8 @@ class TaskContainer(Protocol):
     async def disconnect(self) -> None:
         """End what only keeps the network of a command that has ended."""
 
-    def logs(self, options: LogOptions) -> AsyncIterator[LogEntry]:
-        """Yield what the command has written."""
+    def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
+        """Yield what the command has written, as many lines at a time as are available."""
 
     async def remove(self) -> None:
         """Remove the container, if there is one, and everything that belongs to it."""

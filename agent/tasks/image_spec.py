@@ -1,151 +1,206 @@
 """What an engine is asked to create for a task with an image. Pure.
 
-Source: moby ``daemon/cluster/executor/container/container.go``, SwarmKit ``template``.
+Source: moby ``daemon/cluster/executor/container/container.go``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import platform
+import posixpath
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final
 
-from google.protobuf.message import DecodeError
-
-from agent.runtime.bundle import hosts_file, resolv_conf
-from agent.tasks.spec import task_labels, task_name, workload_id
-from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from agent.tasks.spec import resource_variables, task_labels
+from swarm import specs
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.convert import to_json
-from swarm.docker.template import Budget, render
-from swarm.errors import InvalidArgumentError
-from swarm.model import PortProtocol, PublishMode, Task
-
-NETWORK_LABEL: Final = "overswarm.network"
-"""Label of the container that holds the network namespace of a task."""
+from swarm.docker.task_templates import expand_container
+from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
+from swarm.model import NodeDescription, Platform, PortProtocol, PublishMode, Task
 
 CPU_PERIOD: Final = 100_000
 """Microseconds."""
 
-NAME_FILES: Final = ("hostname", "hosts", "resolv.conf")
-"""Files in ``/etc`` by which a container on our networks finds names."""
+_SUBPATH_SINCE: Final = (1, 45)
+_FORCE_RECURSIVE_SINCE: Final = (1, 44)
+_TMPFS_OPTIONS_SINCE: Final = (1, 46)
+"""API versions. Older engines ignore these fields, which would mount something else than the user asked for."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineVersion:
+    """Which engine a host has; ``api`` is the newest API version that it serves."""
+
+    api: tuple[int, ...]
+    podman: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NetworkSettings:
+    """How an engine connects a container.
+
+    Attributes:
+        mode: the engine's ``NetworkMode``.
+        endpoints: settings by the name of the engine's network, beginning with that of ``mode``.
+        publishes: whether the engine publishes the host-mode ports.
+        name_server: replaces those of the service, and forwards to them. Docker does this itself.
+        hosts: further lines for ``/etc/hosts``.
+    """
+
+    mode: str = "default"
+    endpoints: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    publishes: bool = True
+    name_server: str = ""
+    hosts: tuple[str, ...] = ()
+
+
+def node_description(hostname: str) -> NodeDescription:
+    """Return what templates can say about this node."""
+    machine = Platform(architecture=platform.machine(), os=platform.system().lower())
+    return NodeDescription(hostname=hostname, platform=machine)
 
 
 def container_spec(task: Task, node: str) -> specs_pb2.ContainerSpec:
-    """Return the container of a task, with templates such as ``{{.Task.Slot}}`` filled in.
-
-    Args:
-        task: the task.
-        node: host name of this node.
+    """Return the container of a task with its templates expanded; ``node`` is this node's hostname.
 
     Raises:
         InvalidArgumentError: it is malformed.
-        UnimplementedError: it needs something that this node does not support.
     """
     try:
-        spec = specs_pb2.ContainerSpec.FromString(task.spec.container or b"")
-    except DecodeError as error:
+        spec = specs.container_of(task.spec)
+    except WireError as error:
         raise InvalidArgumentError("the container of the task is malformed") from error
-    values = {
-        "Service": {
-            "ID": task.service_id,
-            "Name": task.service_annotations.name,
-            "Labels": dict(task.service_annotations.labels),
-        },
-        "Node": {"ID": task.node_id, "Hostname": node},
-        "Task": {"ID": task.id, "Name": task_name(task), "Slot": task.slot or task.node_id},
-    }
-    budget = Budget()
-    spec.hostname = render(spec.hostname, values, budget)
-    spec.env[:] = [render(each, values, budget) for each in spec.env]
+    return expand_container(spec, task, node_description(node))
+
+
+def redirect_sockets(spec: specs_pb2.ContainerSpec, engines: Collection[str], api: Path) -> None:
+    """Replace mounts of the engine's socket by the daemon's Docker API, which knows the swarm as well as the engine."""
+    sockets = set(map(_canonical, engines))
     for mount in spec.mounts:
-        mount.source = render(mount.source, values, budget)
-    return spec
+        if mount.type == specs_pb2.MOUNT_TYPE_BIND and _canonical(mount.source) in sockets:
+            mount.source = str(api)
 
 
-def hostname(task: Task, spec: specs_pb2.ContainerSpec) -> str:
-    return spec.hostname or workload_id(task.id)[:12]
+def _canonical(path: str) -> str:
+    path = "/" + posixpath.normpath(path).lstrip("/")
+    return path.removeprefix("/var") if path.startswith("/var/run/") else path
 
 
-def name_files(
-    task: Task, spec: specs_pb2.ContainerSpec, addresses: Iterable[str]
-) -> dict[str, str]:
-    """Return the content of :data:`NAME_FILES`."""
-    name, dns = hostname(task, spec), spec.dns_config
-    extra = [each.partition(" ") for each in spec.hosts]  # ADDRESS NAME...
-    return {
-        "hostname": f"{name}\n",
-        "hosts": hosts_file([(ip, names) for ip, _, names in extra], name, addresses),
-        "resolv.conf": resolv_conf(dns.search, dns.options or ("ndots:0",)),
-    }
+def check_supported(task: Task, spec: specs_pb2.ContainerSpec, engine: EngineVersion) -> None:
+    """Refuse a task with a setting that cannot take effect on this node.
+
+    Raises:
+        UnimplementedError: the message names the setting.
+    """
+    if spec.privileges.credential_spec.WhichOneof("source"):
+        raise UnimplementedError("a credential spec needs a Windows node")
+    if spec.isolation != specs_pb2.ISOLATION_DEFAULT:
+        raise UnimplementedError("an isolation other than 'default' needs a Windows node")
+    for mount in spec.mounts:
+        if mount.type == specs_pb2.MOUNT_TYPE_NPIPE:
+            raise UnimplementedError(f"the named pipe {mount.target} needs a Windows node")
+        if mount.type == specs_pb2.MOUNT_TYPE_CLUSTER:
+            raise UnimplementedError(f"{mount.target}: cluster volumes are not supported")
+        bind, volume = mount.bind_options, mount.volume_options
+        for option, used, since in (
+            ("volume-subpath", volume.subpath, _SUBPATH_SINCE),
+            ("bind-recursive=readonly", bind.read_only_force_recursive, _FORCE_RECURSIVE_SINCE),
+            (
+                "tmpfs options",
+                mount.tmpfs_options.options not in {"", "null", "[]"},
+                _TMPFS_OPTIONS_SINCE,
+            ),
+        ):
+            if used and (engine.podman or engine.api < since):
+                raise UnimplementedError(
+                    f"{mount.target}: {option} needs Docker with API {since[0]}.{since[1]} on this node"
+                )
+        if engine.podman and not mount.source and (volume.driver_config.options or volume.no_copy):
+            raise UnimplementedError(
+                f"{mount.target}: Podman needs a name for a volume with options"
+            )
+    if task.volumes:
+        raise UnimplementedError("cluster volumes are not supported")
 
 
-def network_request(task: Task, spec: specs_pb2.ContainerSpec, image: str) -> dict[str, Any]:
-    """Return the container that holds a task's network namespace before the command starts."""
-    return {
-        "Image": image,
-        "Entrypoint": ["/pause", "-P"],
-        "Hostname": hostname(task, spec),
-        "Labels": {NETWORK_LABEL: "", **task_labels(task)},
-        "HostConfig": {"NetworkMode": "none", "Sysctls": _sysctls(spec, network=True)},
-    }
+def volume_requests(spec: specs_pb2.ContainerSpec) -> list[dict[str, Any]]:
+    """Return the volumes to create before a container of Podman, which ignores the options of a mount."""
+    return [
+        {
+            "Name": mount.source,
+            "Driver": mount.volume_options.driver_config.name or "local",
+            "DriverOpts": dict(mount.volume_options.driver_config.options),
+            "Labels": dict(mount.volume_options.labels),
+        }
+        for mount in spec.mounts
+        if mount.source and mount.HasField("volume_options")
+    ]
 
 
 def container_request(
     task: Task,
     spec: specs_pb2.ContainerSpec,
     *,
-    network: str,
-    files: Path | None,
-    secrets: Mapping[str, Path] = MappingProxyType({}),
+    engine: EngineVersion,
+    network: NetworkSettings,
+    secrets: Mapping[str, Path],
 ) -> dict[str, Any]:
-    """Return the container that runs the command.
+    """Return the request that creates a task's container.
 
     Args:
         task: the task.
         spec: from :func:`container_spec`.
-        network: id of the container with its network namespace; empty for the engine's default network.
-        files: directory with :func:`name_files`; None with the default network.
-        secrets: secrets and configs by their path in the container.
+        engine: that gets the request.
+        network: how the container is connected.
+        secrets: the files of secrets and configs, by their path in the container.
     """
-    ports = [] if network else _host_ports(task)
+    ports = _host_ports(task) if network.publishes else {}
+    # Podman ignores NoCopy in a mount, but not in a bind.
+    uncopied = [each for each in spec.mounts if engine.podman and each.volume_options.no_copy]
+    dns = spec.dns_config
     request: dict[str, Any] = {
         "Image": spec.image,
-        "Env": list(spec.env),
+        "Hostname": spec.hostname,
+        "Env": [*spec.env, *resource_variables(task)],
         "WorkingDir": spec.dir,
         "User": spec.user,
         "Tty": spec.tty,
         "OpenStdin": spec.open_stdin,
-        "Labels": {**spec.labels, **task_labels(task)},
-        "ExposedPorts": {target: {} for target, _ in ports},
+        "Labels": {**spec.labels, **task.annotations.labels, **task_labels(task)},
+        "ExposedPorts": {target: {} for target in ports},
+        "NetworkingConfig": {"EndpointsConfig": dict(list(network.endpoints.items())[:1])},
         "HostConfig": {
-            "NetworkMode": f"container:{network}" if network else "default",
-            "PortBindings": {target: [{"HostPort": published}] for target, published in ports},
+            "NetworkMode": network.mode,
+            "PortBindings": ports,
             "Binds": [
-                *(f"{files / name}:/etc/{name}" for name in NAME_FILES if files),
-                *(f"{path}:{target}:ro" for target, path in secrets.items()),
+                # With SELinux, Z gives a file the label of this container alone.
+                *(f"{path}:{target}:ro,Z" for target, path in secrets.items()),
+                *(
+                    f"{m.source}:{m.target}:nocopy,{'ro' if m.read_only else 'rw'}"
+                    for m in uncopied
+                ),
             ],
-            "Mounts": [to_json(each) for each in spec.mounts],
+            "Mounts": [to_json(mount) for mount in spec.mounts if mount not in uncopied],
             "ReadonlyRootfs": spec.read_only,
             "GroupAdd": list(spec.groups),
             "CapAdd": list(spec.capability_add),
             "CapDrop": list(spec.capability_drop),
             "OomScoreAdj": spec.oom_score_adj,
             "SecurityOpt": _security_options(spec.privileges),
-            "Sysctls": _sysctls(spec, network=False),
+            "Sysctls": dict(spec.sysctls),
+            "ExtraHosts": [
+                f"{name}:{words[0]}"
+                for words in map(str.split, (*spec.hosts, *network.hosts))
+                for name in words[1:]
+            ],
+            "Dns": [network.name_server] if network.name_server else list(dns.nameservers),
+            "DnsSearch": list(dns.search),
+            "DnsOptions": list(dns.options),
             **_limits(task, spec),
         },
     }
-    if not network:
-        request["Hostname"] = spec.hostname
-        request["HostConfig"] |= {
-            "Sysctls": dict(spec.sysctls),
-            "ExtraHosts": [
-                f"{name}:{ip}" for ip, _, name in (e.partition(" ") for e in spec.hosts)
-            ],
-            "Dns": list(spec.dns_config.nameservers),
-            "DnsSearch": list(spec.dns_config.search),
-            "DnsOptions": list(spec.dns_config.options),
-        }
     if spec.HasField("init"):
         request["HostConfig"]["Init"] = spec.init.value
     if spec.command:
@@ -156,35 +211,27 @@ def container_request(
         request["StopSignal"] = spec.stop_signal
     if spec.HasField("healthcheck"):
         request["Healthcheck"] = to_json(spec.healthcheck)
-    if task.log_driver is not None and task.log_driver.name:
-        request["HostConfig"]["LogConfig"] = {
-            "Type": task.log_driver.name,
-            "Config": dict(task.log_driver.options),
-        }
+    if (driver := task.log_driver or task.spec.log_driver) is not None:
+        # Without a name, the options apply to the engine's default driver.
+        request["HostConfig"]["LogConfig"] = {"Type": driver.name, "Config": dict(driver.options)}
     return request
-
-
-def _sysctls(spec: specs_pb2.ContainerSpec, *, network: bool) -> dict[str, str]:
-    """Return the settings of the network namespace, or the others."""
-    return {
-        name: value for name, value in spec.sysctls.items() if name.startswith("net.") is network
-    }
 
 
 def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
     """Return the limits of a container; without any, the engine's defaults apply."""
-    needs = types_pb2.ResourceRequirements.FromString(task.spec.resources or b"")
+    needs = specs.resources_of(task.spec)
     limits: dict[str, Any] = {}
-    if needs.limits.memory_bytes:
-        limits["Memory"] = needs.limits.memory_bytes
+    if memory := needs.limits.memory_bytes:
+        limits["Memory"] = memory
+        if (swap := needs.swap_bytes) is not None:
+            limits["MemorySwap"] = -1 if swap < 0 else memory + swap  # -1 is unlimited
     if needs.limits.nano_cpus:
+        # Engines refuse NanoCpus above the host's number of CPUs, and a service may run on small nodes, too.
         limits["CpuPeriod"] = CPU_PERIOD
         limits["CpuQuota"] = needs.limits.nano_cpus * CPU_PERIOD // 1_000_000_000
-    if needs.HasField("swap_bytes") and needs.limits.memory_bytes:
-        limits["MemorySwap"] = needs.limits.memory_bytes + needs.swap_bytes.value
-    if needs.HasField("memory_swappiness"):
-        limits["MemorySwappiness"] = needs.memory_swappiness.value
-    if spec.pids_limit:
+    if needs.memory_swappiness is not None:
+        limits["MemorySwappiness"] = needs.memory_swappiness
+    if spec.pids_limit > 0:
         limits["PidsLimit"] = spec.pids_limit
     if spec.ulimits:
         limits["Ulimits"] = [to_json(each) for each in spec.ulimits]
@@ -213,10 +260,11 @@ def _security_options(privileges: specs_pb2.Privileges) -> list[str]:
     return options
 
 
-def _host_ports(task: Task) -> list[tuple[str, str]]:
-    """Return the ports that the engine publishes, as ("80/tcp", "8080"); "0" for any."""
-    return [
-        (f"{port.target_port}/{PortProtocol(port.protocol).name.lower()}", str(port.published_port))
-        for port in (() if task.endpoint is None else task.endpoint.ports)
-        if port.publish_mode is PublishMode.HOST
-    ]
+def _host_ports(task: Task) -> dict[str, list[dict[str, str]]]:
+    """Return the engine's ``PortBindings``; an empty ``HostPort`` is any free port."""
+    bindings: dict[str, list[dict[str, str]]] = {}
+    for port in () if task.endpoint is None else task.endpoint.ports:
+        if port.publish_mode is PublishMode.HOST:
+            target = f"{port.target_port}/{PortProtocol(port.protocol).name.lower()}"
+            bindings.setdefault(target, []).append({"HostPort": str(port.published_port or "")})
+    return bindings

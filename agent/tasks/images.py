@@ -5,21 +5,22 @@ The HTTP library is loaded with the first such task, so that other hosts do with
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.engines.detect import find_engine
+from agent.engines.detect import TASK_LABEL, find_engine
 from agent.engines.plugins import Plugins
 from agent.networks import Networks
 from agent.session.service import Session
 from agent.tasks.container import TaskContainer
+from agent.tasks.spec import NODE_LABEL
 from swarm.model import Task
 
 if TYPE_CHECKING:
-    from agent.tasks.image import ImageHost
+    from agent.tasks.host import ImageHost
 
 
 @dataclass(kw_only=True)
@@ -27,11 +28,13 @@ class Images:
     """See :class:`agent.tasks.container.TaskRuntime`.
 
     Attributes:
-        run_dir: for the network namespaces of containers.
-        state_dir: for files that containers see.
+        run_dir: of the daemon.
+        state_dir: of the daemon.
         node_id: of this node.
         hostname: of this node.
-        read_file: returns the data of a secret or config, given ``secret`` or ``config`` and its id.
+        session: has the secrets and configs of tasks.
+        networks: of this node.
+        plugins: through which the engine uses them.
         engine: socket of the container engine; None to look for one.
     """
 
@@ -39,23 +42,27 @@ class Images:
     state_dir: Path
     node_id: str
     hostname: str
-    read_file: Callable[[str, str], bytes | None] = lambda *_: None
-    session: Session | None = None
-    networks: Networks | None = None
-    plugins: Plugins | None = None
+    session: Session
+    networks: Networks
+    plugins: Plugins
     engine: Path | None = None
 
     @cached_property
     def _host(self) -> ImageHost:
-        from agent.tasks.image import ImageHost
+        from agent.tasks.host import ImageHost
 
         return ImageHost(self)
 
     def container(self, task: Task) -> TaskContainer:
-        return self._host.container(task)
+        from agent.tasks.image import ImageContainer
+
+        return ImageContainer(self._host, task)
 
     async def task_ids(self) -> Collection[str]:
-        return () if find_engine(self.engine) is None else await self._host.task_ids()
+        if find_engine(self.engine) is None:
+            return ()
+        found = await self._host.containers(f"{NODE_LABEL}={self.node_id}")
+        return {container["Labels"].get(TASK_LABEL, "") for container in found}
 
     async def close(self) -> None:
         if "_host" in self.__dict__:

@@ -6,13 +6,14 @@ Source: SwarmKit ``agent/worker.go``.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Final
 
 import structlog
 
 from agent.session.service import Session, raise_if_cancelled
-from agent.tasks.container import LogOptions, TaskContainer
+from agent.tasks.container import LogLine, LogOptions, TaskContainer
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub
 from swarm.errors import SwarmError, UnimplementedError
@@ -26,6 +27,10 @@ UNSUPPORTED_PAUSE: Final = 300.0
 """Seconds before this node listens again; the longer one if its managers know no logs."""
 
 NEW_TASKS_INTERVAL: Final = 1.0
+
+BATCH_LINES: Final = 1000
+BATCH_BYTES: Final = 128 << 10
+"""A message to the manager ends with the line that reaches either limit."""
 
 _STREAMS: Final = {"stdout": pb.LOG_STREAM_STDOUT, "stderr": pb.LOG_STREAM_STDERR}
 
@@ -92,53 +97,82 @@ class LogPublisher:
         self, message: pb.SubscriptionMessage
     ) -> AsyncIterator[pb.PublishLogsMessage]:
         """Yield the log of all tasks that a subscription names; with ``follow`` also of new ones."""
-        found: asyncio.Queue[pb.LogMessage] = asyncio.Queue(1)
+        batches = _Batches(message.id)
         readers: dict[str, asyncio.Task[None]] = {}
         follow = message.options.follow
         try:
             while True:
                 for task, container in self._containers():
                     if task.id not in readers and _matches(task, message.selector):
-                        readers[task.id] = asyncio.create_task(
-                            self._read(task, container, message.options, found)
-                        )
-                active = [reader for reader in readers.values() if not reader.done()]
-                if not active and not follow and found.empty():
-                    break
-                try:
-                    async with asyncio.timeout(NEW_TASKS_INTERVAL if follow else 0.05):
-                        each = await found.get()
-                except TimeoutError:
+                        reading = _read(task, container, message.options, batches)
+                        readers[task.id] = asyncio.create_task(reading)
+                        readers[task.id].add_done_callback(lambda _: batches.changed.set())
+                if (batch := batches.take()) is not None:
+                    yield batch
                     continue
-                yield pb.PublishLogsMessage(subscription_id=message.id, messages=[each])
+                if not follow and all(reader.done() for reader in readers.values()):
+                    break
+                batches.changed.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(NEW_TASKS_INTERVAL):
+                        await batches.changed.wait()
         finally:
             for reader in readers.values():
                 reader.cancel()
         yield pb.PublishLogsMessage(subscription_id=message.id, close=True)
 
-    async def _read(
-        self,
-        task: Task,
-        container: TaskContainer,
-        options: pb.LogSubscriptionOptions,
-        found: asyncio.Queue[pb.LogMessage],
-    ) -> None:
-        context = pb.LogContext(service_id=task.service_id, node_id=task.node_id, task_id=task.id)
-        wanted = LogOptions(
-            follow=options.follow,
-            tail=-options.tail - 1 if options.tail < 0 else None,
-            since=options.since.ToNanoseconds() / 1e9,
-        )
-        try:
-            async for entry in container.logs(wanted):
-                stream = _STREAMS.get(entry.stream, pb.LOG_STREAM_STDOUT)
-                if options.streams and stream not in options.streams:
-                    continue
-                line = pb.LogMessage(context=context, stream=stream, data=entry.data)
-                line.timestamp.FromNanoseconds(round(entry.at * 1e9))
-                await found.put(line)
-        except SwarmError as error:
-            log.debug("log.unreadable", task=task.id, reason=str(error))
+
+class _Batches:
+    """Collects the lines that arrive while the previous message is being sent. Readers wait if it is full."""
+
+    def __init__(self, subscription_id: str) -> None:
+        self.changed = asyncio.Event()
+        self._taken = asyncio.Event()
+        self._batch = pb.PublishLogsMessage(subscription_id=subscription_id)
+        self._bytes = 0
+
+    async def add(self, context: pb.LogContext, lines: Iterable[LogLine]) -> None:
+        for line in lines:
+            while len(self._batch.messages) >= BATCH_LINES or self._bytes >= BATCH_BYTES:
+                self.changed.set()
+                self._taken.clear()
+                await self._taken.wait()
+            added = self._batch.messages.add(
+                context=context, stream=_STREAMS[line.stream], data=line.data
+            )
+            added.timestamp.seconds, added.timestamp.nanos = line.seconds, line.nanos
+            self._bytes += len(line.data)
+            for key, value in line.attributes:
+                added.attrs.add(key=key, value=value)
+                self._bytes += len(key) + len(value)
+        self.changed.set()
+
+    def take(self) -> pb.PublishLogsMessage | None:
+        batch = self._batch
+        if not batch.messages:
+            return None
+        self._batch, self._bytes = pb.PublishLogsMessage(subscription_id=batch.subscription_id), 0
+        self._taken.set()
+        return batch
+
+
+async def _read(
+    task: Task, container: TaskContainer, options: pb.LogSubscriptionOptions, batches: _Batches
+) -> None:
+    context = pb.LogContext(service_id=task.service_id, node_id=task.node_id, task_id=task.id)
+    wanted = LogOptions(
+        follow=options.follow,
+        tail=-options.tail - 1 if options.tail < 0 else None,
+        since=options.since.ToNanoseconds() / 1e9,
+    )
+    streams = {
+        name for name in _STREAMS if not options.streams or _STREAMS[name] in options.streams
+    }
+    try:
+        async for lines in container.logs(wanted):
+            await batches.add(context, (line for line in lines if line.stream in streams))
+    except SwarmError as error:
+        log.warning("log.unreadable", task=task.id, reason=str(error))
 
 
 def _matches(task: Task, selector: pb.LogSelector) -> bool:

@@ -7,10 +7,12 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Sequence
 
+from agent.engines.detect import TASK_LABEL
+from agent.networks import Networks
 from agent.runtime.logs import LogEntry
 from agent.runtime.runtime import Runtime
-from agent.tasks import spec
-from agent.tasks.container import LogOptions, Observed
+from agent.tasks import endpoints, spec
+from agent.tasks.container import LogLine, LogOptions, Observed
 from swarm.errors import HostError, NotFoundError
 from swarm.model import Task
 
@@ -18,15 +20,16 @@ from swarm.model import Task
 class Processes:
     """The tasks of kind ``process``. The runtime has to know the containers of an earlier agent already."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, networks: Networks) -> None:
         self._runtime = runtime
+        self._networks = networks
 
     def container(self, task: Task) -> ProcessContainer:
-        return ProcessContainer(self._runtime, task)
+        return ProcessContainer(self._runtime, self._networks, task)
 
     async def task_ids(self) -> Collection[str]:
         found = (each.spec for each in self._runtime.list())
-        labelled = {each.labels.get(spec.TASK_LABEL, ""): each.id for each in found}
+        labelled = {each.labels.get(TASK_LABEL, ""): each.id for each in found}
         # A user can set the label, but not the id.
         return {task_id for task_id, key in labelled.items() if key == spec.workload_id(task_id)}
 
@@ -35,10 +38,10 @@ class ProcessContainer:
     """See :class:`agent.tasks.container.TaskContainer`."""
 
     grace = None
-    name_servers = ()
 
-    def __init__(self, runtime: Runtime, task: Task) -> None:
+    def __init__(self, runtime: Runtime, networks: Networks, task: Task) -> None:
         self._runtime = runtime
+        self._networks = networks
         self._task = task
         self._id = spec.workload_id(task.id)
 
@@ -62,15 +65,21 @@ class ProcessContainer:
     async def fetch(self) -> None:
         """Commands are on this host already."""
 
-    async def prepare(self) -> str:
-        created = await self._runtime.create(spec.workload_spec(self._task, created_at=time.time()))
-        return created.netns_path
-
-    async def create(self, addresses: Sequence[str]) -> None:
+    async def create(self) -> None:
+        await self._runtime.create(spec.workload_spec(self._task, created_at=time.time()))
         try:
-            await self._runtime.set_addresses(self._id, addresses)
+            await self._runtime.set_addresses(self._id, endpoints.own_addresses(self._task))
         except OSError as error:
             raise HostError(f"cannot write the task's hosts file: {error}") from error
+
+    async def connect(self) -> None:
+        container = self._runtime.get(self._id)
+        hostname = "" if container.spec.hostname == self._task.id else container.spec.hostname
+        wanted = endpoints.task_endpoints(self._task, self._id, hostname=hostname)
+        await endpoints.connect_namespace(self._networks, self._task, container.netns_path, wanted)
+
+    async def resume(self) -> None:
+        """A command starts only after it is connected."""
 
     async def start(self) -> None:
         await self._runtime.start(self._id)
@@ -84,7 +93,12 @@ class ProcessContainer:
     async def disconnect(self) -> None:
         """Nothing but a file keeps the network."""
 
-    async def logs(self, options: LogOptions) -> AsyncIterator[LogEntry]:
+    async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
+        async for entry in self._entries(options):
+            seconds, nanos = divmod(round(entry.at * 1e9), 10**9)
+            yield (LogLine(entry.stream, seconds, nanos, entry.data),)
+
+    async def _entries(self, options: LogOptions) -> AsyncIterator[LogEntry]:
         skip = 0
         if options.tail is not None:
             last: deque[LogEntry] = deque(maxlen=options.tail)

@@ -10,6 +10,7 @@ import structlog
 
 from agent.networks import Networks
 from agent.runtime.runtime import Runtime
+from agent.runtime.spec import State
 from agent.session.service import Session
 from agent.tasks.container import TaskContainer, TaskRuntime
 from agent.tasks.images import Images
@@ -48,7 +49,7 @@ class TaskRunner:
     ) -> None:
         self._session = session
         self._networks = networks
-        self._processes = Processes(runtime)
+        self._processes = Processes(runtime, networks)
         self._images = images
         self._timing = timing or TaskTiming()
         self._tasks: dict[str, ServiceTask] = {}
@@ -121,7 +122,12 @@ class TaskRunner:
         self._group.create_task(self._delete_orphans())
 
     def _containers(self) -> list[tuple[Task, TaskContainer]]:
-        return [(each.task, each.container) for each in self._tasks.values()]
+        """Return the containers that have been started; a log that is followed earlier would end at once."""
+        return [
+            (each.task, each.container)
+            for each in self._tasks.values()
+            if each.container.observed and each.container.observed.state is not State.CREATED
+        ]
 
     async def _delete_orphans(self) -> None:
         """Delete the containers of tasks that no longer exist."""

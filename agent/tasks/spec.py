@@ -12,12 +12,14 @@ from typing import Final
 from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.message import DecodeError
 
+from agent.engines.detect import TASK_LABEL
 from agent.networks import ServiceConfig
 from agent.runtime import messages
 from agent.runtime.spec import ContainerSpec
-from swarm import balancing
+from swarm import balancing, specs
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import NetworkAttachment, PortProtocol, PublishMode, Task
 
@@ -25,21 +27,12 @@ KIND: Final = "process"
 MAX_PAYLOAD: Final = 512 * 1024
 """Bytes; longer command lines are not possible anyway."""
 
-TASK_LABEL: Final = "com.docker.swarm.task.id"
 NODE_LABEL: Final = "com.docker.swarm.node.id"
 
 
 def workload_id(task_id: str) -> str:
     """Return the id of a task's container, which is the same after a restart of the agent."""
     return hashlib.sha256(f"task {task_id}".encode()).hexdigest()
-
-
-def task_name(task: Task) -> str:
-    """Return ``SERVICE.SLOT.TASK``, or ``SERVICE.NODE.TASK`` for a task without a slot."""
-    if task.annotations.name:
-        return task.annotations.name
-    instance = str(task.slot) if task.slot else task.node_id
-    return ".".join(filter(None, (task.service_annotations.name, instance, task.id)))
 
 
 def task_labels(task: Task) -> dict[str, str]:
@@ -69,12 +62,12 @@ def workload_spec(task: Task, created_at: float) -> ContainerSpec:
             f"this node has no runtime {generic.kind!r:.80}, only the generic runtime {KIND!r}"
         )
     process = _process(generic.payload or b"")
-    needs = types_pb2.ResourceRequirements.FromString(task.spec.resources or b"")
+    needs = specs.parse(types_pb2.ResourceRequirements(), task.spec.resources)
     return ContainerSpec(
         id=workload_id(task.id),
         name=task_name(task),
         argv=tuple(process.argv),
-        env=dict(map(_variable, process.env)),
+        env=dict(map(_variable, (*process.env, *resource_variables(task)))),
         cwd=process.cwd or "/",
         hostname=process.hostname or task.id,
         labels={**task.service_annotations.labels, **task_labels(task)},
@@ -108,6 +101,15 @@ def _variable(line: str) -> tuple[str, str]:
     if not name or not equals:
         raise InvalidArgumentError(f"invalid environment variable {line!r:.80} in the task")
     return name, value
+
+
+def resource_variables(task: Task) -> list[str]:
+    """Return a task's generic resources as ``DOCKER_RESOURCE_GPU=ID,ID``, which NVIDIA's runtime reads."""
+    values: dict[str, list[str]] = {}
+    for resource in specs.assigned_resources_of(task):
+        if (found := resource.named_resource_spec or resource.discrete_resource_spec) is not None:
+            values.setdefault(found.kind.upper(), []).append(str(found.value))
+    return [f"DOCKER_RESOURCE_{kind}={','.join(each)}" for kind, each in values.items()]
 
 
 def published_ports(task: Task, mode: PublishMode) -> tuple[str, ...]:

@@ -9,23 +9,16 @@ from typing import Final
 
 import structlog
 
-from agent.networks import AttachRequest, Networks, Stage
+from agent.networks import Networks, Stage
 from agent.networks.attachment import port_config
 from agent.runtime.spec import CommandError, State
 from agent.session.service import Session
 from agent.tasks import spec
 from agent.tasks.container import Observed, TaskContainer
 from agent.tasks.listening import is_listening
-from swarm.errors import (
-    HostError,
-    InvariantError,
-    PreconditionError,
-    SwarmError,
-    UnavailableError,
-)
+from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskState, TaskStatus
 
-MAX_NETWORKS: Final = 64
 RETRY_SECONDS: Final = 1.0
 """Between two questions to a container engine that does not answer."""
 
@@ -42,12 +35,17 @@ class TaskTiming:
         poll: between two checks whether it listens. Health is checked ten times less often.
         propagation: from the announcement that a backend drains until it is stopped, at least. Other nodes
             need this time to notice; Docker engines wait 2 s too.
-        grace: for connections to end after that, and again for the command after SIGTERM.
+        successor: how long a task that is the only backend waits to hear of another, while it still serves. With
+            start-first, the order to stop can arrive before the gossip about the new task.
+        drain: for connections to end after the propagation, unless the label ``overswarm.grace`` says otherwise.
+        grace: for the command after SIGTERM, unless the service has a stop grace period.
     """
 
     listen: float = 3.0
     poll: float = 0.05
     propagation: float = 2.0
+    successor: float = 1.0
+    drain: float = 10.0
     grace: float = 10.0
 
 
@@ -74,7 +72,6 @@ class ServiceTask:
         self._networks = networks
         self.container = container
         self._timing = timing
-        self._id = spec.workload_id(task.id)
         self._changed = asyncio.Event()
 
     def update(self, task: Task | None) -> None:
@@ -82,6 +79,11 @@ class ServiceTask:
         self.removed = task is None
         self.task = task or self.task
         self._changed.set()
+
+    @property
+    def _id(self) -> str:
+        """The container id of the task's endpoints; empty while it has none."""
+        return self._networks.task_container(self.task.id)
 
     @property
     def _should_stop(self) -> bool:
@@ -128,6 +130,8 @@ class ServiceTask:
         """Start the command if an earlier agent has not; return False if it is not going to run."""
         observed = await self._find_container()
         if observed is not None and observed.state is not State.CREATED:
+            if observed.state is State.RUNNING:
+                await self.container.resume()
             return True
         if observed is not None:
             await self._delete_container()  # the earlier agent was interrupted, nobody knows where
@@ -145,10 +149,16 @@ class ServiceTask:
             await self._delete_container()
             self._report(TaskState.SHUTDOWN)
             return False
+        try:
+            await self.container.connect()
+        except SwarmError as error:
+            await self._reject(error)
+            return False
         self._report(TaskState.STARTING)
         try:
             await self.container.start()
         except CommandError as error:
+            await self._disconnect()
             self._report(TaskState.FAILED, str(error))
             return False
         return True
@@ -164,21 +174,23 @@ class ServiceTask:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _prepare(self) -> bool:
-        """Create namespaces and endpoints; reject the task and return False if that fails."""
+        """Fetch and create the container; reject the task and return False if that fails."""
         self._report(TaskState.ACCEPTED)
         try:
             self._report(TaskState.PREPARING)
             if not await self._fetch():
                 return True
-            netns = await self.container.prepare()
-            await self.container.create(await self._connect(netns))
+            await self.container.create()
         except SwarmError as error:
-            log.warning("task.rejected", task=self.task.id, reason=str(error))
-            await self._delete_container()
-            self._report(TaskState.REJECTED, str(error))
+            await self._reject(error)
             return False
         self._report(TaskState.READY)
         return True
+
+    async def _reject(self, error: SwarmError) -> None:
+        log.warning("task.rejected", task=self.task.id, reason=str(error))
+        await self._delete_container()
+        self._report(TaskState.REJECTED, str(error))
 
     async def _fetch(self) -> bool:
         """Get what the container is made of; return False if the task has to stop before that is done."""
@@ -192,31 +204,6 @@ class ServiceTask:
             return fetching.done()
         finally:
             fetching.cancel()
-
-    async def _connect(self, netns: str) -> list[str]:
-        """Connect the container to the task's networks; return its addresses."""
-        if not netns:
-            return []
-        if len(self.task.networks) > MAX_NETWORKS:
-            raise HostError(f"a task can be on at most {MAX_NETWORKS} networks")
-        publish = spec.published_ports(self.task, PublishMode.HOST)
-        for assigned in self.task.networks:
-            request = AttachRequest(
-                target=assigned.network.id,
-                container_id=self._id,
-                container_name=spec.task_name(self.task),
-                netns=netns,
-                upstreams=self.container.name_servers,
-                publish=publish,
-                service=spec.service_config(self.task, assigned),
-            )
-            await self._networks.attach_task(request, self.task.id, assigned)
-        attachments = self._networks.attachments(self._id)
-        if publish and not any(attachment.published for attachment in attachments):
-            raise PreconditionError(
-                "ports can be published on the host only by a task on a network that is not internal"
-            )
-        return [str(ip) for attachment in attachments for ip in attachment.ips]
 
     # -- running -------------------------------------------------------------------------------
 
@@ -240,8 +227,8 @@ class ServiceTask:
             deadline = deadline or loop.time() + self._timing.listen
             if loop.time() > deadline or await asyncio.to_thread(is_listening, self._netns):
                 self._networks.set_stage(self._id, Stage.SERVING)
-            else:
-                await asyncio.sleep(self._timing.poll)
+                break
+            await asyncio.sleep(self._timing.poll)
         self.report_container()
 
     @property
@@ -280,24 +267,39 @@ class ServiceTask:
             self.report_container()
 
     async def _drain(self, ended: asyncio.Future[None]) -> None:
-        """Send new connections to other backends, and wait until the existing ones have ended."""
-        attachments = self._networks.attachments(self._id)
+        """Send new connections to other backends, and wait until the existing ones have ended.
+
+        Without another backend, waiting would only prolong the outage, so it takes the label ``overswarm.grace``.
+        """
+        container_id, timing = self._id, self._timing
+        attachments = self._networks.attachments(container_id)
         if not any(each.service is not None and each.service.service_id for each in attachments):
             return
-        self._networks.set_stage(self._id, Stage.DRAINING)
+        chosen = spec.balancing_options(self.task).grace
         loop = asyncio.get_running_loop()
+
+        def worthwhile() -> bool:
+            return chosen is not None or self._networks.has_other_backends(container_id)
+
+        deadline = loop.time() + timing.successor
+        while not worthwhile() and not ended.done() and loop.time() < deadline:
+            await asyncio.wait((ended,), timeout=timing.poll)
+        self._networks.set_stage(container_id, Stage.DRAINING)
+        if not worthwhile():
+            return
         started = loop.time()
-        await asyncio.wait((ended,), timeout=self._timing.propagation)
-        deadline = started + self._timing.propagation + self._grace
-        while not ended.done() and loop.time() < deadline:
-            if not await self._networks.count_connections(self._id):
+        await asyncio.wait((ended,), timeout=timing.propagation)
+        deadline = started + timing.propagation + (timing.drain if chosen is None else chosen)
+        while not ended.done() and loop.time() < deadline and worthwhile():
+            if not await self._networks.count_connections(container_id):
                 break
-            await asyncio.wait((ended,), timeout=self._timing.propagation / 8)
+            await asyncio.wait((ended,), timeout=timing.propagation / 8)
         log.info("task.drained", task=self.task.id, seconds=round(loop.time() - started, 1))
 
     @property
     def _grace(self) -> float:
-        for grace in (spec.balancing_options(self.task).grace, self.container.grace):
+        """Seconds between SIGTERM and SIGKILL. Commands have no stop grace period, only the label."""
+        for grace in (self.container.grace, spec.balancing_options(self.task).grace):
             if grace is not None:
                 return float(grace)
         return self._timing.grace
@@ -337,7 +339,7 @@ class ServiceTask:
         container = None
         if state >= TaskState.STARTING:
             container = ContainerStatus(
-                container_id=self._id if observed is None else observed.container_id,
+                container_id="" if observed is None else observed.container_id,
                 pid=0 if observed is None else observed.pid,
                 exit_code=0 if observed is None else observed.exit_code or 0,
             )
@@ -353,6 +355,6 @@ class ServiceTask:
             message=state.name.lower(),
             err=err,
             container=container,
-            port_status=PortStatus(ports=ports) if ports else None,
+            port_status=PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None,
         )
         self._session.report(self.task.id, status)

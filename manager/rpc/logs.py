@@ -28,8 +28,8 @@ from swarm.identity.ids import new_id
 from swarm.model import TaskState
 
 MAX_SUBSCRIPTIONS: Final = 256
-MAX_UNREAD: Final = 64
-"""Messages that wait for a client; then the nodes wait, too."""
+MAX_UNREAD: Final = 16
+"""Batches of lines that wait for a client; then the nodes wait, too."""
 
 MATCH_SECONDS: Final = 1.0
 """How often to look for new tasks while a client follows a service."""
@@ -176,7 +176,9 @@ class LogBroker:
                     raise NotFoundError("unknown subscription ID")
                 if request.close:
                     break
-                if any(self._is_forged(each.context, caller.node_id) for each in request.messages):
+                contexts = (message.context for message in request.messages)
+                sources = {(context.node_id, context.task_id) for context in contexts}
+                if any(self._is_forged(*source, caller.node_id) for source in sources):
                     raise PermissionDeniedError("a log message names another node, or its task")
                 await subscription.space.acquire()
                 subscription.unread.put_nowait(pb.SubscribeLogsMessage(messages=request.messages))
@@ -185,7 +187,7 @@ class LogBroker:
                 subscription.finish(caller.node_id)
         return pb.PublishLogsResponse()
 
-    def _is_forged(self, context: pb.LogContext, node_id: str) -> bool:
+    def _is_forged(self, claimed_node: str, task_id: str, node_id: str) -> bool:
         """Return whether a message claims to come from elsewhere. Tasks that were removed may still have logs."""
-        task = self._client.store.view.tasks.get(context.task_id)
-        return context.node_id != node_id or (task is not None and task.node_id != node_id)
+        task = self._client.store.view.tasks.get(task_id)
+        return claimed_node != node_id or (task is not None and task.node_id != node_id)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import time
 from typing import Any, Final
+from urllib.parse import quote_plus
 
 from aiohttp import web
 
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
-from swarm.docker.convert import rfc3339
 from swarm.docker.frames import frame
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
@@ -37,6 +39,7 @@ async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamRe
         streams=streams, follow=call.flag("follow"), tail=_tail(call.query.get("tail", ""))
     )
     options.since.FromNanoseconds(_nanoseconds(call.query.get("since") or "0"))
+    timestamps, details = call.flag("timestamps"), call.flag("details")
     tty = spec.container.tty
     response = web.StreamResponse()
     response.content_type = "application/vnd.docker.raw-stream"
@@ -47,10 +50,11 @@ async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamRe
         async for batch in call.daemon.logs(
             pb.SubscribeLogsRequest(selector=selector, options=options)
         ):
+            chunks = []
             for message in batch.messages:
-                line = _line(call, message)
-                stream = _STREAMS.get(message.stream, "stdout")
-                await response.write(line if tty else frame(stream, line))
+                line = _prefix(message, timestamps=timestamps, details=details) + message.data
+                chunks.append(line if tty else frame(_STREAMS.get(message.stream, "stdout"), line))
+            await response.write(b"".join(chunks))
     except RefusedError as error:  # too late for a status
         text = f"Error grabbing logs: {error}\n".encode()
         await response.write(text if tty else frame("stderr", text))
@@ -60,18 +64,31 @@ async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamRe
     return response
 
 
-def _line(call: Call, message: pb.LogMessage) -> bytes:
-    prefix = f"{rfc3339(message.timestamp)} " if call.flag("timestamps") else ""
-    if call.flag("details"):
-        details = {each.key: each.value for each in message.attrs}
+def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes:
+    """Return what comes before a line. Times have nine digits, as in Docker, so that lines can be sorted."""
+    prefix = b""
+    if timestamps:
+        at = message.timestamp
+        prefix = b"%b.%09dZ " % (_second(at.seconds), at.nanos)
+    if details:
         context = message.context
-        details |= {
-            f"{_PREFIX}.node.id": context.node_id,
-            f"{_PREFIX}.service.id": context.service_id,
-            f"{_PREFIX}.task.id": context.task_id,
-        }
-        prefix += ",".join(f"{key}={value}" for key, value in details.items()) + " "
-    return prefix.encode() + message.data
+        attributes = tuple((each.key, each.value) for each in message.attrs)
+        prefix += _details(context.node_id, context.service_id, context.task_id, attributes)
+    return prefix
+
+
+@functools.lru_cache(maxsize=64)
+def _second(seconds: int) -> bytes:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)).encode()
+
+
+@functools.lru_cache(maxsize=1024)
+def _details(node: str, service: str, task: str, attributes: tuple[tuple[str, str], ...]) -> bytes:
+    ids = {f"{_PREFIX}.node.id": node, f"{_PREFIX}.service.id": service, f"{_PREFIX}.task.id": task}
+    pairs = sorted((dict(attributes) | ids).items())
+    return (
+        ",".join(f"{quote_plus(key)}={quote_plus(value)}" for key, value in pairs).encode() + b" "
+    )
 
 
 def _tail(text: str) -> int:

@@ -10,7 +10,10 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from support.networks import World
 
+from agent.engines.plugins import Plugins
+from agent.networks import Networks
 from agent.runtime.spec import CommandError, State
 from agent.tasks import image as module
 from agent.tasks.container import TaskContainer
@@ -39,6 +42,7 @@ class FakeEngine:
 
     def routes(self) -> list[web.RouteDef]:
         return [
+            web.get("/version", self.version),
             web.post("/images/create", self.pull),
             web.get("/images/{name:.+}/json", self.inspect_image),
             web.get("/containers/json", self.list),
@@ -49,6 +53,9 @@ class FakeEngine:
             web.post("/containers/{id}/stop", self.stop),
             web.delete("/containers/{id}", self.remove),
         ]
+
+    async def version(self, _: web.Request) -> web.Response:
+        return web.json_response({"ApiVersion": "1.41"})
 
     async def pull(self, request: web.Request) -> web.StreamResponse:
         self.pulled.append((request.query["fromImage"], request.headers["X-Registry-Auth"]))
@@ -122,22 +129,28 @@ async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
 
 @pytest.fixture
 async def images(tmp_path: Path) -> AsyncIterator[Images]:
-    made = Images(
+    async with World(tmp_path).start() as networks:
+        made = _images(tmp_path, networks)
+        yield made
+        await made.close()
+
+
+def _images(tmp_path: Path, networks: Networks) -> Images:
+    return Images(
         run_dir=tmp_path,
         state_dir=tmp_path,
         node_id="n1",
         hostname="w1",
-        read_file=lambda *_: None,
+        session=None,
+        networks=networks,
+        plugins=Plugins(tmp_path, tmp_path, None, str),
         engine=tmp_path / "docker.sock",
     )
-    yield made
-    await made.close()
 
 
 async def started(container: TaskContainer) -> TaskContainer:
     await container.fetch()
-    assert await container.prepare() == "", "the engine connects it"
-    await container.create(())
+    await container.create()
     await container.start()
     return container
 
@@ -160,9 +173,11 @@ async def test_a_task_from_pull_to_removal(engine: FakeEngine, images: Images) -
     assert engine.container == {}
 
 
-async def test_a_service_chooses_its_name_servers(images: Images) -> None:
-    dns = {"nameservers": ["192.0.2.53"]}
-    assert images.container(task(dns_config=dns)).name_servers == ("192.0.2.53",)
+async def test_tasks_that_start_together_share_a_pull(engine: FakeEngine, images: Images) -> None:
+    await asyncio.gather(*(images.container(task()).fetch() for _ in range(5)))
+    assert len(engine.pulled) == 1
+    await images.container(task()).fetch()
+    assert len(engine.pulled) == 2, "a later task gets the tag's newest image"
 
 
 async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: Images) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from google.protobuf.any_pb2 import Any as Packed
 
+from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.tasks import Images, TaskRunner, TaskTiming
@@ -33,7 +34,7 @@ from swarm.model import (
 )
 
 ID = workload_id("t1")
-FAST = TaskTiming(listen=0.05, poll=0.001, propagation=0.01, grace=0.2)
+FAST = TaskTiming(listen=0.05, poll=0.001, propagation=0.01, successor=0.01, drain=0.1, grace=0.2)
 RAN = ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING"]
 
 
@@ -84,6 +85,7 @@ class FakeNetworks:
     held: list[Attachment] = field(default_factory=list)
     error: Exception | None = None
     busy: int = 0
+    alone: bool = False
 
     async def attach_task(
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
@@ -121,6 +123,12 @@ class FakeNetworks:
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         return list(self.held)
+
+    def task_container(self, task_id: str) -> str:
+        return next((each.container_id for each in self.held), "")
+
+    def has_other_backends(self, container_id: str) -> bool:
+        return not self.alone
 
     async def count_connections(self, container_id: str) -> int:
         self.busy -= 1
@@ -197,7 +205,9 @@ class World:
             state_dir=nowhere,
             node_id="n1",
             hostname="w1",
-            read_file=lambda *_: None,
+            session=self.session,
+            networks=self.networks,
+            plugins=Plugins(nowhere, nowhere, nowhere, str),
             engine=nowhere,
         )
 
@@ -280,6 +290,33 @@ async def test_a_task_drains_before_it_is_stopped(world: World) -> None:
         await world.reached("SHUTDOWN")
         assert world.events[-4:] == ["serving", "draining", "stop", "detach"]
         assert world.networks.busy < 1, "stopped before its connections ended"
+
+
+@pytest.mark.parametrize(("labels", "waits"), [({}, False), ({"overswarm.grace": "60"}, True)])
+async def test_the_only_backend_waits_for_connections_only_on_request(
+    world: World, labels: dict[str, str], waits: bool
+) -> None:
+    world.networks.busy, world.networks.alone = 5, True
+    async with world.start() as runner:
+        named = task(service_annotations=Annotations(name="web", labels=labels))
+        world.assign(runner, named)
+        await world.reached("RUNNING")
+        world.assign(runner, replace(named, desired_state=TaskState.SHUTDOWN))
+        await world.reached("SHUTDOWN")
+        assert (world.networks.busy < 5) is waits
+
+
+async def test_the_stop_grace_period_does_not_prolong_draining(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ProcessContainer, "grace", 3600.0)
+    world.networks.busy = 1 << 30
+    async with world.start() as runner:
+        world.assign(runner, task())
+        await world.reached("RUNNING")
+        world.assign(runner, task(desired_state=TaskState.SHUTDOWN))
+        await world.reached("SHUTDOWN")
+        assert world.runtime.graces == [3600.0]
 
 
 async def test_an_unhealthy_task_drains_before_it_is_stopped(
@@ -400,7 +437,7 @@ async def test_a_task_waits_in_ready_until_the_manager_starts_it(world: World) -
     async with world.start() as runner:
         world.assign(runner, task(desired_state=TaskState.READY))
         await world.reached("READY")
-        assert "start" not in world.events
+        assert world.events == ["create"], "its predecessor may still hold its ports"
         world.assign(runner, task())
         await world.reached("RUNNING")
 
@@ -437,7 +474,7 @@ async def test_a_restarted_agent_prepares_unstarted_tasks_again(world: World) ->
     world.session.known["t1"] = task()
     async with world.start():
         await world.reached("RUNNING")
-        assert world.events[-6:] == ["detach", "remove", "create", "attach", "start", "serving"]
+        assert world.events[-6:] == ["create", "remove", "create", "attach", "start", "serving"]
 
 
 async def test_a_task_that_did_not_survive_a_reboot_has_failed(world: World) -> None:

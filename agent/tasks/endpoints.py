@@ -1,0 +1,82 @@
+"""The endpoints of a task on its overlay networks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from agent.networks import AttachRequest, Networks
+from agent.networks.allocation import allocated_addresses
+from agent.networks.expected import TaskEndpoint
+from agent.networks.network import is_overlay, overlay_network
+from agent.tasks import spec
+from swarm.docker.task_templates import task_name
+from swarm.errors import InvalidArgumentError
+from swarm.model import NetworkAttachment, PublishMode, Task
+
+MAX_NETWORKS: Final = 64
+
+
+def overlays(task: Task) -> list[NetworkAttachment]:
+    """Return a task's overlay networks, with the ingress network last.
+
+    Raises:
+        InvalidArgumentError: the task has too many networks.
+    """
+    if len(task.networks) > MAX_NETWORKS:
+        raise InvalidArgumentError(f"a task can be on at most {MAX_NETWORKS} networks")
+    found = (assigned for assigned in task.networks if is_overlay(assigned.network))
+    return sorted(found, key=lambda assigned: assigned.network.spec.ingress)
+
+
+def own_addresses(task: Task) -> list[str]:
+    """Return the addresses that a task's hostname stands for. Peers cannot reach its ingress address."""
+    networks = overlays(task)
+    shared = [assigned for assigned in networks if not assigned.network.spec.ingress]
+    return [
+        address.partition("/")[0]
+        for assigned in shared or networks
+        for address in allocated_addresses(assigned)
+    ]
+
+
+def task_endpoints(
+    task: Task, container_id: str, *, hostname: str, name_servers: Sequence[str] = ()
+) -> list[TaskEndpoint]:
+    """Return a task's endpoints, still without a namespace and without outbound access."""
+    return [
+        TaskEndpoint(
+            task_id=task.id,
+            assigned=assigned,
+            request=AttachRequest(
+                target=assigned.network.id,
+                container_id=container_id,
+                container_name=task_name(task),
+                netns="",
+                aliases=(hostname,) if hostname else (),
+                outbound=False,
+                upstreams=tuple(name_servers),
+                service=spec.service_config(task, assigned),
+            ),
+        )
+        for assigned in overlays(task)
+    ]
+
+
+async def connect_namespace(
+    networks: Networks, task: Task, netns: str, endpoints: Sequence[TaskEndpoint]
+) -> None:
+    """Connect a namespace that no engine manages, and publish the task's host-mode ports.
+
+    Raises:
+        UnimplementedError: the task is on a node-local network.
+    """
+    for assigned in task.networks:
+        if not is_overlay(assigned.network):
+            overlay_network(assigned.network)  # raises the error
+    for endpoint in endpoints:
+        request = replace(endpoint.request, netns=netns, outbound=True)
+        await networks.attach_task(request, task.id, endpoint.assigned)
+    if endpoints and (ports := spec.published_ports(task, PublishMode.HOST)):
+        await networks.publish(endpoints[0].request.container_id, ports)

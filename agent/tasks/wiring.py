@@ -1,0 +1,201 @@
+"""Connects the container of an image task to the task's networks.
+
+The engine does it, through the same plugin as for ``docker run``: the container is created on the engine's copies of the
+networks, and the plugin recognises it while it starts (:mod:`agent.networks.expected`).
+
+Podman before 4.5 has no plugins if it uses netavark. There, the container joins a namespace that the agent has connected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any, Final
+from urllib.parse import quote
+
+from agent.dns.redirect import ADDRESS as NAME_SERVER
+from agent.engines.detect import TASK_OPTION
+from agent.engines.driver import POLL
+from agent.engines.plugin import NAME
+from agent.networks.allocation import allocated_addresses
+from agent.networks.expected import INGRESS_INTERFACE, TaskEndpoint
+from agent.networks.network import is_overlay, overlay_network
+from agent.tasks import endpoints, spec
+from agent.tasks.host import ImageHost
+from agent.tasks.image_spec import NetworkSettings
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import PREDEFINED_LABEL
+from swarm.docker.client import EngineError
+from swarm.errors import DeadlineError, UnimplementedError
+from swarm.model import NetworkAttachment, PublishMode, Task
+
+SETTLE_SECONDS: Final = 30.0
+"""Longest time from the start of a container until all its interfaces are configured."""
+
+
+class Wiring:
+    """The networks of one task's container."""
+
+    def __init__(self, host: ImageHost, task: Task) -> None:
+        self._host = host
+        self._networks = host.settings.networks
+        self._task = task
+        self._key = spec.workload_id(task.id)
+        self._netns = ""  # if the agent has created it
+
+    @property
+    def _bypassed(self) -> NetworkAttachment | None:
+        """The ingress network, if the agent connects it and not the engine; see :data:`INGRESS_INTERFACE`."""
+        overlays = endpoints.overlays(self._task)
+        return overlays[-1] if len(overlays) > 1 and overlays[-1].network.spec.ingress else None
+
+    @property
+    def _through_engine(self) -> list[NetworkAttachment]:
+        local = [each for each in self._task.networks if not is_overlay(each.network)]
+        overlays = endpoints.overlays(self._task)
+        return [*local, *(overlays[:-1] if self._bypassed else overlays)]
+
+    def _gateway(self, *, podman: bool) -> NetworkAttachment | None:
+        """Return the network through which the agent provides outbound access, if the engine cannot.
+
+        Docker's gateway bridge has no IPv6, and no engine connects a container that it sees on internal networks only.
+        """
+        external = [each for each in self._through_engine if not each.network.spec.internal]
+        if not external:
+            return self._bypassed
+        if podman or not all(is_overlay(each.network) for each in external):
+            return None
+        return next((each for each in external if overlay_network(each.network).has_ipv6), None)
+
+    async def prepare(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:
+        """Create what the engine needs, and return the network settings for the container."""
+        if not self._task.networks:
+            return NetworkSettings()
+        if (await self._host.version()).podman:
+            return await self._prepare_podman(container)
+        plugins = self._host.settings.plugins
+        settings = {
+            await plugins.provide_docker(assigned): self._endpoint_settings(assigned)
+            for assigned in self._through_engine
+        }
+        return NetworkSettings(
+            mode=next(iter(settings)),
+            endpoints=settings,
+            publishes=self._gateway(podman=False) is None,
+        )
+
+    def _endpoint_settings(self, assigned: NetworkAttachment) -> dict[str, Any]:
+        options = dict(assigned.driver_attachment_opts)
+        if PREDEFINED_LABEL in assigned.network.spec.annotations.labels:
+            return {"DriverOpts": options}
+        if not is_overlay(assigned.network):  # the engine's own DNS server answers there
+            names = (self._task.service_annotations.name, *assigned.aliases)
+            return {"DriverOpts": options, "Aliases": list(filter(None, names))}
+        ips = (ipaddress.ip_interface(address).ip for address in allocated_addresses(assigned))
+        return {
+            "IPAMConfig": {f"IPv{ip.version}Address": str(ip) for ip in ips},
+            "DriverOpts": {**options, TASK_OPTION: self._task.id},
+        }
+
+    async def _prepare_podman(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:
+        names = [each.network.spec.annotations.name for each in self._through_engine]
+        for assigned, name in zip(self._through_engine, names, strict=True):
+            if assigned.driver_attachment_opts:
+                raise UnimplementedError(f"Podman takes no driver options for network {name}")
+            if is_overlay(assigned.network):
+                continue
+            labels = assigned.network.spec.annotations.labels
+            if PREDEFINED_LABEL not in labels or len(self._task.networks) > 1:
+                raise UnimplementedError(
+                    f"network {name} needs Docker: with Podman, a task is on overlay networks, "
+                    "or only on host or bridge"
+                )
+            return NetworkSettings(mode=name)
+        await self._host.update_podman_networks()
+        if all([await self._podman_has_plugin(name) for name in names]):
+            return NetworkSettings(
+                mode=names[0],
+                endpoints={name: {} for name in names},
+                publishes=self._gateway(podman=True) is None,
+                name_server=NAME_SERVER,
+            )
+        await asyncio.to_thread(self._host.namespaces.remove, self._key)
+        await asyncio.to_thread(self._host.namespaces.create, self._key)
+        self._netns = str(self._host.namespaces.path(self._key))
+        addresses = endpoints.own_addresses(self._task) if container.hostname else ()
+        return NetworkSettings(
+            mode=f"ns:{self._netns}",
+            publishes=False,
+            name_server=NAME_SERVER,
+            hosts=tuple(f"{ip} {container.hostname}" for ip in addresses),
+        )
+
+    async def _podman_has_plugin(self, name: str) -> bool:
+        try:
+            found = await self._host.engine().call("GET", f"/networks/{quote(name, safe='')}")
+        except EngineError:
+            return False
+        return bool(found["Driver"] == NAME)
+
+    async def add_networks(self, container_id: str, settings: NetworkSettings) -> None:
+        """Add the networks after the first to a new container; older engines take only one at creation."""
+        for name, endpoint in list(settings.endpoints.items())[1:]:
+            request = {"Container": container_id, "EndpointConfig": endpoint}
+            path = f"/networks/{quote(name, safe='')}/connect"
+            await self._host.engine().call("POST", path, request)
+
+    @contextlib.asynccontextmanager
+    async def starting(
+        self, container_id: str, container: specs_pb2.ContainerSpec
+    ) -> AsyncIterator[None]:
+        """Connect a container that is started in the block; all its endpoints work when the block has ended."""
+        podman = (await self._host.version()).podman
+        wanted = endpoints.task_endpoints(
+            self._task,
+            container_id,
+            hostname=container.hostname,
+            name_servers=container.dns_config.nameservers,
+        )
+        if self._netns:
+            await endpoints.connect_namespace(self._networks, self._task, self._netns, wanted)
+            yield
+            return
+        gateway = self._gateway(podman=podman)
+        wanted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
+        with self._networks.expected.expecting(container_id, wanted):
+            yield
+            await self._settled(container_id)
+            await self._networks.attach_expected(container_id)
+        ports = spec.published_ports(self._task, PublishMode.HOST)
+        if ports and gateway is not None and self._networks.attachments(container_id):
+            await self._networks.publish(container_id, ports)
+
+    def _for_engine(
+        self, endpoint: TaskEndpoint, gateway: NetworkAttachment | None
+    ) -> TaskEndpoint:
+        request = replace(
+            endpoint.request,
+            outbound=endpoint.assigned is gateway,
+            interface=INGRESS_INTERFACE if endpoint.assigned is self._bypassed else "",
+        )
+        return replace(endpoint, request=request)
+
+    async def _settled(self, container_id: str) -> None:
+        try:
+            async with asyncio.timeout(SETTLE_SECONDS):
+                while any(each.waiting for each in self._networks.attachments(container_id)):  # noqa: ASYNC110  # usually they are ready
+                    await asyncio.sleep(POLL)
+        except TimeoutError as error:
+            raise DeadlineError(
+                f"the container's interfaces were not ready after {SETTLE_SECONDS:.0f} s; "
+                "the daemon's log has the reason"
+            ) from error
+
+    async def remove(self) -> None:
+        """Remove what :meth:`prepare` has created, unless other tasks need it."""
+        await asyncio.to_thread(self._host.namespaces.remove, self._key)
+        self._host.settings.plugins.task_removed()
+        await self._host.update_podman_networks()
