@@ -32,9 +32,9 @@ MAX_PIPELINED: Final = 32
 IDLE: Final = 10.0
 """Seconds after which a TCP connection without new queries is closed (RFC 7766: a few seconds)."""
 BACKLOG: Final = 64
-LABEL_SECONDS: Final = 0.1
+LABEL_SECONDS: Final = 1.0
 """Time of a container's engine to answer for a name of a single label. It knows its containers at once, but asks
-its own upstreams for all other names."""
+its own upstreams for all other names, and Docker 20.10 stays silent if they fail."""
 
 Reply = Callable[[bytes], object]
 

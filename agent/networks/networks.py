@@ -30,6 +30,7 @@ from agent.networks.ingress import Ingress, add_reply_routes
 from agent.networks.leases import Leases
 from agent.networks.network import LocalNetwork, overlay_network
 from agent.networks.operations import Operations
+from agent.networks.service_names import ServiceNames
 from agent.session.service import Session
 from swarm.errors import (
     ConflictError,
@@ -99,6 +100,7 @@ class Networks:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._allocations = Allocations(session)
         self.leases = Leases(self._allocations)
+        self._service_names = ServiceNames(session, dns.names)
         self.expected = ExpectedEndpoints()
         self.exchange = EndpointExchange(self._networks, vtep)
         self._ingress = Ingress(self._mesh, self.exchange, self._use, node)
@@ -114,7 +116,13 @@ class Networks:
             InvariantError: a bug was found.
         """
         async with asyncio.TaskGroup() as group:
-            for part in (self.balancer, self._ports, self._mesh, self._allocations):
+            for part in (
+                self.balancer,
+                self._ports,
+                self._mesh,
+                self._allocations,
+                self._service_names,
+            ):
                 group.create_task(part.run())
             self._operations.group = group
             try:
@@ -327,6 +335,7 @@ class Networks:
                 if request.publish and attachment.default_route:
                     attachment = await self._publish_ports(attachment, request.publish)
                 await self._update_dns(request.container_id)
+                await self._service_names.current()
             except Exception:
                 await self._disconnect(network, attachment)
                 raise
@@ -692,11 +701,14 @@ class Networks:
             mesh=self._mesh,
             cache=self._files.gossip_cache(network.id),
         )
+        if not network.spec.ingress:
+            self._service_names.add_network(network.id)
         return local
 
     async def _remove_network(self, network: LocalNetwork) -> None:
         del self._networks[network.id]
         self.exchange.leave(network.id)
+        self._service_names.remove_network(network.id)
         self._dns.names.remove_network(network.id)
         self.balancer.remove_network(network.id)
         self._files.delete_network(network.id)

@@ -36,6 +36,7 @@ from swarm import model
 from swarm.errors import (
     NotFoundError,
     SwarmError,
+    UnimplementedError,
 )
 from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
@@ -100,6 +101,9 @@ class FakeSession:
 
     async def active(self, *, urgent: bool = False) -> None:
         await self.up.wait()
+
+    def channel(self) -> None:
+        raise UnimplementedError("these managers have no other calls")
 
     def task(self, task_id: str) -> Task | None:
         return self.known.get(task_id)

@@ -1,0 +1,86 @@
+"""Tells nodes the names and virtual addresses of services, so that a name resolves while its service has no task."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Mapping
+
+from manager.rpc.access import Caller
+from manager.rpc.requests import StoreClient
+from swarm.api.overswarm.v1 import networks_pb2 as pb
+from swarm.errors import StaleError, UnavailableError
+from swarm.model import Network, Service
+
+
+class ServiceNames:
+    """Handler of ``overswarm.v1.ServiceNames``."""
+
+    def __init__(self, client: StoreClient) -> None:
+        self._client = client
+
+    async def WatchServiceNames(
+        self, request: pb.WatchServiceNamesRequest, caller: Caller
+    ) -> AsyncGenerator[pb.WatchServiceNamesResponse]:
+        await self._client.read()
+        watch, view = self._client.store.watch(), self._client.store.view
+        wanted = set(request.network_ids)
+        networks = {
+            assigned.network.id: assigned.network
+            for task in view.tasks.by_node(caller.node_id)
+            for assigned in task.networks
+            if assigned.network.id in wanted
+        }
+        yield pb.WatchServiceNamesResponse(
+            services=[
+                name
+                for network in networks.values()
+                for service in view.services.by_network(network)
+                if (name := service_name(service, network)).virtual_ips
+            ]
+        )
+        try:
+            async for commit in watch:
+                changed = [
+                    name
+                    for change in commit.changes
+                    if isinstance(change.item, Service)
+                    for name in _changed_names(change.old, change.new, networks)
+                ]
+                if changed:
+                    yield pb.WatchServiceNamesResponse(services=changed)
+        except StaleError as error:
+            raise UnavailableError("too many changes at once: watch again") from error
+
+
+def service_name(service: Service, network: Network) -> pb.ServiceName:
+    """Return what a service is called on a network."""
+    targets = {network.id, network.spec.annotations.name}
+    configs = service.spec.task.networks or service.spec.networks
+    virtual_ips = () if service.endpoint is None else service.endpoint.virtual_ips
+    return pb.ServiceName(
+        network_id=network.id,
+        service_id=service.id,
+        name=service.spec.annotations.name,
+        aliases=[
+            alias for config in configs if config.target in targets for alias in config.aliases
+        ],
+        virtual_ips=[
+            vip.addr.partition("/")[0]
+            for vip in virtual_ips
+            if vip.network_id == network.id and vip.addr
+        ],
+    )
+
+
+def _changed_names(
+    old: object, new: object, networks: Mapping[str, Network]
+) -> Iterable[pb.ServiceName]:
+    for network in networks.values():
+        before, after = (
+            service_name(service, network) if isinstance(service, Service) else pb.ServiceName()
+            for service in (old, new)
+        )
+        if after.virtual_ips:
+            if after != before:
+                yield after
+        elif before.virtual_ips:
+            yield pb.ServiceName(network_id=network.id, service_id=before.service_id)
