@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from agent.gossip.node import GossipNode
-from agent.gossip.rejects import GossipReject
 from agent.gossip.swim.wire import MemberState
 
 
@@ -175,11 +174,7 @@ def stats(node: GossipNode, traffic: Mapping[str, int], largest_frame: int) -> G
             "relayed": sum(map(len, relayed)),
             "early": len(db.deferred),
         },
-        # Scripts read not_attached unconditionally: it used to be counted on every node.
-        refused={
-            str(reason): node.rejects[reason]
-            for reason in (GossipReject.NOT_ATTACHED, *node.rejects)
-        },
+        refused={str(reason): count for reason, count in node.rejects.items()},
         health=swim.awareness.score,
         keys=node.keyring.fingerprints(),
         entries=db.state.tables.size,

@@ -43,7 +43,8 @@ def gossip(client: Client, form: str) -> None:
             "Keys": list(status.key_fingerprints),
             "Seeds": list(status.seeds),
             "HealthScore": status.health_score,
-            "Counters": dict(sorted(status.counters.items())),
+            # Scripts read this counter unconditionally: the first release counted it on every node.
+            "Counters": dict(sorted({"refused.not_attached": 0, **status.counters}.items())),
         }
         print_objects([result], form=form)
         return
@@ -59,8 +60,6 @@ def gossip(client: Client, form: str) -> None:
     queues: list[dict[str, Any]] = []
     counters: list[dict[str, Any]] = []
     for name, count in sorted(status.counters.items()):
-        if not count and name.startswith("refused."):
-            continue
         rows = queues if name.startswith(_QUEUE_PREFIX) else counters
         rows.append({"Name": name.removeprefix(_QUEUE_PREFIX), "Count": count})
     for table, headings in (

@@ -64,6 +64,9 @@ class Placement(TaskPlacement):
         )
 
 
+Placement.__name__ = TaskPlacement.__name__  # the codec finds a class's message by this name
+
+
 class Fault(StrEnum):
     """Compares equal to :class:`CertFault`, in which three of these are one."""
 
