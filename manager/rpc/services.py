@@ -25,6 +25,7 @@ from manager.rpc.reachability import Reachability
 from manager.rpc.requests import StoreClient
 from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService
+from manager.rpc.service_names import ServiceNames
 from swarm.api.docker.swarmkit import (
     ca_pb2,
     control_pb2,
@@ -83,6 +84,7 @@ def manager_services(
         (keys_pb2, "Keys", Keys(client, clock)),
         (networks_pb2, "Networks", Networks(client)),
         (networks_pb2, "AttachableNetworks", AttachableNetworks(client)),
+        (networks_pb2, "ServiceNames", ServiceNames(client)),
         (backup_pb2, "Backups", Backups(client)),
         (diagnostics_pb2, "Diagnostics", Diagnostics(client)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
