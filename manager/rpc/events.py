@@ -1,0 +1,95 @@
+"""Changes of nodes, services, networks, secrets and configs, as ``docker events`` reports them.
+
+Source: moby ``daemon/events.go``.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator, Iterator
+from typing import Final
+
+from manager.rpc.access import Caller
+from manager.rpc.requests import StoreClient
+from manager.store import Commit, StoreObject
+from swarm.api.overswarm.v1 import events_pb2 as pb
+from swarm.contract import PREDEFINED_LABEL
+from swarm.model import Config, Network, Node, Secret, Service
+from swarm.specs import container_of
+
+MAX_PAST: Final = 1000
+"""Past events in one response. They come from the store's history of commits, which has limits of its own."""
+
+
+class Events:
+    """Handler of ``overswarm.v1.Events``."""
+
+    def __init__(self, client: StoreClient) -> None:
+        self._store = client.store
+
+    async def WatchEvents(
+        self, request: pb.WatchEventsRequest, caller: Caller
+    ) -> AsyncGenerator[pb.WatchEventsResponse]:
+        watch = self._store.history() if request.HasField("since_ns") else self._store.watch()
+        past: deque[pb.ObjectEvent] = deque(maxlen=MAX_PAST)
+        while (commit := watch.next_nowait()) is not None:
+            if commit.time >= request.since_ns:
+                past.extend(events_of(commit))
+        yield pb.WatchEventsResponse(events=past)
+        async for commit in watch:
+            if events := list(events_of(commit)):
+                yield pb.WatchEventsResponse(events=events)
+
+
+def events_of(commit: Commit) -> Iterator[pb.ObjectEvent]:
+    """Yield the events of a commit."""
+    for change in commit.changes:
+        item = change.item
+        if not isinstance(item, Node | Service | Network | Secret | Config):
+            continue
+        old, new = _visible(change.old), _visible(change.new)
+        if old is None and new is None:
+            continue
+        attributes = {"name": item.spec.annotations.name}
+        if isinstance(item, Node) and item.description and not attributes["name"]:
+            attributes["name"] = item.description.hostname
+        if old is not None and new is not None:
+            before = _watched(old)
+            for key, value in _watched(new).items():
+                if before.get(key) != value:
+                    attributes[f"{key}.new"] = value
+                    if key in before:
+                        attributes[f"{key}.old"] = before[key]
+        yield pb.ObjectEvent(
+            type=type(item).__name__.lower(),
+            action="create" if old is None else "remove" if new is None else "update",
+            id=item.id,
+            attributes=attributes,
+            time_ns=commit.time,
+        )
+
+
+def _visible(item: StoreObject | None) -> StoreObject | None:
+    """Return an object unless clients do not see it: a network that only waits for its tasks to end, or a predefined one."""
+    if isinstance(item, Network) and (
+        item.pending_delete or PREDEFINED_LABEL in item.spec.annotations.labels
+    ):
+        return None
+    return item
+
+
+def _watched(item: StoreObject) -> dict[str, str]:
+    """Return the values whose changes an event reports."""
+    values = {}
+    if isinstance(item, Node):
+        values["availability"] = item.spec.availability.name.lower()
+        values["role"] = item.role.name.lower()
+        values["state"] = item.status.state.name.lower()
+    elif isinstance(item, Service):
+        if item.spec.task.container is not None:
+            values["image"] = container_of(item.spec.task).image
+        if item.spec.replicated is not None:
+            values["replicas"] = str(item.spec.replicated.replicas)
+        if item.update_status is not None:
+            values["updatestate"] = item.update_status.state.name.lower()
+    return values
