@@ -15,6 +15,7 @@ from manager.rpc.ca import CA, ClientCertificates, Keys, NodeCA
 from manager.rpc.control import Control
 from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.dispatcher import DispatcherService
+from manager.rpc.events import Events
 from manager.rpc.health import DockerHealth, with_standard_services
 from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
@@ -38,6 +39,7 @@ from swarm.api.docker.swarmkit import (
 from swarm.api.overswarm.v1 import (
     backup_pb2,
     diagnostics_pb2,
+    events_pb2,
     keys_pb2,
     log_pb2,
     migration_pb2,
@@ -90,6 +92,7 @@ def manager_services(
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
         (migration_pb2, "NodeMove", NodeMove(client)),
         (reachability_pb2, "Reachability", Reachability()),
+        (events_pb2, "Events", Events(client)),
         (raft_pb2, "Raft", raft),
     )
     services = [

@@ -71,6 +71,7 @@ class EntryResult:
     errors: tuple[SwarmError | None, ...]
     """For each transaction, why it was rejected, or None."""
     changes: tuple[Change, ...]
+    time: int = 0
 
 
 @dataclass(slots=True)
@@ -120,11 +121,13 @@ class StoreMachine:
             raise InvariantError(f"entry {index} arrives after entry {self.index}")
         self.index = index
         entry = _AppliedEntry(index)
+        transactions = decode_entry(data)
         errors = [
             self._apply_transaction(entry, number, transaction)
-            for number, transaction in enumerate(decode_entry(data), 1)
+            for number, transaction in enumerate(transactions, 1)
         ]
-        return EntryResult(errors=tuple(errors), changes=tuple(entry.changes))
+        time = max((transaction.time for transaction in transactions), default=0)
+        return EntryResult(errors=tuple(errors), changes=tuple(entry.changes), time=time)
 
     def _apply_transaction(
         self, entry: _AppliedEntry, number: int, transaction: StoreTransaction

@@ -107,6 +107,10 @@ class Store:
         position = history.end if since is None else history.position_after(since)
         return Watch(history, position)
 
+    def history(self) -> Watch:
+        """Return the stream of commits from the oldest one that is still kept."""
+        return Watch(self._history, self._history.start)
+
     async def transact(self, build: Callable[[Transaction], T], *, request_id: str = "") -> T:
         """Run ``build``, commit its changes, and return what it returned.
 
@@ -273,7 +277,7 @@ class Store:
         result = self._machine.apply(index, data)
         self._generation += 1
         if result.changes:
-            self._history.record(Commit(index=index, changes=result.changes))
+            self._history.record(Commit(index=index, changes=result.changes, time=result.time))
         return result.errors
 
     def snapshot(self) -> bytes:

@@ -45,6 +45,8 @@ class Commit:
 
     index: int
     changes: tuple[Change, ...]
+    time: int = 0
+    """The proposer's clock at its last transaction, in nanoseconds since the epoch."""
 
 
 class CommitHistory:
