@@ -40,6 +40,7 @@ from swarm.errors import InvariantError, SwarmError, UnimplementedError, WireErr
 from swarm.identity.authority import new_key_and_csr
 from swarm.model import (
     Cluster,
+    Driver,
     IPAMConfig,
     Meta,
     Network,
@@ -257,7 +258,8 @@ class _Conversion:
                     f"these options have no effect, and new networks cannot have them: {', '.join(ignored)}",
                     "remove them from the scripts and stack files that create this network",
                 )
-            spec = replace(spec, driver_config=replace(driver, options=kept))
+            # The driver of Docker's own ingress network has no name.
+            spec = replace(spec, driver_config=Driver(name=OVERLAY, options=kept))
         check_network_spec(canonical(spec))
 
     def _add_node(self, message: objects_pb2.Node) -> None:
