@@ -9,12 +9,12 @@ from pathlib import Path
 
 import fuzz
 import pytest
-from fuzz import corpus, docker_api, host, manager, node, rpc
+from fuzz import corpus, docker_api, docker_files, host, manager, node, rpc
 
 FINDINGS = Path(fuzz.__file__).with_name("findings")
 
 
-MODULES = (docker_api, host, manager, node, rpc)
+MODULES = (docker_api, docker_files, host, manager, node, rpc)
 TARGETS = [each for module in MODULES for each in module.TARGETS]
 
 

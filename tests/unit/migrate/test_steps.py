@@ -1,0 +1,94 @@
+"""What ``swarm migrate`` remembers, what it says comes next, and what an undo loses."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+
+from swarm.contract import AGENT_VERSION_LABEL
+from swarm.errors import HostError, PreconditionError
+from swarm.model import EngineDescription, Node, NodeDescription, NodeRole, NodeSpec
+from swarmctl.migrate.changes import lost_changes
+from swarmctl.migrate.forward import next_steps
+from swarmctl.migrate.journal import Journal, Record
+
+BEFORE = {
+    "service": {"s": ["web", "1"], "d": ["db", "1"]},
+    "network": {},
+    "secret": {"p": ["password", "1"]},
+    "config": {},
+    "node": {"n": ["w1", "1"]},
+    "tasks": {"s": ["t1", "t2"]},
+    "settings": "1",
+    "tokens": "1",
+    "unlock key": "1",
+    "root": "1",
+    "gossip keys": ["a", "b", "c"],
+}
+
+
+def node(name: str, *, ours: bool = False, role: NodeRole = NodeRole.WORKER) -> Node:
+    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "1"} if ours else {})
+    description = NodeDescription(hostname=name, engine=engine)
+    return Node(id=name, spec=NodeSpec(desired_role=role), description=description)
+
+
+def test_former_managers_come_first_in_the_next_steps():
+    record = Record(node_id="m1", manager=True, demoted=["m2", "m3", "m4", "m5"])
+    done = [node(name, ours=True, role=NodeRole.MANAGER) for name in ("m1", "m2")]
+    nodes = [*done, node("a1"), node("m3", ours=True), node("m4"), node("a2", ours=True)]
+    assert [step[:2] for step in next_steps(nodes, record)] == [
+        ("m1", "swarm node promote m3"),
+        ("m4", "swarm migrate"),
+        ("m1", "swarm node promote m4"),
+        ("a1", "swarm migrate"),
+    ]
+    assert next_steps(done, record) == []
+
+
+def test_each_lost_change_is_listed():
+    now = copy.deepcopy(BEFORE) | {"tokens": "2", "secret": {}}
+    now["service"]["s"][1] = "2"
+    now["node"]["x"] = ["w2", "1"]
+    now["tasks"]["s"].append("t3")
+    assert [line.partition(":")[0] for line in lost_changes(BEFORE, now)] == [
+        "service web was changed",
+        "secret password was removed",
+        "node w2 is new",
+        "service web has new tasks (1)",
+        "the join tokens were replaced",
+    ]
+
+
+@pytest.mark.parametrize(("keys", "count"), [("abc", 0), ("bcd", 0), ("cde", 1), ("xyz", 1)])
+def test_engines_can_follow_only_one_rotation_of_the_keys_back(keys, count):
+    assert len(lost_changes(BEFORE, BEFORE | {"gossip keys": list(keys)})) == count
+
+
+def test_moving_the_files_aside_can_be_repeated_and_reversed(tmp_path):
+    journal = Journal(tmp_path)
+    journal.swarm_dir.mkdir()
+    (journal.swarm_dir / "file").write_text("Docker's")
+    for _ in range(2):
+        journal.move_aside()
+        assert not list(journal.swarm_dir.iterdir())
+    (journal.swarm_dir / "other").touch()
+    with pytest.raises(HostError, match="not empty"):
+        journal.move_back()
+    (journal.swarm_dir / "other").unlink()
+    journal.move_back()
+    assert (journal.swarm_dir / "file").read_text() == "Docker's"
+
+
+def test_files_without_their_journal_are_never_overwritten_or_used(tmp_path):
+    journal = Journal(tmp_path)
+    assert journal.load() is None
+    journal.aside.mkdir()
+    with pytest.raises(HostError, match="is missing"):
+        journal.load()
+
+
+def test_only_one_migration_runs_on_a_host(tmp_path):
+    with Journal(tmp_path).locked(), pytest.raises(PreconditionError, match="already running"):
+        Journal(tmp_path).locked().__enter__()
