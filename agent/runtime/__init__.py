@@ -17,7 +17,8 @@ system with the host's programs, and the restrictions of a Docker container. ``c
         async for stream, data in session: ...
 
 ``bundle`` writes a container's files and configuration, ``confinement`` says what it may do, ``oci``
-calls ``conmon`` and ``crun``, ``session`` and ``logs`` carry input and output.
+calls ``conmon`` and ``crun``, ``session`` and ``logs`` carry input and output. ``shims`` adopts the containers
+of the first release.
 
 Exit codes are Docker's: 125 for a failure of the daemon, 126 if the command cannot be executed, 127 if
 it does not exist, and 128 + n if signal n ended it.

@@ -25,6 +25,7 @@ from agent.runtime.bundle import (
 )
 from agent.runtime.logs import LogEntry, LogReader
 from agent.runtime.session import AttachSession, CommandSession, ExecSession
+from agent.runtime.shims import ShimContainers, refuse_if_adopted
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State, validate
 from agent.runtime.user import find_user
 from swarm.errors import (
@@ -91,6 +92,7 @@ class Runtime:
         self._home = run_dir / "containers"
         self._namespaces = NetnsDirectory(run_dir / "container-netns")
         self._oci = oci.OciRuntime(run_dir / "crun")
+        self._shims = ShimContainers(run_dir, self._home, self._namespaces)
         self._containers: dict[str, _Container] = {}
         self._reserved: set[str] = set()
         self._group: asyncio.TaskGroup | None = None
@@ -100,6 +102,7 @@ class Runtime:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
+                group.create_task(self._shims.run())
                 for container in tuple(self._containers.values()):
                     self._start_watching(container)
                 await asyncio.get_running_loop().create_future()
@@ -109,6 +112,7 @@ class Runtime:
     async def recover(self) -> tuple[Container, ...]:
         """Find the containers of an earlier agent in their current state."""
         self._home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        await asyncio.to_thread(self._shims.adopt)
         for path in sorted(self._home.iterdir()):
             if path.name in self._containers:
                 continue
@@ -335,6 +339,7 @@ class Runtime:
             UnavailableError: its monitor cannot be reached.
         """
         container = self._find(reference)
+        refuse_if_adopted(container.path)
         identity = container.current.spec.id
         session = AttachSession(
             container.path,
@@ -382,6 +387,7 @@ class Runtime:
         current = self.get(reference)
         if current.state is not State.RUNNING:
             raise PreconditionError(f"container {current.spec.name} is not running")
+        refuse_if_adopted(container.path)
         if container.execs >= MAX_EXECS:
             raise PreconditionError(f"container {current.spec.name} runs too many commands")
         terminal = {"TERM": "xterm"} if tty else {}
