@@ -53,6 +53,7 @@ _TEMPORARY: Final = frozenset(
         grpc.StatusCode.UNKNOWN,
     }
 )
+_DENIED: Final = "permission denied"
 _FULL: Final = "database space exceeded"
 
 T = TypeVar("T")
@@ -115,12 +116,18 @@ class EtcdClient:
     async def check_version(self, within: float) -> None:
         """Raise PreconditionError if etcd has a version that can lose data."""
 
-        async def status(member: _Member, seconds: float) -> pb.StatusResponse:
+        async def ask(member: _Member, seconds: float) -> str | None:
             stub: Any = rpc_pb2_grpc.MaintenanceStub(member.channel)
-            response: pb.StatusResponse = await stub.Status(pb.StatusRequest(), timeout=seconds)
-            return response
+            try:
+                return str((await stub.Status(pb.StatusRequest(), timeout=seconds)).version)
+            except grpc.aio.AioRpcError as error:
+                # Some releases answer only the root role. All of them are newer than the unsafe ones.
+                if _DENIED in (error.details() or ""):
+                    return None
+                raise
 
-        refuse_unsafe((await self._call(status, within)).version)
+        if (version := await self._call(ask, within)) is not None:
+            refuse_unsafe(version)
 
     async def transact(self, request: pb.TxnRequest, within: float) -> pb.TxnResponse:
         """Carry out a transaction.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -16,7 +17,7 @@ from support.etcd_logs import Group
 
 from manager.etcd import EtcdAccess, check_etcd
 from manager.process.log_migration import prepare_log
-from swarm.errors import UnavailableError
+from swarm.errors import PreconditionError, UnavailableError
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -54,9 +55,8 @@ def certificates(name: str) -> tuple[str, str, str]:
     return certificate("ca", CA_KEY), certificate(name, key), private.decode()
 
 
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    directory = tmp_path_factory.mktemp("tls")
+@contextlib.contextmanager
+def etcd_with_tls(directory: Path) -> Iterator[Etcd]:
     for name, content in zip(("ca", "cert", "key"), certificates("etcd"), strict=True):
         (directory / name).write_text(content)
     with running_etcd(
@@ -65,6 +65,40 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
         scheme="https",
     ) as running:
         yield running
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
+    with etcd_with_tls(tmp_path_factory.mktemp("tls")) as running:
+        yield running
+
+
+async def test_a_role_for_the_prefix_is_enough(tmp_path: Path) -> None:
+    """Run this with an etcd from 3.6.0 to 3.6.11 on the PATH, too: those keep ``Status`` from such a role."""
+    with etcd_with_tls(tmp_path) as etcd:
+        files = [
+            f"--{flag}={tmp_path / name}"
+            for flag, name in (("cacert", "ca"), ("cert", "cert"), ("key", "key"))
+        ]
+        for command in (
+            "user add root --no-password",
+            "user add overswarm --no-password",
+            "role add swarm",
+            "role grant-permission swarm readwrite --prefix test/",
+            "user grant-role overswarm swarm",
+            "auth enable",
+        ):
+            etcd.ctl(*files, *command.split())
+        with pytest.raises(PreconditionError, match="permission denied"):
+            await check_etcd(EtcdAccess.create(etcd.url, certificates("somebody")))
+        group = Group(etcd, tmp_path / "managers", snapshot_entries=20)
+        group.access = EtcdAccess.create(etcd.url, certificates("overswarm"))
+        await check_etcd(group.access)
+        try:
+            await (await group.start(1)).log.propose(b"a")
+            assert (await group.start(2)).machine.applied == [b"a"]
+        finally:
+            await group.stop()
 
 
 async def test_managers_use_a_client_certificate(etcd: Etcd, tmp_path: Path) -> None:
