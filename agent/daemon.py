@@ -31,7 +31,7 @@ from agent.diagnostics.answers import Answers
 from agent.diagnostics.listener import QuestionListener
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
-from agent.engines.detect import DOCKER, SOCKETS
+from agent.engines.detect import DOCKER, PODMAN, SOCKETS
 from agent.gossip import LAN, LOCAL
 from agent.member.member import Member
 from agent.member.settings import MemberSettings
@@ -88,7 +88,8 @@ async def serve(
     """
     run_dir, state_dir = options.run_dir.absolute(), options.state_dir.absolute()
     redirect = Redirect(options.engine or DOCKER, run_dir / DOCKER_SOCKET)
-    engine = redirect.engine if options.replace_docker_socket else options.engine
+    replacing = options.replace_docker_socket and not _has_only_podman(options, redirect)
+    engine = redirect.engine if replacing else options.engine
     dns = DnsService(NameTable(), rng=random.SystemRandom())
     runtime = Runtime(run_dir, shared=tuple(map(str, options.share)))
     member = Member(
@@ -132,7 +133,7 @@ async def serve(
         stack.callback(lambda: docker.close(keep=not withdrawal.is_set()))
         stack.callback(lambda: redirect.undo() if withdrawal.is_set() else None)
         group = await stack.enter_async_context(asyncio.TaskGroup())
-        if options.replace_docker_socket:
+        if replacing:
             if not is_listening:
                 redirect.undo()
                 raise HostError(
@@ -155,6 +156,14 @@ async def serve(
         group.create_task(_withdraw(withdrawal, stop, runtime, containers, member))
         log.info("daemon.started", version=version(), pid=os.getpid(), hostname=options.hostname)
         Notifier.from_environment().ready()
+
+
+def _has_only_podman(options: config.Options, redirect: Redirect) -> bool:
+    """Return whether waiting for Docker's socket would hide the engine that this host does have."""
+    if options.engine or DOCKER.exists() or redirect.engine.exists() or not PODMAN.exists():
+        return False
+    log.warning("docker_socket.not_replaced", reason=f"this host has Podman, and no {DOCKER}")
+    return True
 
 
 async def _withdraw(
