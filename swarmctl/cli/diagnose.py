@@ -34,8 +34,8 @@ _FORMAT: Final = option("-f, --format, form", "Format output as 'json' or with a
 def trace(client: Client, source: str, target: str, port: int, form: str) -> int:
     """Follow the path from a container to another one, hop by hop, and say where it breaks.
 
-    All nodes along the path compare their actual state with the wanted one, and send packets to each other. Run this
-    on a manager; on a worker, only this node is asked.
+    All nodes along the path compare their actual state with the desired state, and send packets to each other. Run this
+    on a manager; a worker can test only its own end.
 
     The exit status is 1 if something on the path does not work.
     """
@@ -62,7 +62,7 @@ def trace(client: Client, source: str, target: str, port: int, form: str) -> int
 
 @click.command()
 @option(
-    "--outbound", "What containers must reach outside (default: a manager)", metavar="HOST:PORT"
+    "--outbound", "Address outside the overlay to test (default: a manager)", metavar="HOST:PORT"
 )
 @_FORMAT
 @pass_client
@@ -116,8 +116,8 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
 def doctor(host: str | None, bundle: Path | None, state_dir: Path, form: str) -> int:
     """Check this host and its cluster, and say how to repair what is wrong.
 
-    Run it on a manager to check all nodes. It also works while the daemon does not run, and on a host that is in no
-    cluster yet.
+    Run it on a manager to check all nodes. It also works while the daemon is down, and on a host that is not
+    part of a swarm yet.
 
     The exit status is 1 if something does not work. Warnings do not count.
     """

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import os
 import re
 import subprocess
 import tarfile
@@ -21,6 +22,7 @@ from google.protobuf.json_format import MessageToDict
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
+from swarm.contract import DAEMON_CONFIG, SWARM_CONFIG
 from swarm.errors import SwarmError
 from swarm.files import replace_file
 from swarm.linux.netns import in_netns
@@ -86,6 +88,9 @@ def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterato
             yield f"{name}.error", str(error)
     for name, command in HOST_COMMANDS.items():
         yield f"host/{name}.txt", _run(command)
+    with contextlib.suppress(OSError):
+        config = Path(os.environ.get(SWARM_CONFIG) or DAEMON_CONFIG)
+        yield "host/daemon.toml", config.read_text(errors="replace")
     yield "host/network.json", _network(None)
     yield "host/firewall.txt", _rules(Path("/proc/self/ns/net"))
     routers = run_dir / "netns"

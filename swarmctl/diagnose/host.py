@@ -109,7 +109,7 @@ def _check_clock() -> Check:
         return passed("clock", "the clock is synchronised")
     return warning(
         "clock",
-        "nothing synchronises the clock of this host; nodes refuse certificates if clocks differ by hours",
+        "this host's clock is not synchronised; nodes refuse certificates if clocks differ by hours",
         "apt-get install systemd-timesyncd",
     )
 
@@ -141,8 +141,7 @@ def _check_ports() -> Check:
     return failed(
         "ports",
         f"another program uses {', '.join(taken)}",
-        "'ss -lptnu' shows which one. If it is a Docker engine in swarm mode, use another host, "
-        "or let the engine join our swarm instead",
+        "'ss -lptnu' shows which one. If it is a Docker engine in swarm mode, see 'swarm migrate --help'",
     )
 
 
@@ -168,7 +167,7 @@ def _check_firewall() -> Iterator[Check]:
             "open TCP 2377 on managers, and TCP 7946, UDP 7946 and UDP 4789 on all nodes, for the other nodes",
         )
     else:
-        yield passed("firewall", "nothing closes the ports of the daemon")
+        yield passed("firewall", "no rule blocks the daemon's ports")
 
 
 def _ruleset() -> list[str]:

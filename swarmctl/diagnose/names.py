@@ -113,7 +113,7 @@ def _judge_end(name: str, text: str, found: Sequence[Located], names: Names) -> 
         return failed(
             name,
             f"container {text} on {node} has no network; its state is {state}",
-            f"its log on {node} may say why it has ended. Start it again, or connect it to a network",
+            f"its log on {node} may say why it exited. Start it again, or connect it to a network",
             "not-running",
         )
     containers = {
@@ -128,7 +128,7 @@ def _judge_end(name: str, text: str, found: Sequence[Located], names: Names) -> 
         return failed(
             name,
             f"{len(containers)} containers are called {text}: {owners}",
-            "clients reach any of them: rename one, or make them a service",
+            "clients may reach any of them: rename one, or make them a service",
             "duplicate-name",
         )
     return None
@@ -139,14 +139,14 @@ def _unknown_name(name: str, text: str, names: Names) -> Check:
         return failed(
             name,
             f"no task of service {text} is running",
-            f"see why with 'swarm service ps {text}'",
+            f"'swarm service ps {text}' shows why",
             "not-running",
         )
     if names.silent:
         nodes = "; ".join(f"{node}: {error}" for node, error in sorted(names.silent.items()))
         return failed(
             name,
-            f"no node that answers knows {text}, but not all do: {nodes}",
+            f"{text} was not found, but some nodes did not answer: {nodes}",
             "start the agent there with 'systemctl start swarm'; containers keep running meanwhile",
             "agent",
         )
@@ -160,7 +160,7 @@ def _unknown_name(name: str, text: str, names: Names) -> Check:
     return failed(
         name,
         f"there is no container, service or address {text}",
-        "'swarm endpoints' lists what this node's networks know, 'swarm ps -a' its containers",
+        "'swarm endpoints' lists the containers that this node knows, and 'swarm ps -a' those that it runs",
         "unknown-name",
     )
 

@@ -118,7 +118,7 @@ def _judge_node(
             yield failed(
                 part,
                 f"on {source.node}, {'; '.join(wrong)}",
-                "another program has changed it. The agent repairs that within 30 seconds; if it comes back, "
+                "another program has changed it. The agent repairs that at once; if it comes back, "
                 "find out what else configures the network of this host",
                 part,
             )
@@ -340,7 +340,7 @@ def _judge_virtual_address(path: Path, virtual: ConnectionFacts) -> Check:
     return failed(
         "service",
         f"{what} does not answer ({virtual.error})",
-        f"the agent of {path.source.node} restores its rules within a minute; if this persists, send a bug report",
+        f"the agent of {path.source.node} restores its rules at once; if this persists, send a bug report",
         "virtual-address",
     )
 
