@@ -1,0 +1,223 @@
+"""The package on hosts with systemd and Docker: reboots, power cuts, and restarts of other services.
+
+All tests share a manager and a worker. Each begins and ends with everything working, which ``assert_working`` defines.
+``OVERSWARM_PACKAGE`` names a package that is already built.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from support.labs import clean_lab
+from support.systemd_hosts import SystemdHost, boot, shut_down
+
+from swarmctl.lab import hosts
+from swarmctl.lab.image import IMAGE, busybox_image
+from swarmctl.lab.state import Host, LabState
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(1200)]
+
+DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
+DOCKER = "docker -H unix:///run/swarm/docker.sock"
+SERVER = f"--init {IMAGE} httpd -f -h /www"
+TASK = "$(docker ps -qf name=web)"
+RUNNING = "docker ps --format '{{.Names}}'"
+
+
+def script(name, *arguments):
+    ended = subprocess.run(
+        ["bash", DEPLOY / name, *arguments], capture_output=True, text=True, check=False
+    )
+    assert ended.returncode == 0, ended.stderr
+    return Path(ended.stdout.splitlines()[-1])
+
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory):
+    built = os.environ.get("OVERSWARM_PACKAGE")
+    return Path(built) if built else script("package.sh", tmp_path_factory.mktemp("package"))
+
+
+@pytest.fixture(scope="module")
+def pair(package, tmp_path_factory):
+    image = script("prepare-hosts.sh")
+
+    def install(host):
+        host.run(
+            "cat > overswarm.deb; dpkg --force-unsafe-io -i overswarm.deb", package.read_bytes()
+        )
+        host.run(f"docker import - {IMAGE}", busybox_image(f"page of {host.name}"))
+        host.run("systemctl enable nftables")
+
+    with clean_lab("boot") as lab, contextlib.ExitStack() as stack:
+        state = LabState(lab.name)
+        hosts.create_underlay(state)
+        both = []
+        for number, name in enumerate(("m1", "w1"), start=1):
+            entry = Host(name=name, role="bare", number=number)
+            both.append(SystemdHost(state, entry, image, tmp_path_factory.mktemp(name)))
+            stack.callback(both[-1].destroy)
+        boot(*both)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(install, both))
+        manager, worker = both
+        manager.run(f"swarm init --advertise-addr {manager.address}")
+        token = manager.run("swarm join-token -q worker")
+        worker.run(f"swarm join --token {token} {manager.address}:2377")
+        manager.run("swarm network create -d overlay --attachable blue")
+        manager.run(
+            f"{DOCKER} service create -d --no-resolve-image --name web --mode global --network blue"
+            f" -p 8080:80 --restart-delay 1s --mount type=bind,src=/var/run/docker.sock,dst=/docker.sock {SERVER}"
+        )
+        for host in both:
+            host.until("docker network inspect blue")
+            host.run(
+                f"docker run -d --restart always --name on-{host.name} --network blue {SERVER}"
+            )
+            host.run(f"docker run -d --restart always --name unrelated -p 8000:80 {SERVER}")
+        assert_working(manager, worker)
+        yield manager, worker
+
+
+@pytest.fixture
+def machines(pair):
+    """The manager and the worker, switched on even if an earlier test has failed."""
+    boot(*pair)
+    return pair
+
+
+def assert_working(manager, worker):
+    """Wait until containers, names, the service and published ports work on both hosts."""
+    for host, other in ((manager, worker), (worker, manager)):
+        fetch = f"docker exec on-{host.name} wget -q -O -"
+        host.until(f"timeout 5 {fetch} http://on-{other.name}", f"page of {other.name}")
+        host.until(f"timeout 5 {fetch} http://web", f"page of {other.name}")
+        host.until(f"curl -fsS -m 3 http://{other.address}:8080", f"page of {host.name}")
+        host.until(f"curl -fsS -m 3 http://{other.address}:8000", f"page of {other.name}")
+        host.until(f"echo {TASK} | wc -w", "1")
+    manager.until(f"{DOCKER} service ls", "2/2")
+    manager.until("swarm node ls | grep -c Ready", "2")
+
+
+def ask_socket(container, path):
+    """Return a command that sends a request to the ``/docker.sock`` that a container sees."""
+    pid = f"$(docker inspect -f '{{{{.State.Pid}}}}' {container})"
+    return f"curl -sS -m 60 --unix-socket /proc/{pid}/root/docker.sock http://docker{path}"
+
+
+def test_a_worker_boots_without_its_manager(machines):
+    manager, worker = machines
+    shut_down(manager, worker)
+    boot(worker)
+    assert "unrelated" in worker.run(RUNNING)
+    assert worker.run("systemctl is-active docker swarm").split() == ["active", "active"]
+    boot(manager)
+    assert_working(manager, worker)  # includes the container that could not start
+
+
+def test_all_hosts_reboot(machines):
+    nodes = machines[0].run("swarm node ls -q")
+    shut_down(*machines)
+    boot(*machines)
+    assert_working(*machines)
+    assert machines[0].run("swarm node ls -q") == nodes
+    for host in machines:
+        log = host.run("journalctl -b -1 -o cat -u docker -u swarm")
+        assert log.rindex("Stopped docker.service") < log.rindex("Stopping swarm.service")
+        assert "Unable to connect to plugin" not in log
+        assert "Force shutdown daemon" not in log
+
+
+def test_a_power_cut(machines):
+    manager, worker = machines
+    network = manager.run("swarm network create -d overlay last-write")
+    for host in machines:
+        host.cut_power()
+    boot(manager, worker)
+    assert_working(manager, worker)
+    manager.run(f"swarm network rm {network}")
+
+
+def test_docker_restarts(machines):
+    for host in machines:
+        host.run("systemctl restart docker")
+    assert_working(*machines)
+
+
+def test_nftables_restarts(machines):
+    """Debian's unit flushes the whole rule set. Docker does not repair its own rules, but we do."""
+    manager, worker = machines
+    tables = "nft list tables | grep overswarm | sort"
+    before = worker.run(tables)
+    containers = worker.run("docker ps -q")
+    worker.run("systemctl restart nftables")
+    worker.until(tables, before)
+    manager.until(f"curl -fsS -m 3 http://{worker.address}:8080", "page of m1")
+    worker.until("timeout 5 docker exec on-w1 wget -q -O - http://on-m1", "page of m1")
+    assert worker.run("docker ps -q") == containers
+    worker.run("systemctl restart docker")
+    assert_working(manager, worker)
+
+
+def test_a_mounted_socket_survives_a_crash_and_an_upgrade(machines):
+    manager, _ = machines
+    task = manager.run(f"echo {TASK}")
+    for step in (
+        "systemctl kill --kill-who=main -s KILL swarm",
+        "dpkg --force-unsafe-io -i overswarm.deb",
+    ):
+        manager.until(ask_socket(task, "/services"), '"web"')
+        before = manager.run("systemctl show -P MainPID swarm")
+        manager.run(step)
+        manager.until(
+            f"systemctl is-active swarm; [ $(systemctl show -P MainPID swarm) != {before} ]"
+        )
+    manager.until(ask_socket(task, "/services"), '"web"')
+    assert_working(*machines)
+
+
+def test_plain_docker_sees_the_swarm_until_that_is_undone(machines):
+    manager, worker = machines
+    assert "not a swarm manager" in manager.attempt("docker service ls").stdout
+    engine = manager.run("systemctl show -P MainPID docker")
+    manager.run("swarm docker-socket on")
+    manager.until("docker service ls", "web")
+    assert manager.run("systemctl show -P MainPID docker") == engine
+    manager.run(
+        f"docker run -d --restart always --name tool -v /var/run/docker.sock:/docker.sock {SERVER}"
+    )
+    assert '"web"' in manager.run(ask_socket("tool", "/services"))
+
+    shut_down(manager)
+    boot(manager)
+    manager.until(ask_socket("tool", "/services"), '"web"')
+    manager.run("systemctl restart docker.socket docker.service")
+    manager.until("docker service ls", "web")
+
+    manager.run("systemctl stop swarm.socket swarm.service")
+    assert "unrelated" in manager.run(RUNNING)
+    assert manager.run(f"docker run --rm {IMAGE} echo hello") == "hello"
+    manager.run("systemctl start swarm.socket swarm.service")
+
+    manager.run("docker rm -f tool; swarm docker-socket off")
+    assert "not a swarm manager" in manager.attempt("docker service ls").stdout
+    assert manager.run("ls /run/docker*.sock") == "/run/docker.sock"
+    assert_working(manager, worker)
+
+
+def test_docker_starts_although_the_daemon_cannot(machines):
+    manager, worker = machines
+    worker.run("mkdir -p /etc/swarm; echo 'loglevel = \"debug\"' > /etc/swarm/daemon.toml")
+    try:
+        shut_down(worker)
+        boot(worker)
+        assert "unrelated" in worker.run(RUNNING)
+        assert "daemon.toml, line 1: unknown key 'loglevel'" in worker.run("journalctl -b -u swarm")
+    finally:
+        worker.run("rm /etc/swarm/daemon.toml")
+    assert_working(manager, worker)
