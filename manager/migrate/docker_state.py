@@ -77,11 +77,15 @@ class DockerState:
             self.objects[table.name] = {_id_of(item): item for item in items}
 
     def replay_untrusted(self, wal: Wal, keys: Sequence[bytes]) -> None:
-        """Apply the committed entries of the log, or raise WireError."""
+        """Apply the entries of the log, or raise WireError.
+
+        Docker notes that an entry is committed only with its next write, so the last change usually follows the known
+        commit index. Such entries are applied: a sole manager has committed them, and the files of any other are only
+        checked, never restored. But nothing that may be uncommitted makes a manager count as the sole one.
+        """
         self.torn, self.cut_short = wal.torn, wal.cut_short
         for entry in wal.entries:
-            # An only manager has committed whatever it has written, but notes that only with its next write.
-            if entry.index > wal.commit and len(self.members) > 1:
+            if entry.index > wal.commit and entry.type == _MEMBER_CHANGE and len(self.members) > 1:
                 break
             try:
                 self._apply(entry.type, unseal_untrusted(entry.data, keys))

@@ -40,7 +40,7 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
     """Return the report."""
     cluster = view.clusters.only()
     addresses = {member.node_id: member.addr for member in state.members.values()}
-    running = [task for task in view.tasks.all() if task.status.state is TaskState.RUNNING]
+    tasks = [task for task in view.tasks.all() if task.service_id]
     return {
         "ClusterID": cluster.id,
         "NodeID": state.node_id,
@@ -50,7 +50,7 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
             "Nodes": len(state.objects["node"]),
             "Networks": len(state.objects["network"]),
             "Services": len(state.objects["service"]),
-            "RunningTasks": len(running),
+            "RunningTasks": sum(task.status.state is TaskState.RUNNING for task in tasks),
             "Secrets": len(state.objects["secret"]),
             "Configs": len(state.objects["config"]),
         },

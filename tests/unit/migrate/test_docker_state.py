@@ -93,12 +93,15 @@ def test_a_new_leader_overwrites_entries_that_were_not_committed(tmp_path, log):
     assert secrets(read_docker_state(write(tmp_path, log))).keys() == {"a", "b"}
 
 
-@pytest.mark.parametrize(("managers", "expected"), [(1, "ab"), (3, "a")])
-def test_only_a_sole_manager_commits_what_it_has_written(tmp_path, log, managers, expected):
-    for raft_id in range(2, managers + 1):
-        log.member(raft_id, f"m{raft_id}")
+def test_the_last_change_counts_before_docker_has_noted_its_commit(tmp_path, log):
     log.add(secret("b"), commit=False)
-    assert secrets(read_docker_state(write(tmp_path, log))).keys() == set(expected)
+    assert secrets(read_docker_state(write(tmp_path, log))).keys() == {"a", "b"}
+
+
+def test_an_uncommitted_demotion_does_not_leave_a_sole_manager(tmp_path, log):
+    log.member(2, "m2")
+    log.entry(raft_pb2.MemberChange(type=1, raft_id=2).SerializeToString(), kind=1, commit=False)
+    assert read_docker_state(write(tmp_path, log)).members.keys() == {1, 2}
 
 
 def test_demoted_managers_leave_the_group(tmp_path, log):
