@@ -1,0 +1,208 @@
+"""What earlier releases stored and started opens whole, and programs written for them run unchanged."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+from support.cluster import Cluster
+from support.labs import clean_lab
+from support.releases import FIRST, LAST, Release, source_of, upgrade
+
+from swarmctl.lab.processes import processes_of, wait_until
+
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(400)]
+
+SERVER = (
+    "--",
+    "sh",
+    "-c",
+    "echo out; echo err >&2; exec /usr/bin/python3 -m http.server -d /etc 8000",
+)
+
+
+@pytest.fixture(scope="module")
+def first(tmp_path_factory):
+    return Release.extract(FIRST, tmp_path_factory.mktemp("release") / FIRST)
+
+
+def stored(swarm) -> dict:
+    """Return what the managers store, as far as every release shows it."""
+    (service,) = json.loads(swarm("service", "inspect", "web"))
+    (node,) = json.loads(swarm("node", "inspect", "w1"))
+    networks = json.loads(swarm("network", "inspect", "ingress", "blue"))
+    return {
+        "service": [
+            service["ID"],
+            service["Spec"]["Labels"],
+            service["Spec"]["Mode"],
+            service["Endpoint"]["VirtualIPs"],
+        ],
+        "ports": [port["PublishedPort"] for port in service["Endpoint"]["Ports"]],
+        "tasks": running(swarm, "web"),
+        "node": [node["ID"], node["Spec"]["Labels"]],
+        "networks": [
+            [each[key] for key in ("Id", "Labels", "Options", "EnableIPv6")]
+            + each["IPAM"]["Config"]
+            for each in networks
+        ],
+        "tokens": [swarm("join-token", "-q", role) for role in ("worker", "manager")],
+        "root": swarm("ca"),
+    }
+
+
+def running(swarm, service: str) -> list[str]:
+    lines = swarm("service", "ps", "--format", "{{.ID}} {{.CurrentState}}", service).splitlines()
+    return sorted(line.split()[0] for line in lines if line.split()[1] == "Running")
+
+
+def await_running(swarm, service: str, count: int) -> None:
+    wait_until(
+        lambda: len(running(swarm, service)) == count,
+        seconds=60,
+        what=lambda: swarm("service", "ps", "--no-trunc", service),
+    )
+
+
+@contextmanager
+def background(lab, *command: str):
+    argv, environment = lab.argv("m1", command)
+    with subprocess.Popen(argv, env=environment) as process:
+        try:
+            yield
+            assert process.poll() is None
+        finally:
+            process.terminate()
+
+
+def example(release: Release, lab, service: str) -> tuple[str, ...]:
+    """Return the arguments for Python that run a release's example scheduler."""
+    socket = lab.state.socket("m1").removeprefix("unix://")
+    return (
+        str(release.source / "deploy/examples/spread.py"),
+        "--socket",
+        socket,
+        "--service",
+        service,
+        "--replicas",
+        "2",
+    )
+
+
+def populate(release: Release, lab) -> dict:
+    """Create a cluster with a release; return what it has stored."""
+    old = partial(release.swarm, lab, "m1")
+    lab.form(["m1", "w1"])
+    assert source_of(lab, "m1") == source_of(lab, "w1") == release.source
+    old("network", "create", "--attachable", "--ipv6", "--label", "a=b", "blue")
+    old("node", "update", "--label-add", "zone=a", "w1")
+    old(
+        "service",
+        "create",
+        "--name",
+        "web",
+        "--replicas",
+        "2",
+        "--network",
+        "blue",
+        "-p",
+        "8000",
+        "-l",
+        "x=y",
+        *SERVER,
+    )
+    release.swarm(
+        lab, "w1", "run", "-d", "--name", "box", "--network", "blue", "-p", "9000:8000", *SERVER
+    )
+    if release.commit == FIRST:  # it has no built-in scheduler
+        with background(lab, *release.python, *example(release, lab, "web")):
+            await_running(old, "web", 2)
+    await_running(old, "web", 2)
+    return stored(old)
+
+
+def test_the_first_releases_state_containers_and_schedulers(first):
+    with clean_lab("rel1") as lab:
+        with first.daemons():
+            lab.build(["m1", "w1"])
+            before = populate(first, lab)
+        first.swarm(lab, "w1", "run", "-d", "--name", "done", "--", "sh", "-c", "exit 3")
+        cluster = Cluster(lab)
+        manager, worker = partial(cluster.swarm, "m1"), partial(cluster.swarm, "w1")
+        for host in ("m1", "w1", "w1"):  # adopted containers survive the next restart, too
+            upgrade(lab, host)
+        lab.await_ready("m1", 2)
+
+        assert cluster.eventually_fetches("m1", "blue", "http://box:8000/hostname")
+        assert stored(manager) == before
+        assert worker("ps", "-a", "-f", "name=done", "--format", "{{.Status}}").startswith(
+            "Exited (3)"
+        )
+        logs = cluster.attempt("w1", "logs", "box")
+        assert logs.stdout.startswith("out\n")
+        assert logs.stderr.startswith("err\n")
+        assert "earlier release" in cluster.refused("w1", "exec", "box", "true", status=125)
+
+        worker("rm", "-f", "box", "done")
+        worker("run", "-d", "--name", "box", "--network", "blue", "-p", "9000:8000", *SERVER)
+        manager("service", "rm", "web")
+        wait_until(lambda: not shims(lab), seconds=60, what=lambda: f"shims remain: {shims(lab)}")
+
+        # The old example against the current library, and the old command.
+        for name, scheduler in (
+            ("own", (sys.executable, *example(first, lab, "own"))),
+            ("kept", ("swarm", "scheduler", "run", "--service", "kept")),
+        ):
+            manager(
+                "service",
+                "create",
+                "--name",
+                name,
+                "--replicas",
+                "2",
+                "-l",
+                "overswarm.scheduler=external",
+                "sleep",
+                "600",
+            )
+            with background(lab, *scheduler):
+                await_running(manager, name, 2)
+
+
+def shims(lab) -> list[int]:
+    def is_shim(pid: int) -> bool:
+        try:
+            return b"agent.workload.shim" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        except OSError:
+            return False
+
+    return [pid for host in ("m1", "w1") for pid in processes_of(lab.state, host) if is_shim(pid)]
+
+
+def test_the_last_releases_state_and_backup(tmp_path):
+    last = Release.extract(LAST, tmp_path / LAST)
+    (tmp_path / "passphrase").write_text("correct horse battery\n")
+    backup = (str(tmp_path / "backup"), "--passphrase-file", str(tmp_path / "passphrase"))
+    with clean_lab("rel2") as lab:
+        with last.daemons():
+            lab.build(["m1", "w1", "new"])
+            before = populate(last, lab)
+        last.swarm(lab, "m1", "backup", *backup)
+        cluster = Cluster(lab)
+        for host in ("m1", "w1", "new"):
+            upgrade(lab, host)
+        lab.await_ready("m1", 2)
+        assert cluster.eventually_fetches("m1", "blue", "http://box:8000/hostname")
+        assert stored(partial(cluster.swarm, "m1")) == before
+
+        lab.kill("m1")
+        cluster.swarm("new", "restore", *backup)
+        restored = stored(partial(cluster.swarm, "new"))
+        assert restored | {"tasks": []} == before | {
+            "tasks": []
+        }  # that of the lost manager is replaced

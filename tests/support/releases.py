@@ -1,0 +1,97 @@
+"""Earlier releases, taken from the git history, and lab daemons that run them."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from swarmctl.lab import processes
+from swarmctl.lab.cluster import Lab
+
+PROJECT = Path(__file__).resolve().parents[2]
+FIRST, LAST = "f8a804e", "b3cab31"
+"""Commits of releases. Both are 0.1.0."""
+
+_UNKNOWN_OPTIONS = {FIRST: ("--engine", "--api-addr", "--share"), LAST: ()}
+"""What the lab passes to daemons, and a release does not know."""
+
+
+@dataclass(frozen=True)
+class Release:
+    commit: str
+    source: Path
+
+    @classmethod
+    def extract(cls, commit: str, directory: Path) -> Release:
+        """Write the source of a release, with its generated code, to a new directory."""
+        archive = subprocess.run(
+            ["git", "archive", commit], cwd=PROJECT, capture_output=True, check=False
+        )
+        if archive.returncode:
+            pytest.skip(
+                f"needs commit {commit}, which this checkout lacks: clone the whole history"
+            )
+        directory.mkdir()
+        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+        subprocess.run([sys.executable, "deploy/build_stubs.py"], cwd=directory, check=True)
+        return cls(commit, directory)
+
+    @property
+    def python(self) -> tuple[str, ...]:
+        """The command for a Python that imports this release, as its child processes do."""
+        return "env", "-C", str(self.source), f"PYTHONPATH={self.source}", sys.executable
+
+    def swarm(self, lab: Lab, host: str, *words: str) -> str:
+        """Run this release's ``swarm`` command, which must succeed."""
+        result = lab.run(
+            host, *self.python, "-c", "from swarm.cli.main import main; main()", *words
+        )
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    @contextmanager
+    def daemons(self) -> Iterator[None]:
+        """Make the daemons that labs start in this block run this release."""
+        current, unknown = processes.command, _UNKNOWN_OPTIONS[self.commit]
+
+        def command(lab, host: str, argv: Sequence[str]) -> list[str]:
+            if "agent" in argv:
+                known = [
+                    word
+                    for before, word in pairwise(argv)
+                    if word not in unknown and before not in unknown
+                ]
+                argv = [*self.python, *known]
+            return current(lab, host, argv)
+
+        with patch.object(processes, "command", command):
+            yield
+
+
+def source_of(lab: Lab, host: str) -> Path:
+    """Return the directory from which the daemon of a host has its code."""
+    (pid,) = processes.find_module(lab.state, host, "agent")
+    variables = Path(f"/proc/{pid}/environ").read_text().split("\0")
+    found = [each.partition("=")[2] for each in variables if each.startswith("PYTHONPATH=")]
+    return Path(found[0]) if found else PROJECT
+
+
+def upgrade(lab: Lab, host: str) -> None:
+    """Do what the package does: stop the old daemon, and start the new one."""
+    stopped = lab.kill(host, number=signal.SIGTERM)
+    processes.wait_until(
+        lambda: not any(map(processes.start_time, stopped)),
+        seconds=30,
+        what=f"the daemon of {host} does not end",
+    )
+    lab.start(host)
+    assert source_of(lab, host) == PROJECT
