@@ -108,6 +108,7 @@ class LogOpener:
             addr=config.advertise_addr,
             connect=partial(open_stream, self._dialer, asyncio.get_running_loop()),
             addresses=addresses or {},
+            seeds=config.join_addrs,
         )
         create_node = partial(
             RaftNode,

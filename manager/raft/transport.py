@@ -2,6 +2,9 @@
 
 Nothing here waits for a slow peer. Each peer has a limited queue and its own task. Messages that do
 not fit or cannot be delivered are dropped and reported; Raft repeats what it needs.
+
+The first message of each stream says where its sender is. That address is used until the membership has a new one for
+the sender, because committing that change may need the sender's vote.
 """
 
 from __future__ import annotations
@@ -38,6 +41,9 @@ WRITE_SECONDS = 5.0
 
 STABLE_SECONDS = 1.0
 """A stream that lasted this long did not fail; after it ends, a new one is opened without delay."""
+
+SEED_SECONDS = 2.0
+"""Time between two attempts to find members at the seeds."""
 
 RETRY_SECONDS = (0.1, 0.5)
 """First and longest delay before a peer is called again. The delay doubles in between, and ends when
@@ -100,6 +106,7 @@ class RaftTransport:
         addr: str,
         connect: Connect,
         addresses: Mapping[int, str] | None = None,
+        seeds: Sequence[str] = (),
     ) -> None:
         """Create a transport; ``run`` starts it.
 
@@ -109,6 +116,7 @@ class RaftTransport:
             connect: opens streams.
             addresses: other managers' addresses, for a new member that does not have the membership
                 yet.
+            seeds: where members may be that do not answer at their known addresses.
         """
         self._raft_id = raft_id
         self._addr = addr
@@ -116,6 +124,10 @@ class RaftTransport:
         self._addresses: dict[int, str] = dict(addresses or {})
         """Of managers outside the membership: new and removed ones."""
         self._members: Mapping[int, LogMember] = {}
+        self._moved: dict[int, str] = {}
+        """Addresses at which members say they are, if the membership has other ones."""
+        self._seeds = seeds
+        self._undelivered: RaftMessage | None = None
         self._peers: dict[int, RaftPeer] = {}
         self._incoming: dict[int, object] = {}
         """The stream on which each member last sent a message."""
@@ -144,7 +156,7 @@ class RaftTransport:
                 self._deliver = deliver
                 for peer in self._peers.values():
                     peer.task = tasks.create_task(self._send_to(peer))
-                await asyncio.Event().wait()
+                await (self._contact_seeds() if self._seeds else asyncio.Event().wait())
         finally:
             self._tasks = self._deliver = None
             self._disconnected = _ignore
@@ -160,8 +172,15 @@ class RaftTransport:
 
     def update_members(self, members: Mapping[int, LogMember]) -> None:
         """Connect to new members, disconnect from removed ones, and follow changed addresses."""
+        self._moved = {
+            i: addr
+            for i, addr in self._moved.items()
+            if i in members and members[i].addr == self._members[i].addr != addr
+        }
         self._members = members
-        addresses = {i: m.addr for i, m in members.items() if i != self._raft_id}
+        addresses = {
+            i: self._moved.get(i, m.addr) for i, m in members.items() if i != self._raft_id
+        }
         for raft_id, peer in list(self._peers.items()):
             if members and addresses.get(raft_id) != peer.addr:
                 del self._peers[raft_id]
@@ -196,11 +215,11 @@ class RaftTransport:
         clock = asyncio.get_running_loop().time
         backoff, reason = Backoff(*RETRY_SECONDS), ""
         while True:
-            await peer.first()
+            first = await peer.first()
             opened = clock()
             written = False
             try:
-                async with self._open_stream(peer) as write:
+                async with self._open_stream(peer.addr) as write:
                     opened = clock()
                     while True:
                         await write(await peer.first())
@@ -216,6 +235,7 @@ class RaftTransport:
             if written:
                 backoff.reset()
             self._unreachable(peer.raft_id)
+            self._undelivered = first if self._seeds else None
             peer.heard.clear()
             await asyncio.sleep(RETRY_SECONDS[0])
             with contextlib.suppress(TimeoutError):
@@ -223,14 +243,27 @@ class RaftTransport:
                     await peer.heard.wait()
             peer.clear()  # Raft has newer messages by now.
 
+    async def _contact_seeds(self) -> None:
+        """Send a message that could not be delivered to the seeds; any member there learns where this one is."""
+        while True:
+            await asyncio.sleep(SEED_SECONDS)
+            message, self._undelivered = self._undelivered, None
+            known = {self._addr, *(peer.addr for peer in self._peers.values())}
+            for addr in self._seeds:
+                if message is not None and addr not in known:
+                    with contextlib.suppress(SwarmError, OSError):
+                        async with self._open_stream(addr) as write:
+                            await write(message)
+                            await asyncio.sleep(STABLE_SECONDS)  # closing drops unsent data
+
     @contextlib.asynccontextmanager
     async def _open_stream(
-        self, peer: RaftPeer
+        self, addr: str
     ) -> AsyncIterator[Callable[[RaftMessage], Awaitable[None]]]:
         """Open a stream to a peer, and return how to write to it."""
         async with contextlib.AsyncExitStack() as stack:
             async with asyncio.timeout(WRITE_SECONDS):
-                send = await stack.enter_async_context(self._connect(peer.addr))
+                send = await stack.enter_async_context(self._connect(addr))
             reply_to = self._addr
 
             async def write(message: RaftMessage) -> None:
@@ -281,7 +314,15 @@ class RaftTransport:
             return False
         if wire.reply_to and member is None:
             self._remember_address(message.sender, wire.reply_to)
-        if (peer := self._peers.get(message.sender)) is not None:
+        elif (
+            wire.reply_to
+            and (peer := self._peers.get(message.sender))
+            and peer.addr != wire.reply_to
+        ):
+            log.info("peer.moved", peer=f"{peer.raft_id:x}", addr=wire.reply_to)
+            self._moved[message.sender] = wire.reply_to
+            self.update_members(self._members)
+        if message.to == self._raft_id and (peer := self._peers.get(message.sender)) is not None:
             peer.heard.set()
             self._incoming[message.sender] = stream
         self._deliver(message)

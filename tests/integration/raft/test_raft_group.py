@@ -315,6 +315,44 @@ async def test_a_member_is_disconnected_when_its_last_stream_ends() -> None:
     await asyncio.wait([running])
 
 
+@pytest.mark.parametrize("both", [False, True])
+async def test_members_find_each_other_before_their_new_addresses_are_committed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, both: bool
+) -> None:
+    """If both have moved, one of them needs a seed."""
+    monkeypatch.setattr(transport_module, "SEED_SECONDS", 0.01)
+    one, two, gone = (f"unix:{tmp_path}/{name}" for name in ("one", "two", "gone"))
+    members = {
+        1: LogMember(raft_id=1, node_id="n1", addr=gone),
+        2: LogMember(raft_id=2, node_id="n2", addr=gone if both else two),
+    }
+    first = RaftTransport(raft_id=1, addr=one, connect=_dial, seeds=[two] if both else [])
+    second = RaftTransport(raft_id=2, addr=two, connect=_dial)
+    heard, ignore = asyncio.Queue[RaftMessage](), _Reports().ignore
+
+    def heartbeat(sender: int, to: int) -> list[RaftMessage]:
+        return [
+            RaftMessage(
+                cluster="c1", sender=sender, to=to, term=1, incarnation=1, body=Heartbeat(commit=0)
+            )
+        ]
+
+    async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+        closers = [await _listen(first, one), await _listen(second, two)]
+        for each in (first, second):
+            each.update_members(members)
+        running = [
+            tasks.create_task(first.run(heard.put_nowait, ignore, ignore)),
+            tasks.create_task(second.run(lambda _: second.send(heartbeat(2, 1)), ignore, ignore)),
+        ]
+        first.send(heartbeat(1, 2))
+        assert (await heard.get()).sender == 2
+        for task in running:
+            task.cancel()
+        for close in closers:
+            await close()
+
+
 async def test_the_first_message_after_a_restart_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
