@@ -91,11 +91,15 @@ def assign_ingress_address(tx: Transaction, node_id: str) -> None:
 
 
 def register_node(
-    tx: Transaction, node_id: str, description: NodeDescription, address: str
+    tx: Transaction, node_id: str, description: NodeDescription, address: str, problem: str = ""
 ) -> None:
-    """Mark a node that opened a session as ready. If it returns as it was, nothing is written."""
+    """Mark a node that opened a session as ready. If it returns as it was, nothing is written.
+
+    A node that reports a problem is marked as disconnected: it keeps its tasks, and gets no new ones.
+    """
     node = tx.nodes.require(node_id)
-    status = NodeStatus(state=NodeState.READY, addr=address)
+    state = NodeState.DISCONNECTED if problem else NodeState.READY
+    status = NodeStatus(state=state, message=problem, addr=address)
     if node.status != status or node.description != description:
         tx.update(replace(node, description=description, status=status))
     assign_ingress_address(tx, node_id)
@@ -142,7 +146,7 @@ def remove_node(
             f"node {node_id} is a cluster manager and is a member of the raft cluster. "
             "It must be demoted to worker before removal"
         )
-    if node.status.state is NodeState.READY and not force:
+    if node.status.state in {NodeState.READY, NodeState.DISCONNECTED} and not force:
         raise PreconditionError(f"node {node_id} is not down and can't be removed")
     cluster = refuse_certificate(tx.clusters.only(), node, tx.now)
     tx.update(replace(cluster, exposed_key_clock=cluster.encryption_key_lamport_clock))

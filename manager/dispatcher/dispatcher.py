@@ -189,9 +189,17 @@ class Dispatcher:
     # Calls of the nodes
 
     async def session(
-        self, node_id: str, session_id: str, description: NodeDescription, address: str
+        self,
+        node_id: str,
+        session_id: str,
+        description: NodeDescription,
+        address: str,
+        problem: str = "",
     ) -> AsyncGenerator[SessionMessage]:
-        """Open or continue a node's session; yield a message whenever something in it changes."""
+        """Open or continue a node's session; yield a message whenever something in it changes.
+
+        ``problem`` says why the node cannot run tasks, if it cannot.
+        """
         self._check_running()
         self._store.view.nodes.require(node_id)
         check_version("this node", description)
@@ -200,7 +208,7 @@ class Dispatcher:
         manager = self._managers().get(node_id)
         if manager is not None:  # its agent may connect over loopback or the local socket
             address = split_target(manager.addr)[0]
-        streams = await self._open_session(node_id, session_id, description, address)
+        streams = await self._open_session(node_id, session_id, description, address, problem)
         try:
             sent: SessionMessage | None = None
             while True:
@@ -208,6 +216,10 @@ class Dispatcher:
                 if streams.lost_leadership and sent is not None:
                     yield self._session_message(streams)  # tells the node where the managers are
                 streams.check_open()
+                if manager and self._managers().get(node_id, manager).addr != manager.addr:
+                    raise StaleError(
+                        "the manager has a new address"
+                    )  # which the next session stores
                 message = self._session_message(streams)
                 wake_at = None
                 if sent is None or message.relevant() != sent.relevant():
@@ -227,16 +239,21 @@ class Dispatcher:
             log.info("session.closed", node=node_id)
 
     async def _open_session(
-        self, node_id: str, session_id: str, description: NodeDescription, address: str
+        self,
+        node_id: str,
+        session_id: str,
+        description: NodeDescription,
+        address: str,
+        problem: str,
     ) -> _Streams:
-        """Wait for this node's turn, then open its streams and store that it is ready."""
+        """Wait until this node is admitted, then open its streams and store that it is ready."""
         async with self._admission.place():
             self._check_running()
             streams = self._open_streams(node_id, session_id, description)
             streams.keys = streams.older_keys = self._engine_keys.get(node_id, ())
             try:
                 await self._store.transact(
-                    lambda tx: register_node(tx, node_id, description, address)
+                    lambda tx: register_node(tx, node_id, description, address, problem)
                 )
             except BaseException:
                 self._end_session(streams)

@@ -22,6 +22,9 @@ from swarm.model import NodeDescription, Secret, TaskStatus
 MAX_DESCRIPTION: Final = 256 * 1024
 """Largest node description in bytes; an engine's has about 3 KiB."""
 
+MAX_PROBLEM: Final = 1024
+"""Longest text with which a node says why it cannot run tasks; the rest is cut off."""
+
 MAX_STATUSES: Final = 4096
 """Task statuses per call; engines send one."""
 
@@ -48,7 +51,7 @@ class DispatcherService:
             )
         node = codec.decode(NodeDescription, description)
         messages = self._dispatcher.session(
-            caller.node_id, request.session_id, node, caller.address
+            caller.node_id, request.session_id, node, caller.address, _printable(request.problem)
         )
         async with aclosing(messages):
             async for message in messages:
@@ -96,6 +99,11 @@ class DispatcherService:
         if request.updates:
             raise UnimplementedError("cluster volumes are not supported")
         return pb.UpdateVolumeStatusResponse()
+
+
+def _printable(problem: str) -> str:
+    """Return a node's problem as one line for the terminals of users."""
+    return "".join(each if each.isprintable() else " " for each in problem[:MAX_PROBLEM])
 
 
 def _status_untrusted(message: types_pb2.TaskStatus) -> TaskStatus:
