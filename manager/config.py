@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from swarm.contract import MANAGER_CONFIG
 from swarm.errors import HostError, InvalidArgumentError
+from swarm.ip import IPNetwork
 from swarm.net.sockets import split_target
 
 MAX_FILE: Final = 64 * 1024
@@ -59,7 +60,7 @@ class ManagerConfig:
     advertise_addr: str = ""
     """``ip:port`` at which other nodes reach this manager."""
     join_addrs: tuple[str, ...] = ()
-    """``host:port`` of managers through which to join."""
+    """``host:port`` of other managers: to join through, and to try if members have new addresses."""
     log: str = ""
     """``etcd://HOST:PORT,.../PREFIX`` for a new log in etcd; empty for embedded Raft."""
     log_cert: str = ""
@@ -71,8 +72,10 @@ class ManagerConfig:
 
     default_address_pools: tuple[str, ...] = ()
     """Where subnets are allocated from (CIDR); by default 10.0.0.0/8."""
+    host_routes: str = ""
+    """The subnets that this host reaches, which the first ingress network avoids; see :mod:`swarm.routes`."""
     subnet_size: int = 24
-    """Prefix length of allocated subnets."""
+    """Prefix length of allocated IPv4 subnets."""
     data_path_port: int = 4789
     """UDP port of VXLAN."""
     cert_expiry_ns: int = 2160 * HOUR
@@ -123,17 +126,18 @@ class ManagerConfig:
     def _check_pools(self) -> None:
         if len(self.default_address_pools) > MAX_POOLS:
             raise InvalidArgumentError(f"there are more than {MAX_POOLS} default address pools")
-        networks: list[ipaddress.IPv4Network] = []
+        networks: list[IPNetwork] = []
         for pool in self.default_address_pools:
             try:
-                network = ipaddress.IPv4Network(pool)
+                network = ipaddress.ip_network(pool)
             except ValueError as error:
                 raise InvalidArgumentError(
-                    f"the default address pool {pool!r} is not an IPv4 subnet: {error}"
+                    f"the default address pool {pool!r} is not a subnet: {error}"
                 ) from error
-            if network.prefixlen > self.subnet_size:
+            size = self.subnet_size if network.version == 4 else 64
+            if network.prefixlen > size:
                 raise InvalidArgumentError(
-                    f"the default address pool {pool} is smaller than a /{self.subnet_size} subnet"
+                    f"the default address pool {pool} is smaller than a /{size} subnet"
                 )
             if any(network.overlaps(other) for other in networks):
                 raise InvalidArgumentError(f"the default address pool {pool} overlaps another one")

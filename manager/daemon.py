@@ -36,16 +36,26 @@ SWITCH_SECONDS: Final = 0.001
 log = structlog.get_logger("manager")
 
 
+class _RestartError(Exception):
+    """The manager has stopped, and is to start again."""
+
+    def __init__(self, unlock_key: bytes | None) -> None:
+        self.unlock_key = unlock_key
+
+
 def main(options: Namespace, front: Front) -> int:
-    """Run until SIGTERM or SIGINT; return the exit code. ``manager/__main__.py`` defines the options."""
+    """Run until SIGTERM or SIGINT; return the exit code. ``manager/__main__.py`` defines the options.
+
+    SIGHUP starts the manager again with its current configuration, and without locking it.
+    """
     imported()
     sys.setswitchinterval(SWITCH_SECONDS)
     notifier = Notifier.from_environment()
     try:
         unlock_key = parse_unlock_key(sys.stdin.readline()) if options.unlock else None
         uvloop.run(_run(options.state_dir, options.run_dir, unlock_key, notifier, front))
-    except LogMovedError as moved:
-        _start_again(moved.unlock_key)
+    except (LogMovedError, _RestartError) as restart:
+        _start_again(restart.unlock_key)
     except SwarmError as error:
         log.debug("manager.failed", exc_info=error)
         text, code = str(error), ManagerExit.FAILED
@@ -71,22 +81,25 @@ async def _run(
         state_dir, run_dir, unlock_key=unlock_key, notifier=notifier, listener=front.listener
     )
     task = asyncio.ensure_future(manager.run())
-    stopping = False
+    signals: set[int] = set()
 
-    def stop() -> None:
-        nonlocal stopping
-        stopping = True
-        notifier.stopping()
-        task.cancel()
+    def stop(number: int) -> None:
+        if number != signal.SIGHUP:
+            notifier.stopping()
+        if number != signal.SIGHUP or not signals:
+            task.cancel()
+        signals.add(number)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, stop, number)
     collecting = asyncio.create_task(collect_garbage(manager.store))
     try:
         await task
     except asyncio.CancelledError:
-        if not stopping:
+        if not signals:
             raise
+        if signals == {signal.SIGHUP}:
+            raise _RestartError(manager.unlock_key) from None
     finally:
         collecting.cancel()
 

@@ -48,6 +48,11 @@ def _with_errors(handler: Handler, method: str) -> Handler:
             return await handler(request, context)
         except (SwarmError, BaseExceptionGroup, OSError) as failure:
             error = first_error(failure)
+            if isinstance(failure, OSError):
+                log.exception("api.call.failed", method=method)
+                about = f"{failure.filename}: " if failure.filename else ""
+                text = f"{about}{failure.strerror or failure} (the daemon's log has the details)"
+                await context.abort(grpc.StatusCode.INTERNAL, text)
             if error is None or isinstance(error, InvariantError):
                 log.exception("api.call.failed", method=method)
             if error is None:

@@ -14,6 +14,7 @@ from agent.api.errors import Context
 from agent.diagnostics.answers import Answers
 from agent.engines.detect import find_engine
 from agent.member.member import Member
+from agent.member.settings import AddressOptions
 from agent.networks import Attachment
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import State
@@ -44,6 +45,7 @@ class LocalService:
             hostname=member.settings.hostname,
             lifecycle=convert.LIFECYCLES[member.lifecycle],
             error=member.error,
+            problem=member.problem,
             engine=str(find_engine(member.settings.engine) or ""),
             containers_running=sum(each.state is State.RUNNING for each in containers),
             containers_total=len(containers),
@@ -58,6 +60,8 @@ class LocalService:
             response.listen_addr = info.addresses.listen
             response.advertise_addr = info.addresses.advertise
             response.data_path_addr = info.addresses.data_path
+            response.local_advertise_addr = info.addresses.advertise_nat
+            response.local_data_path_addr = info.addresses.data_path_nat
         if (running := member.running) is not None:
             response.data_path_port = running.data_path_port
             response.managers.extend(
@@ -70,15 +74,36 @@ class LocalService:
         info, unlock_key = await self._member.init(convert.init_options(request))
         return local_pb2.InitResponse(node_id=info.node_id, unlock_key=unlock_key)
 
-    async def Join(self, request: local_pb2.JoinRequest, _: Context) -> local_pb2.JoinResponse:
+    async def Join(
+        self, request: local_pb2.JoinRequest, context: Context
+    ) -> local_pb2.JoinResponse:
         info = await self._member.join(convert.join_options(request))
-        return local_pb2.JoinResponse(node_id=info.node_id, manager=info.manager)
+        node = await self.Info(local_pb2.InfoRequest(), context)
+        return local_pb2.JoinResponse(node_id=info.node_id, manager=info.manager, info=node)
 
     async def Unlock(
         self, request: local_pb2.UnlockRequest, _: Context
     ) -> local_pb2.UnlockResponse:
         await self._member.unlock(request.unlock_key)
         return local_pb2.UnlockResponse()
+
+    async def SetAddresses(
+        self, request: local_pb2.SetAddressesRequest, _: Context
+    ) -> local_pb2.SetAddressesResponse:
+        await self._member.set_addresses(
+            AddressOptions(
+                listen_addr=request.listen_addr,
+                advertise_addr=request.advertise_addr,
+                data_path_addr=request.data_path_addr,
+            )
+        )
+        return local_pb2.SetAddressesResponse()
+
+    async def Reconnect(
+        self, request: local_pb2.ReconnectRequest, _: Context
+    ) -> local_pb2.ReconnectResponse:
+        await self._member.reconnect(request.remote_addrs)
+        return local_pb2.ReconnectResponse()
 
     async def Backup(
         self, request: local_pb2.BackupRequest, _: Context

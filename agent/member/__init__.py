@@ -1,8 +1,10 @@
-"""This node's place in its cluster.
+"""This node's membership in its cluster.
 
-- ``member``: :class:`Member`, over the life of the daemon: init, join, leave, restart, changes of role.
+- ``member``: :class:`Member`, over the life of the daemon: init, join, leave, restart, changes of role and address.
 - ``running``: what runs while the node is in a cluster: session, networks, tasks, gossip.
 - ``manager``, ``manager_client``: the manager process of a manager node, and requests to it.
 - ``join``, ``certificate``, ``renewal``: getting a certificate, and keeping it valid.
-- ``address``, ``describe``, ``settings``, ``state``: addresses, description, options and files of the node.
+- ``address``, ``follow``, ``nat``: choosing addresses, following the host's, and detecting NAT.
+- ``describe``, ``engine``: what the node reports about itself and its container engine.
+- ``settings``, ``state``, ``backup``: options, files, and the encryption of backups.
 """

@@ -1,19 +1,21 @@
 """The addresses a node listens on, advertises and sends VXLAN from.
 
-Rules and texts are those of dockerd's ``--listen-addr``, ``--advertise-addr`` and ``--data-path-addr``,
-except that an address this host does not have is rejected at once.
+Rules and texts are those of dockerd's ``--listen-addr``, ``--advertise-addr`` and ``--data-path-addr``. An advertise or
+data path address that the host does not have is taken for its public address behind 1:1 NAT.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
-from agent.dataplane.names import OUTBOUND_PREFIX
+from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.ip import IPAddress
@@ -22,11 +24,14 @@ from swarm.net.sockets import join_address
 
 MAX_TEXT: Final = 280
 
-
 _CONTAINER_INTERFACE: Final = re.compile(
-    rf"(docker|br-|veth|virbr|cni|podman|{OUTBOUND_PREFIX}[0-9a-f]{{12}}$)"
+    rf"(docker|br-|veth|virbr|cni|podman|{MESH_DEVICE}$|{OUTBOUND_PREFIX}[0-9a-f]{{12}}$)"
 )
 """Names of interfaces that lead to containers or virtual machines, not to other hosts."""
+
+_IPV6_ADDRESSES: Final = Path("/proc/thread-self/net/if_inet6")
+_TRANSIENT: Final = 0x01 | 0x20  # linux/if_addr.h: IFA_F_TEMPORARY, IFA_F_DEPRECATED
+_PREFER_PUBLIC_SOURCE: Final = (socket.IPPROTO_IPV6, 72, 0x0002)  # RFC 5014
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +40,8 @@ class HostAddress:
 
     interface: str
     ip: IPAddress
+    transient: bool = False
+    """A temporary (RFC 8981) or deprecated IPv6 address, which will soon be gone."""
 
     @property
     def reachable(self) -> bool:
@@ -50,7 +57,7 @@ class HostAddress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Addresses:
-    """The addresses of a node; they do not change while it is in the cluster."""
+    """The addresses of a node, and where they come from; see :mod:`agent.member.follow` for how they change."""
 
     listen: str
     """``ip:port`` of the manager; gossip listens on the same IP address."""
@@ -58,7 +65,43 @@ class Addresses:
     """IP address at which other nodes reach this one."""
     advertise_port: int
     data_path: str
-    """VTEP: source IP address of this node's VXLAN packets."""
+    """VTEP: IP address at which other nodes send and receive this node's VXLAN packets."""
+    advertise_nat: str = ""
+    data_path_nat: str = ""
+    """Behind 1:1 NAT, the address of this host that the public one is translated to."""
+    listen_interface: str = ""
+    advertise_interface: str = ""
+    data_path_interface: str = ""
+    """The interface whose address is used, if it was named or detected."""
+    detected: bool = True
+    """Whether the advertise address was detected. Release 0.1.0 did not record this."""
+
+    @property
+    def local_advertise(self) -> str:
+        """The address of this host at which packets for the advertise address arrive."""
+        return self.advertise_nat or self.advertise
+
+    @property
+    def local_data_path(self) -> str:
+        """The address of this host at which packets for the data path address arrive."""
+        return self.data_path_nat or self.data_path
+
+    @property
+    def listen_host(self) -> str:
+        """The IP address of ``listen``; empty for all addresses."""
+        host, _ = split_host_port(self.listen)
+        return "" if ipaddress.ip_address(host).is_unspecified else host
+
+    @property
+    def manager(self) -> str:
+        """``ip:port`` at which other nodes reach this node if it is a manager."""
+        return join_address(self.advertise, self.advertise_port)
+
+    @property
+    def local_manager(self) -> str:
+        """``ip:port`` at which this node reaches its own manager; NAT often does not lead back to the sender."""
+        _, port = split_host_port(self.listen)
+        return join_address(self.listen_host or self.local_advertise, port)
 
 
 def split_host_port(text: str, default_port: int = MANAGER_PORT) -> tuple[str, int]:
@@ -85,6 +128,7 @@ def resolve(
     data_path: str = "",
     host: Sequence[HostAddress],
     route: IPAddress | None = None,
+    route_to: Callable[[IPAddress], IPAddress | None] = lambda _: None,
 ) -> Addresses:
     """Choose a node's addresses.
 
@@ -95,40 +139,94 @@ def resolve(
         data_path: address or interface without port; empty means the advertised address.
         host: every address of this host.
         route: source address of packets to the manager being joined; None for a new cluster.
+        route_to: returns the source address of packets to an address.
 
     Raises:
-        InvalidArgumentError: a text is malformed, or names an address or interface this host lacks.
+        InvalidArgumentError: a text is malformed, or names an interface or listen address that this host lacks.
         PreconditionError: there is no address to choose, or more than one.
     """
     listen_host, listen_port = split_host_port(listen or "0.0.0.0")
-    listen_ip = _find(listen_host, "listen", host)
+    listen_ip, listen_interface = _find(listen_host, "listen", host)
+    if not (listen_ip.is_unspecified or interface_of(listen_ip, host)):
+        raise InvalidArgumentError(
+            f"the listen address {listen_ip} is not an address of this host"
+            " (behind NAT, give the public address with --advertise-addr)"
+        )
+    advertise_port = listen_port
     if advertise:
         advertise_host, advertise_port = split_host_port(advertise, listen_port)
-        advertise_ip = _find(advertise_host, "advertise", host)
-        if advertise_ip.is_unspecified:
-            raise InvalidArgumentError("advertise address must be a non-zero IP address")
+        advertise_ip, advertise_interface = _find(advertise_host, "advertise", host)
+    elif listen_ip.is_unspecified:
+        advertise_ip = route or _only(host)
+        advertise_interface = interface_of(advertise_ip, host)
     else:
-        advertise_port = listen_port
-        advertise_ip = route or _only(host) if listen_ip.is_unspecified else listen_ip
-    data_ip = _find(data_path, "data path", host) if data_path else advertise_ip
-    if data_ip.is_unspecified:
-        raise InvalidArgumentError("data path address must be a non-zero IP address")
+        advertise_ip, advertise_interface = listen_ip, listen_interface
+    data_ip, data_interface = advertise_ip, advertise_interface
+    if data_path:
+        data_ip, data_interface = _find(data_path, "data path", host)
+
+    def behind_nat(ip: IPAddress, what: str, *likely: IPAddress | None) -> str:
+        if ip.is_unspecified:
+            raise InvalidArgumentError(f"{what} address must be a non-zero IP address")
+        if interface_of(ip, host):
+            return ""
+        return str(local_address(ip, what, host, (*likely, route_to(ip))))
+
+    advertise_nat = behind_nat(advertise_ip, "advertise", listen_ip, route)
     return Addresses(
         listen=join_address(str(listen_ip), listen_port),
         advertise=str(advertise_ip),
         advertise_port=advertise_port,
         data_path=str(data_ip),
+        advertise_nat=advertise_nat,
+        data_path_nat=advertise_nat
+        if data_ip == advertise_ip
+        else behind_nat(data_ip, "data path"),
+        listen_interface=listen_interface,
+        advertise_interface=advertise_interface,
+        data_path_interface=data_interface,
+        detected=not advertise and listen_ip.is_unspecified,
     )
 
 
-def _find(text: str, what: str, host: Sequence[HostAddress]) -> IPAddress:
-    """Return the address of this host that an IP address or interface name means."""
+def interface_of(ip: IPAddress, host: Sequence[HostAddress]) -> str:
+    """Return the name of the interface that has an address; empty if none has it."""
+    return next((entry.interface for entry in host if entry.ip == ip), "")
+
+
+def local_address(
+    public: IPAddress, what: str, host: Sequence[HostAddress], likely: Sequence[IPAddress | None]
+) -> IPAddress:
+    """Return the address of this host that 1:1 NAT translates a public one to: a likely one, or the only one.
+
+    Raises:
+        InvalidArgumentError: NAT is not possible for this address, or the local one is not clear.
+    """
+    missing = f"the {what} address {public} is not an address of this host"
+    if public.is_loopback or public.is_link_local or public.is_multicast or public.is_reserved:
+        raise InvalidArgumentError(missing)
+    found = [entry for entry in host if entry.reachable and entry.ip.version == public.version]
+    for ip in likely:
+        if ip is not None and interface_of(ip, found):
+            return ip
+    if not found:
+        raise InvalidArgumentError(
+            f"{missing}, which has no IPv{public.version} address that NAT could translate it to"
+        )
+    if len(found) > 1:
+        raise InvalidArgumentError(
+            f"{missing}, and there is no route to it: if it is translated by NAT, add a route "
+            "through the interface at which its packets arrive"
+        )
+    return found[0].ip
+
+
+def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress, str]:
+    """Return the address that an IP address or interface name means, and the name if it is one."""
     ip = _parse_ip(text)
     if ip is not None:
-        if ip.is_unspecified or any(entry.ip == ip for entry in host):
-            return ip
-        raise InvalidArgumentError(f"the {what} address {ip} is not an address of this host")
-    found = _preferred([entry for entry in host if entry.interface == text])
+        return ip, ""
+    found = preferred([entry for entry in host if entry.interface == text])
     if not found:
         raise InvalidArgumentError(
             f"the {what} address {text!r} is neither an IP address nor an interface with an address"
@@ -138,12 +236,12 @@ def _find(text: str, what: str, host: Sequence[HostAddress]) -> IPAddress:
             f"interface {text} has more than one address ({found[0].ip} and {found[1].ip}): "
             f"give the {what} address itself"
         )
-    return found[0].ip
+    return found[0].ip, text
 
 
 def _only(host: Sequence[HostAddress]) -> IPAddress:
     """Return this host's only address that can be advertised."""
-    found = _preferred([entry for entry in host if entry.reachable])
+    found = preferred([entry for entry in host if entry.reachable])
     if not found:
         raise PreconditionError(
             "could not find the system's IP address - specify one with --advertise-addr"
@@ -164,10 +262,11 @@ def _only(host: Sequence[HostAddress]) -> IPAddress:
     )
 
 
-def _preferred(found: Sequence[HostAddress]) -> Sequence[HostAddress]:
-    """Return the IPv4 addresses; if there are none, IPv6 without link-local; if there are none, all."""
+def preferred(found: Sequence[HostAddress]) -> Sequence[HostAddress]:
+    """Return the best kind of address that is there: IPv4, stable IPv6, transient IPv6, link-local."""
     return (
         [entry for entry in found if entry.ip.version == 4]
+        or [entry for entry in found if not (entry.ip.is_link_local or entry.transient)]
         or [entry for entry in found if not entry.ip.is_link_local]
         or found
     )
@@ -188,23 +287,36 @@ def host_addresses() -> list[HostAddress]:
             found = netlink.addresses()
     except OSError as error:
         raise HostError(f"cannot ask the kernel for addresses: {error}") from error
-    return [HostAddress(interface=names.get(index, ""), ip=each.ip) for index, each in found]
+    transient = _transient_addresses()
+    return [
+        HostAddress(interface=names.get(index, ""), ip=each.ip, transient=each.ip in transient)
+        for index, each in found
+    ]
 
 
-def source_address(host: str, port: int) -> IPAddress | None:
+def _transient_addresses() -> set[IPAddress]:
+    try:
+        rows = [line.split() for line in _IPV6_ADDRESSES.read_bytes().splitlines()]
+    except OSError:  # IPv6 is disabled
+        return set()
+    return {ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & _TRANSIENT}
+
+
+def source_address(host: str, port: int, *, within: float | None = None) -> IPAddress | None:
     """Return the source address of packets to another host, None when it has no route.
 
-    Connecting a datagram socket only looks up the route; nothing is sent.
+    Nothing is sent, unless ``within`` is given: then the host must accept a TCP connection within so many seconds.
     """
+    kind = socket.SOCK_DGRAM if within is None else socket.SOCK_STREAM
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        found = socket.getaddrinfo(host, port, type=kind)
     except (OSError, UnicodeError) as error:
         raise InvalidArgumentError(f"cannot resolve the manager's address {host!r}") from error
-    for family, kind, protocol, _, address in found:
-        with socket.socket(family, kind, protocol) as probe:
-            try:
-                probe.connect(address)
-            except OSError:
-                continue
+    for family, _, protocol, _, address in found:
+        with contextlib.suppress(OSError), socket.socket(family, kind, protocol) as probe:
+            probe.settimeout(within)
+            if family == socket.AF_INET6:
+                probe.setsockopt(*_PREFER_PUBLIC_SOURCE)
+            probe.connect(address)
             return ipaddress.ip_address(probe.getsockname()[0].partition("%")[0])
     return None

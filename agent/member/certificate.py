@@ -22,7 +22,7 @@ from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc, types_pb2
 from swarm.contract import VERSION_KEY
 from swarm.errors import DeadlineError, PermissionDeniedError, PreconditionError, WireError
 from swarm.identity.authority import new_key_and_csr
-from swarm.identity.certs import Credentials, Role, roots_untrusted
+from swarm.identity.certs import Credentials, Role, certificates_untrusted, roots_untrusted
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import IssuanceState, NodeAvailability
 from swarm.net.dialer import TlsDialer
@@ -38,11 +38,11 @@ _POLL_INTERVAL: Final = 0.2
 _ISSUED: Final = frozenset({IssuanceState.ISSUED, IssuanceState.ROTATE})
 
 
-async def load_credentials(settings: MemberSettings) -> Credentials:
+async def load_credentials(settings: MemberSettings, unlock_key: bytes = b"") -> Credentials:
     """Read the certificate from disk; raise SwarmError if it is lost, damaged or locked."""
     store = KeyStore(StateDirectory(settings.state_dir).certificates)
     try:
-        credentials = await asyncio.to_thread(store.load)
+        credentials = await asyncio.to_thread(store.load, unlock_key or None)
     except LockedError:  # by autolock; the running manager has the key
         key = await ManagerClient(settings.run_dir).unlock_key()
         credentials = await asyncio.to_thread(store.load, key)
@@ -52,6 +52,17 @@ async def load_credentials(settings: MemberSettings) -> Credentials:
             "leave the swarm with --force and join again"
         )
     return credentials
+
+
+def expiry_problem(credentials: Credentials, now: datetime) -> str:
+    """Say what to do if the certificate has expired; empty if it has not."""
+    end = certificates_untrusted(credentials.cert_pem or b"")[0].not_valid_after_utc
+    if now <= end:
+        return ""
+    return (
+        f"this node's certificate expired on {end:%Y-%m-%d at %H:%M} UTC: correct the host's clock if it is "
+        "wrong, otherwise run 'swarm leave --force' and join the swarm again"
+    )
 
 
 def is_manager(credentials: Credentials) -> bool:

@@ -17,6 +17,7 @@ from swarm.model import (
     Resources,
 )
 from swarm.release import version
+from swarm.routes import ROUTES_LABEL
 
 PLUGINS: Final = (
     # SwarmKit's scheduler places tasks with overlay networks only on nodes that report this plugin.
@@ -26,28 +27,35 @@ PLUGINS: Final = (
 IMAGES: Final = PluginDescription(type=RUNTIME_PLUGIN, name="container")
 
 
-def describe(hostname: str, credentials: Credentials, *, images: bool) -> NodeDescription:
-    """Describe this node. The result changes only with the issuer of the certificate, the hardware or the engine.
+def describe(
+    hostname: str, credentials: Credentials, *, images: bool, facts: NodeDescription, routes: str
+) -> NodeDescription:
+    """Describe this node. The result changes only with the issuer of the certificate, the hardware, the engine or the routes.
 
     Args:
         hostname: of this node.
         credentials: of this node.
         images: whether it has a container engine to run images.
+        facts: what that engine says; see :mod:`agent.member.engine`.
+        routes: the subnets that the host reaches; see :mod:`swarm.routes`.
 
     Raises:
         CertificateError: the certificate was not issued under the trusted roots.
     """
+    engine = facts.engine or EngineDescription()
+    plugins = (*PLUGINS, *((IMAGES,) if images else ()), *engine.plugins)
     return NodeDescription(
         hostname=hostname,
         platform=Platform(architecture=platform.machine(), os=platform.system().lower()),
         resources=Resources(
             nano_cpus=(os.cpu_count() or 1) * 1_000_000_000,
             memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+            generic=facts.resources.generic if facts.resources else (),
         ),
         engine=EngineDescription(
             engine_version=version(),
-            labels={AGENT_VERSION_LABEL: version()},
-            plugins=(*PLUGINS, *((IMAGES,) if images else ())),
+            labels={**engine.labels, ROUTES_LABEL: routes, AGENT_VERSION_LABEL: version()},
+            plugins=tuple(dict.fromkeys(plugins)),
         ),
         tls_info=tls_info(credentials, datetime.now(UTC)),
     )

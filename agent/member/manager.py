@@ -12,22 +12,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import ipaddress
 import os
+import signal
 import socket
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import structlog
 
 from agent import processes
+from agent.dataplane.host_routes import routes_label
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
 from swarm.backoff import Backoff
 from swarm.contract import ManagerExit
 from swarm.errors import DeadlineError, HostError
-from swarm.net.sockets import check_unix_path, join_address
+from swarm.net.sockets import check_unix_path
 
 BACKOFF_BASE: Final = 0.2
 BACKOFF_MAX: Final = 10.0
@@ -42,8 +45,13 @@ log = structlog.get_logger(component="manager")
 def init_config(options: InitOptions, addresses: Addresses) -> dict[str, Any]:
     """Return the ``manager.json`` that creates a cluster."""
     cluster = dataclasses.asdict(options.cluster)
+    cluster["default_address_pools"] = [
+        str(ipaddress.ip_network(pool, strict=False))
+        for pool in options.cluster.default_address_pools
+    ]
     return {
         "mode": "init",
+        "host_routes": routes_label(),
         **_address_config(addresses),
         "availability": options.availability.name.lower(),
         **{key: value for key, value in cluster.items() if value},
@@ -66,15 +74,29 @@ def join_config(addresses: Addresses, managers: Sequence[str]) -> dict[str, Any]
     return {"mode": "join", **_address_config(addresses), "join_addrs": list(managers)}
 
 
+def current_config(
+    config: Mapping[str, Any], addresses: Addresses, others: Sequence[str]
+) -> dict[str, Any]:
+    """Return the ``manager.json`` of a manager that is in a cluster already; ``others`` are the other managers.
+
+    If it has lost its log, it joins them again instead of creating a cluster.
+    """
+    current = {**config, **_address_config(addresses)}
+    return {**current, **join_config(addresses, others)} if others else current
+
+
 def _address_config(addresses: Addresses) -> dict[str, str]:
     return {
         "listen_addr": addresses.listen,
-        "advertise_addr": join_address(addresses.advertise, addresses.advertise_port),
+        "advertise_addr": addresses.manager,
     }
 
 
 class ManagerProcess:
     """Keeps one manager process running while ``run()`` runs.
+
+    Args:
+        configure: brings ``manager.json`` up to date before each start; raises HostError.
 
     Attributes:
         pid: of the process, None while there is none.
@@ -90,7 +112,10 @@ class ManagerProcess:
         run_dir: Path,
         log_level: str = "info",
         command: Sequence[str] | None = None,
+        configure: Callable[[], None] = lambda: None,
     ) -> None:
+        self._configure = configure
+        self._is_outdated = False  # the process has an earlier configuration
         self._run_dir = run_dir
         self._pid_path = run_dir / "manager.pid"
         self._notify_path = run_dir / "manager.notify"
@@ -133,6 +158,20 @@ class ManagerProcess:
         self.locked = False
         self._settled.clear()
         self._unlocked.set()
+
+    def reconfigure(self) -> None:
+        """Let the manager start again with a new configuration; it stays unlocked. Raises HostError."""
+        self._configure()
+        self._is_outdated = True
+        self._restart_if_outdated()
+
+    def _restart_if_outdated(self) -> None:
+        if self._is_outdated and self.pid is not None:
+            self._is_outdated = self._serving = False
+            self.status = ""
+            self._settled.clear()
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGHUP)
 
     async def run(self) -> None:
         """Keep the manager running until cancelled, then stop it. Return if the others have removed it."""
@@ -199,7 +238,9 @@ class ManagerProcess:
         self.status = ""
         self._settled.clear()
         key = self._unlock_key
+        self._is_outdated = False
         try:
+            self._configure()
             process = processes.start(
                 [*self._command, "--unlock"] if key else self._command,
                 self._pid_path,
@@ -216,6 +257,7 @@ class ManagerProcess:
     async def _watch(self, process: processes.Process) -> None:
         """Wait for the process to end; stop it when cancelled."""
         self.pid = process.pid
+        self._restart_if_outdated()
         code: int | None = None
         try:
             code = await processes.wait(process, self._pid_path)

@@ -22,8 +22,8 @@ from swarm.api.docker.swarmkit import (
     types_pb2,
 )
 from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
-from swarm.contract import MANAGER_SOCKET
-from swarm.errors import PreconditionError, SwarmError
+from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET
+from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.net import grpc_options
 
 UNLOCK_KEY_TIMEOUT: Final = 75.0
@@ -179,6 +179,9 @@ class ManagerClient:
             try:
                 yield channel
             except grpc.aio.AioRpcError as error:
+                own = any(key == FROM_MANAGER_KEY for key, _ in error.trailing_metadata() or ())
+                if error.code() is grpc.StatusCode.UNAVAILABLE and not own:
+                    raise UnavailableError("the manager of this node is not running") from error
                 raise manager_error(error, "of this node") from error
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from enum import Enum
 from typing import Final
 
@@ -14,11 +14,17 @@ import structlog
 from agent.dns.service import DnsService
 from agent.engines.cni.service import runtime_files
 from agent.engines.plugins import Plugins
-from agent.member import backup
+from agent.member import backup, follow
 from agent.member.address import Addresses, host_addresses, resolve, source_address
 from agent.member.certificate import is_manager, load_credentials
 from agent.member.join import continue_as_worker, join, manager_addresses
-from agent.member.manager import ManagerProcess, init_config, join_config, restore_config
+from agent.member.manager import (
+    ManagerProcess,
+    current_config,
+    init_config,
+    join_config,
+    restore_config,
+)
 from agent.member.manager_client import ClusterStatus, ManagerClient
 from agent.member.running import RunningMember
 from agent.member.settings import (
@@ -38,6 +44,7 @@ from swarm.contract import GOSSIP_PORT
 from swarm.errors import (
     DeadlineError,
     HostError,
+    InvalidArgumentError,
     InvariantError,
     PreconditionError,
     SwarmError,
@@ -47,7 +54,7 @@ from swarm.identity.certs import Credentials, Role
 from swarm.identity.keystore import KeyStore
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
 from swarm.model import Peer
-from swarm.net.sockets import join_address, split_target
+from swarm.net.sockets import split_target
 
 MANAGER_TIMEOUT: Final = 75.0
 """Seconds a manager has to get ready, on slow machines too; shorter than the time-out of ``swarm init``."""
@@ -61,6 +68,10 @@ FORCED_LEAVE_TIMEOUT: Final = 5.0
 
 REJOIN_PAUSE: Final = 2.0
 """Seconds between checks of a removed manager's role; enough for the news of a demotion to arrive."""
+
+UNLOCK_TIMEOUT: Final = 3.0
+RECONNECT_TIMEOUT: Final = 30.0
+"""Seconds that a command waits for the node to become active: after an unlock, and after a change of addresses."""
 
 RETRY_BASE: Final = 1.0
 RETRY_MAX: Final = 30.0
@@ -81,6 +92,8 @@ ALREADY_MEMBER: Final = (
     'This node is already part of a swarm. Use "swarm leave" to leave this swarm '
     "and join another one."
 )
+
+LOCKED: Final = "this manager is locked: run 'swarm unlock' and enter its unlock key"
 
 log = structlog.get_logger(component="member")
 
@@ -129,11 +142,25 @@ class Member:
         self._running_task: asyncio.Task[None] | None = None
         self._retry = asyncio.Event()
         self._failure = ""
+        self._damage = ""  # why the membership cannot be read
+        self._address_problem = ""
+        self._check_addresses = asyncio.Event()
+        self._unlock_key = b""
+        self._credentials: Credentials | None = (
+            None  # for the next run, because the files may be locked
+        )
 
     async def run(self) -> None:
         """Continue in the cluster this node was in, if any, and serve until cancelled."""
         self._run_dir.prepare()
-        self.info = self._state_dir.load()
+        try:
+            self.info = self._state_dir.load()
+        except HostError as error:
+            self._damage = (
+                f"{error}. To rebuild it, run 'swarm node set-address' with the address options that this "
+                "node joined with, if any; or run 'swarm leave --force' and join again"
+            )
+            log.warning("member.damaged", reason=self._damage)
         async with asyncio.TaskGroup() as group:
             self._group = group
             group.create_task(self._plugins.run())
@@ -141,9 +168,10 @@ class Member:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:
                     self._start_manager()
-                self._start_running()
+            elif self._damage and self._state_dir.has_manager:
+                self._start_manager()  # the other managers may need its vote
             self.ready.set()
-            await asyncio.get_running_loop().create_future()
+            await self._follow_host()
 
     # -- status ------------------------------------------------------------------------------
 
@@ -151,23 +179,34 @@ class Member:
     def lifecycle(self) -> Lifecycle:
         if self.manager is not None and self.manager.locked:
             return Lifecycle.LOCKED
+        if self._damage:
+            return Lifecycle.ERROR
         if self.info is None:
             return Lifecycle.PENDING if self._changing.locked() else Lifecycle.INACTIVE
         if self.running is None:
             return Lifecycle.ERROR if self._failure else Lifecycle.PENDING
+        if self.running.failure:
+            return Lifecycle.ERROR
         active = self.running.session.phase is SessionPhase.ACTIVE
         return Lifecycle.ACTIVE if active else Lifecycle.PENDING
 
     @property
     def error(self) -> str:
         """What is wrong now, for a person; empty if nothing is."""
-        found = [self._failure]
+        if self.lifecycle is Lifecycle.LOCKED:
+            return LOCKED
+        found = [self._damage, self._failure, self.problem]
         if self.running is not None:
-            found += [self.running.error, self.running.session.last_error]
+            found.append(self.running.session_error)
             if self.running.networks is not None:
                 found.append(self.running.networks.error)
         found.append(self.manager_problem)
         return "; ".join(text for text in found if text)
+
+    @property
+    def problem(self) -> str:
+        """Why this node gets no tasks although it runs; empty if it does get them."""
+        return self._address_problem if self.running is None else self.running.problem
 
     @property
     def manager_problem(self) -> str:
@@ -184,7 +223,7 @@ class Member:
     def require_manager(self) -> MemberInfo:
         """Return ``info``; raise PreconditionError unless it is a manager."""
         if self.info is None:
-            raise PreconditionError(NOT_MEMBER)
+            raise PreconditionError(self._damage or NOT_MEMBER)
         if not self.info.manager:
             raise PreconditionError(NOT_MANAGER)
         return self.info
@@ -192,7 +231,7 @@ class Member:
     def networks(self) -> Networks:
         """Return the networks of this node; raise PreconditionError while there are none."""
         if self.info is None:
-            raise PreconditionError(NOT_MEMBER)
+            raise PreconditionError(self._damage or NOT_MEMBER)
         if self.running is None or self.running.networks is None:
             detail = self.error or "it is still starting"
             raise PreconditionError(f"this node's networks are not ready: {detail}")
@@ -285,12 +324,11 @@ class Member:
     async def _enter_as_manager(self, addresses: Addresses) -> MemberInfo:
         """Enter the cluster of the manager that runs on this node, after its first start."""
         config = self._state_dir.load_manager_config()
-        for key in ("log", "log_cert"):  # the manager has them now
+        for key in ("log", "log_cert", "host_routes"):  # the manager has them now
             config.pop(key, None)
         self._state_dir.save_manager_config(config)
         credentials = await load_credentials(self.settings)
-        own_address = join_address(addresses.advertise, addresses.advertise_port)
-        return await self._enter(credentials, addresses, own_address)
+        return await self._enter(credentials, addresses, addresses.manager)
 
     async def _force_new_cluster(self) -> MemberInfo:
         """Restart the manager on its own data, as the only manager of the cluster."""
@@ -346,7 +384,9 @@ class Member:
             addresses=addresses,
         )
         self._state_dir.save(info)
-        self._state_dir.save_managers((Peer(addr=manager),))
+        own = manager == addresses.manager
+        self._state_dir.save_managers((Peer(node_id=info.node_id if own else "", addr=manager),))
+        self._check_addresses.set()
         if info.manager and self.manager is None:
             await self._start_manager().ready(MANAGER_TIMEOUT)
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -366,6 +406,8 @@ class Member:
     @contextlib.asynccontextmanager
     async def _all_or_nothing(self) -> AsyncIterator[None]:
         """Undo an init or join that fails; the state directory must be empty before."""
+        if self._damage:
+            raise PreconditionError(self._damage)
         await asyncio.to_thread(self._state_dir.require_unused)
         try:
             yield
@@ -380,8 +422,11 @@ class Member:
         """
         async with self._changing:
             info = self.info
+            if self._damage and force:
+                await self._reset()
+                return
             if info is None:
-                raise PreconditionError("This node is not part of a swarm")
+                raise PreconditionError(self._damage or "This node is not part of a swarm")
             if info.manager and not force:
                 await self._manager_client.check_leave(
                     info.node_id, majority=self.log_kind == "raft"
@@ -425,21 +470,123 @@ class Member:
         await self._stop()
         await self._plugins.withdraw()
         self.info = None
-        self._failure = ""
+        self._failure = self._damage = self._address_problem = ""
+        self._unlock_key, self._credentials = b"", None
         await asyncio.to_thread(runtime_files(self.settings.run_dir).remove)
         await asyncio.to_thread(self._state_dir.wipe)
         await asyncio.to_thread(self._run_dir.wipe)
+
+    # -- addresses ---------------------------------------------------------------------------
+
+    async def set_addresses(self, options: AddressOptions) -> MemberInfo:
+        """Change the addresses that are given, and keep the others. This also rebuilds a damaged ``node.json``."""
+        async with self._changing:
+            if self.info is not None:
+                if options == AddressOptions():
+                    raise InvalidArgumentError(
+                        "nothing to change: use --advertise-addr, --data-path-addr or --listen-addr"
+                    )
+                host = await asyncio.to_thread(follow.look, self._other_managers())
+                addresses = await asyncio.to_thread(
+                    follow.change, self.info.addresses, options, host
+                )
+                info = dataclasses.replace(self.info, addresses=addresses)
+            elif self._damage:
+                managers = self._other_managers()
+                info = self._state_dir.rebuild(await _resolve(options, *managers[:1]))
+            else:
+                raise PreconditionError("This node is not part of a swarm")
+            self._check_addresses.set()
+            await self._move(info)
+        await self._wait_until_active(RECONNECT_TIMEOUT)
+        return info
+
+    async def reconnect(self, remotes: Sequence[str]) -> None:
+        """Contact the managers at these addresses, besides the known ones; raise DeadlineError if none answers."""
+        peers = [Peer(addr=addr) for addr in manager_addresses(remotes)]
+        async with self._changing:
+            if self.info is None:
+                raise PreconditionError(self._damage or "This node is not part of a swarm")
+            await self._pause_running()
+            known = [peer for peer in self._state_dir.load_managers() if peer.node_id]
+            self._state_dir.save_managers((*peers, *known))
+            if self.manager is not None:
+                self.manager.reconfigure()
+        await self._wait_until_active(RECONNECT_TIMEOUT)
+        if self.lifecycle is not Lifecycle.ACTIVE:
+            raise DeadlineError(f"this node is not connected yet, and keeps trying: {self.error}")
+
+    async def _follow_host(self) -> None:
+        """Start to take part in the cluster, if any, and keep this node's addresses in step with its host."""
+        with contextlib.closing(follow.AddressMonitor(self._check_addresses.set)) as monitor:
+            while True:
+                self._check_addresses.clear()
+                is_settled = True
+                async with self._changing:
+                    try:
+                        if self.info is not None:
+                            is_settled = await self._follow_once(self.info, monitor)
+                    except HostError as error:
+                        is_settled = False
+                        log.warning("addresses.unchecked", reason=str(error))
+                    if self.info is not None and self._running_task is None:
+                        self._start_running()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(None if is_settled else follow.POLL_SECONDS):
+                        await self._check_addresses.wait()
+
+    async def _follow_once(self, info: MemberInfo, monitor: follow.AddressMonitor) -> bool:
+        """Adopt the addresses that the host has now; return whether there is nothing left to wait for."""
+        monitor.watch(info.addresses)
+        host = await asyncio.to_thread(follow.look, self._other_managers())
+        addresses = await asyncio.to_thread(follow.follow, info.addresses, host)
+        if addresses != info.addresses:
+            await self._move(dataclasses.replace(info, addresses=addresses))
+        self._address_problem = follow.missing(addresses, host)
+        return addresses == info.addresses and follow.is_settled(addresses, host)
+
+    async def _move(self, info: MemberInfo) -> None:
+        """Use new addresses. Everything starts again as after a restart of the daemon, and containers keep running."""
+        if self.info is not None and follow.in_use(self.info.addresses) == follow.in_use(
+            info.addresses
+        ):
+            self._state_dir.save(info)
+            self.info = info
+            return
+        log.info(
+            "member.moving", advertise=info.addresses.advertise, data_path=info.addresses.data_path
+        )
+        try:
+            if self.running is not None:
+                await self.running.leave_gossip()
+        finally:
+            await self._pause_running()
+        self._run_dir.forget_gossip_name()
+        self._state_dir.save_nat_problem("")
+        self._state_dir.save(info)
+        self.info, self._damage, self._address_problem = info, "", ""
+        if self.manager is not None:
+            self.manager.reconfigure()
+
+    async def _pause_running(self) -> None:
+        """Stop taking part in the cluster; :meth:`_follow_host` starts it again when the change is complete."""
+        self._check_addresses.set()
+        if self.running is not None:
+            self._credentials = self.running.credentials
+        task, self._running_task = self._running_task, None
+        await _cancel(task)
 
     # -- the manager process -----------------------------------------------------------------
 
     async def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""
         if self.info is None:
-            raise PreconditionError(NOT_MEMBER)
+            raise PreconditionError(self._damage or NOT_MEMBER)
         manager = self.manager
         if manager is None or not manager.locked:
             raise PreconditionError("swarm is not locked")
-        manager.unlock(format_unlock_key(parse_unlock_key(key)))
+        unlock_key = parse_unlock_key(key)
+        manager.unlock(format_unlock_key(unlock_key))
         try:
             await manager.ready(MANAGER_TIMEOUT)
         except HostError as error:
@@ -448,8 +595,31 @@ class Member:
                     "swarm could not be unlocked: invalid key provided"
                 ) from error
             raise
+        self._unlock_key, self._failure = unlock_key, ""
         self._retry.set()
         log.info("member.unlocked", node=self.info.node_id)
+        await self._wait_until_active(UNLOCK_TIMEOUT)
+
+    async def _wait_until_active(self, seconds: float) -> None:
+        """Wait a while for a session and gossip; they may also need managers that are down or locked."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not (  # noqa: ASYNC110  # several things start one after the other
+                    self.lifecycle is Lifecycle.ACTIVE and self.running and self.running.gossip
+                ):
+                    await asyncio.sleep(NETWORKS_POLL / 4)
+
+    def _configure_manager(self) -> None:
+        """Write this node's addresses and the other managers into ``manager.json``."""
+        if self.info is not None:
+            config = self._state_dir.load_manager_config()
+            current = current_config(config, self.info.addresses, self._other_managers())
+            if current != config:
+                self._state_dir.save_manager_config(current)
+
+    def _other_managers(self) -> list[str]:
+        managers = self._state_dir.load_managers()
+        return [peer.addr for peer in (self.info.others(managers) if self.info else managers)]
 
     def _start_manager(self, unlock_key: bytes = b"") -> ManagerProcess:
         assert self._group is not None  # noqa: S101  # run() is running
@@ -457,6 +627,7 @@ class Member:
             state_dir=self.settings.state_dir,
             run_dir=self.settings.run_dir,
             log_level=self.settings.log_level,
+            configure=self._configure_manager,
         )
         if unlock_key:
             manager.unlock(format_unlock_key(unlock_key))
@@ -525,6 +696,7 @@ class Member:
         """Take part in the cluster until cancelled; after a failure, try again with growing pauses."""
         backoff = Backoff(RETRY_BASE, RETRY_MAX)
         while True:
+            self._retry.clear()
             try:
                 await self._run_once(accepted)
             except* InvariantError:
@@ -533,18 +705,19 @@ class Member:
                 error = first_error(failed) or failed
                 if accepted is not None and not accepted.done():
                     accepted.set_exception(error)
-                self._failure = str(error)
-                log.warning("member.failed", reason=self._failure, retry_in=backoff.pause)
+                if not self._retry.is_set():  # else it has been unlocked since
+                    self._failure = str(error)
+                log.warning("member.failed", reason=str(error), retry_in=backoff.pause)
             finally:
                 self.running = None
             raise_if_cancelled()
-            self._retry.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff.failed()):
                     await self._retry.wait()
 
     async def _run_once(self, accepted: asyncio.Future[None] | None) -> None:
-        credentials = await load_credentials(self.settings)
+        credentials = self._credentials or await load_credentials(self.settings, self._unlock_key)
+        self._unlock_key, self._credentials = b"", None
         assert self.info is not None  # noqa: S101  # this task runs only in a cluster
         if is_manager(credentials) is not self.info.manager:
             await self._install(credentials)  # complete a change of role that a crash interrupted
@@ -556,6 +729,7 @@ class Member:
             runtime=self._runtime,
             plugins=self._plugins,
             install=self._install,
+            address_problem=lambda: self._address_problem,
             accepted=accepted,
         )
         self._failure = ""
@@ -585,4 +759,5 @@ async def _resolve(options: AddressOptions, manager: str = "") -> Addresses:
         data_path=options.data_path_addr,
         host=await asyncio.to_thread(host_addresses),
         route=source,
+        route_to=follow.route_to,
     )

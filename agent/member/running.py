@@ -8,17 +8,22 @@ import ipaddress
 import random
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Final
 
 import structlog
 
 from agent.dataplane import Dataplane, DataplaneSettings, IpsecKey
+from agent.dataplane.host_routes import routes_label
 from agent.dns.service import DnsService
-from agent.engines.detect import find_engine
 from agent.engines.plugins import Plugins
 from agent.gossip import Gossip, GossipConfig, GossipKey, MemberState, random_name
-from agent.member.certificate import load_credentials
+from agent.member.certificate import expiry_problem, is_manager, load_credentials
 from agent.member.describe import describe
+from agent.member.engine import EngineWatcher
+from agent.member.manager_client import ManagerClient
+from agent.member.nat import NatCheck
 from agent.member.renewal import CertificateRenewer
 from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
@@ -42,15 +47,22 @@ from agent.session.events import (
 )
 from agent.session.service import Session, raise_if_cancelled
 from agent.tasks import Images, TaskRunner
-from swarm.contract import GOSSIP_KEYS, GOSSIP_PORT, IPSEC_KEYS, VXLAN_PORT
-from swarm.errors import HostError, SwarmError
+from swarm.backoff import Backoff
+from swarm.contract import GOSSIP_KEYS, GOSSIP_PORT, IPSEC_KEYS, MANAGER_PORT, VXLAN_PORT
+from swarm.errors import HostError, InvariantError, SwarmError, first_error
 from swarm.identity.certs import Credentials, Role
 from swarm.model import NodeRole, Peer
 from swarm.net.dialer import TlsDialer
 from swarm.net.sockets import join_address, split_target
 
-ENGINE_PAUSE: Final = 2.0
-"""Seconds between two looks for a container engine."""
+REPORT_INTERVAL: Final = 1.0
+"""Seconds between two checks for changes that the managers must know."""
+
+FIRST_ENGINE_TIMEOUT: Final = 3.0
+"""Seconds that a new node waits for its engine's labels before it registers."""
+
+NETWORKS_RETRY: Final = (1.0, 30.0)
+"""First and longest pause after networks or tasks have failed, in seconds."""
 
 GOSSIP_RETRY: Final = 5.0
 GOSSIP_LEAVE_TIMEOUT: Final = 3.0
@@ -63,6 +75,9 @@ SAVED_MEMBERS: Final = 4
 
 SAVE_INTERVAL: Final = 5.0
 
+MAX_NODE_SEEDS: Final = 32
+"""Nodes that the only manager contacts if it knows no gossip members."""
+
 MAX_CANDIDATES: Final = 8
 """Nodes that are tried when no known manager answers."""
 
@@ -74,6 +89,7 @@ class RunningMember:
 
     The session starts first. Networks and tasks start once the manager has sent its description of this
     node, and gossip once it has sent the keys. A restarted agent has both on disk and waits for no manager.
+    If they fail, the session stays, so that the managers learn why.
 
     Args:
         settings: of the daemon.
@@ -83,11 +99,12 @@ class RunningMember:
         runtime: containers of the daemon.
         plugins: through which container engines use the networks.
         install: stores a renewed certificate and follows a change of role.
+        address_problem: returns which of its addresses the host has lost, if any.
         accepted: on the first run after init or join, resolved once a manager has accepted this node and
             networks and gossip run. Until then every failure is final.
 
     Attributes:
-        error: what is wrong with gossip now; empty if nothing is.
+        failure: why networks and tasks do not run after a failure; empty if they run or start for the first time.
         sessions: number of sessions that managers have accepted.
     """
 
@@ -101,6 +118,7 @@ class RunningMember:
         runtime: Runtime,
         plugins: Plugins,
         install: Callable[[Credentials], Awaitable[None]],
+        address_problem: Callable[[], str] = str,
         accepted: asyncio.Future[None] | None = None,
     ) -> None:
         rng = random.SystemRandom()
@@ -112,15 +130,28 @@ class RunningMember:
         self._runtime = runtime
         self._plugins = plugins
         self._accepted = accepted
+        self._address_problem = address_problem
+        self._routes = routes_label()
+        self._engine = EngineWatcher(settings.engine, self._state_dir)
         saved = self._run_dir.load_session()
         self._node = saved.node
-        self._dialer = TlsDialer(directory=settings.run_dir / "dial", credentials=credentials)
+        self._dialer = TlsDialer(
+            directory=settings.run_dir / "dial",
+            credentials=credentials,
+            redirects={info.addresses.manager: info.addresses.local_manager}
+            if info.addresses.advertise_nat
+            else None,
+        )
+        self._nat = NatCheck(info.addresses, self._state_dir, self._dialer, self._other_managers)
+        managers = info.others(self._state_dir.load_managers())
+        if info.manager:
+            managers += (Peer(node_id=info.node_id, addr=info.addresses.manager),)
         self.session = Session(
             SessionCore(
                 SessionConfig(),
                 node_id=info.node_id,
                 role=NodeRole.MANAGER if info.manager else NodeRole.WORKER,
-                managers=self._state_dir.load_managers(),
+                managers=managers,
                 root_pem=credentials.root_pem,
                 rng=rng,
                 session_id=saved.session_id,
@@ -130,9 +161,12 @@ class RunningMember:
             describe=lambda: describe(
                 settings.hostname,
                 self._renewer.credentials,
-                images=find_engine(settings.engine) is not None,
+                images=self._engine.present,
+                facts=self._engine.facts,
+                routes=self._routes,
             ),
             on_event=self._on_event,
+            problem=lambda: self.problem,
         )
         self._renewer = CertificateRenewer(
             credentials,
@@ -147,7 +181,8 @@ class RunningMember:
         self.dataplane: Dataplane | None = None
         self._tasks: TaskRunner | None = None
         self.gossip: Gossip | None = None
-        self.error = ""
+        self.failure = ""
+        self._gossip_error = ""
         self.sessions = 0
         self._node_known = asyncio.Event()
         self._keys_known = asyncio.Event()
@@ -179,16 +214,56 @@ class RunningMember:
             return False
         return node.role is node.spec.desired_role is NodeRole.MANAGER
 
+    @property
+    def problem(self) -> str:
+        """Why this node cannot run tasks, and what to do; empty if it can."""
+        found = self._address_problem() or self.failure or self._gossip_error or self._nat.problem
+        return found or ("" if self.dataplane is None else self.dataplane.problem)
+
+    @property
+    def session_error(self) -> str:
+        """Why there is no session; empty if there is one."""
+        error = self.session.last_error
+        if error and not is_manager(self.credentials):  # a manager issues a new certificate itself
+            return expiry_problem(self.credentials, datetime.now(UTC)) or error
+        return error
+
     async def run(self) -> None:
         """Take part in the cluster until cancelled or until a part fails; containers keep their networks."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._dialer.run())
+            if self._accepted is not None and not self._accepted.done():
+                await self._prepare_first_session()
             group.create_task(self.session.run())
             group.create_task(self._renewer.run())
+            group.create_task(self._engine.run())
+            group.create_task(self._report_changes())
             await self._node_known.wait()
-            networks = await self._start_networks(group)
-            await self._keys_known.wait()
-            await self._run_gossip(networks)
+            await self._keep_networks()
+
+    async def _prepare_first_session(self) -> None:
+        """Find out what the managers must know before they assign tasks to a new node."""
+        await self._nat.check_before_gossip(self._gossip_host)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_ENGINE_TIMEOUT):
+                await self._engine.refresh()
+
+    async def _report_changes(self) -> None:
+        """Tell the managers when this node's engine changes, or a problem begins or ends."""
+        known = None
+        while True:
+            current = (self.problem, self._engine.present, self._engine.facts)
+            if current != known:
+                if current[0] != (known[0] if known else ""):
+                    log.warning(
+                        "node.problem" if current[0] else "node.recovered", reason=current[0]
+                    )
+                known = current
+                self.session.update_description()
+            await asyncio.sleep(REPORT_INTERVAL)
+
+    def _other_managers(self) -> list[str]:
+        return [peer.addr for peer in self._info.others(self.session.managers)]
 
     async def leave(self) -> None:
         """Stop tasks, detach everything and leave gossip; cancel ``run`` afterwards."""
@@ -197,20 +272,52 @@ class RunningMember:
         await self._plugins.withdraw()
         if self.networks is not None:
             await self.networks.leave(DETACH_TIMEOUT)
-        if self.gossip is not None:
-            await self.gossip.leave(GOSSIP_LEAVE_TIMEOUT)
+        await self.leave_gossip()
         if self.dataplane is not None:
             await self.dataplane.destroy()
 
     # -- networks and tasks ------------------------------------------------------------------
 
+    async def _keep_networks(self) -> None:
+        """Run networks, tasks and gossip; after a failure try again, unless this node just joined."""
+        backoff = Backoff(*NETWORKS_RETRY)
+        while True:
+            try:
+                async with asyncio.TaskGroup() as group:
+                    networks = await self._start_networks(group)
+                    self.failure = ""
+                    await self._keys_known.wait()
+                    await self._run_gossip(networks)
+            except* InvariantError:
+                raise
+            except* SwarmError as failed:
+                if self._accepted is not None and not self._accepted.done():
+                    raise
+                self.failure = str(first_error(failed) or failed)
+                log.warning("member.failed", reason=self.failure, retry_in=backoff.pause)
+            finally:
+                self.networks = self.dataplane = self._tasks = None
+            raise_if_cancelled()
+            await asyncio.sleep(backoff.failed())
+
     async def _start_networks(self, group: asyncio.TaskGroup) -> Networks:
         """Start the data plane, networks and tasks, and wait until they are ready."""
         run_dir = self._settings.run_dir
         vtep = ipaddress.ip_address(self._info.addresses.data_path)
+        nat = self._info.addresses.data_path_nat
+        settings = DataplaneSettings(
+            vtep=vtep,
+            local=ipaddress.ip_address(nat) if nat else None,
+            port=self.data_path_port,
+            run_dir=run_dir,
+        )
+        settings = replace(
+            settings,
+            outbound_pool=self._settings.outbound_pool or settings.outbound_pool,
+            outbound_pool6=self._settings.outbound_pool6 or settings.outbound_pool6,
+        )
         dataplane = Dataplane(
-            DataplaneSettings(vtep=vtep, port=self.data_path_port, run_dir=run_dir),
-            gone=self._endpoints_gone,
+            settings, gone=self._endpoints_gone, routes_changed=self._routes_changed
         )
         group.create_task(dataplane.run())
         await dataplane.ready()
@@ -247,7 +354,6 @@ class RunningMember:
             plugins=self._plugins,
             engine=self._settings.engine,
         )
-        group.create_task(self._follow_engine())
         tasks = TaskRunner(
             session=self.session, networks=networks, runtime=self._runtime, images=images
         )
@@ -259,15 +365,10 @@ class RunningMember:
             tasks.assignments_complete()
         return networks
 
-    async def _follow_engine(self) -> None:
-        """Tell managers when this node becomes able to run images, or unable."""
-        known = find_engine(self._settings.engine)
-        while True:
-            await asyncio.sleep(ENGINE_PAUSE)
-            found = find_engine(self._settings.engine)
-            if (found is None) is not (known is None):
-                self.session.update_description()
-            known = found
+    def _routes_changed(self) -> None:
+        with contextlib.suppress(HostError):  # the data plane reports this
+            self._routes = routes_label()
+            self.session.update_description()
 
     def _endpoints_gone(self, endpoint_ids: tuple[str, ...]) -> None:
         if self.networks is not None:
@@ -294,6 +395,16 @@ class RunningMember:
 
     # -- gossip ------------------------------------------------------------------------------
 
+    @property
+    def _gossip_host(self) -> str:
+        addresses = self._info.addresses
+        return addresses.listen_host or ("::" if ":" in addresses.advertise else "0.0.0.0")
+
+    async def leave_gossip(self) -> None:
+        """Tell the other nodes that this one is no longer at its address; cancel ``run`` afterwards."""
+        if self.gossip is not None:
+            await self.gossip.leave(GOSSIP_LEAVE_TIMEOUT)
+
     async def _run_gossip(self, networks: Networks) -> None:
         """Run gossip until cancelled; try again while its port is taken, unless this node just joined."""
         while True:
@@ -302,21 +413,18 @@ class RunningMember:
             except* HostError as failed:
                 if self._accepted is not None and not self._accepted.done():
                     raise
-                self.error = f"gossip: {failed.exceptions[0]}"
-                log.warning("gossip.failed", reason=self.error)
+                self._gossip_error = f"gossip: {failed.exceptions[0]}"
+                log.warning("gossip.failed", reason=self._gossip_error)
             raise_if_cancelled()
             await asyncio.sleep(GOSSIP_RETRY)
 
     async def _run_gossip_once(self, networks: Networks) -> None:
         addresses = self._info.addresses
-        bind_host, _ = split_target(addresses.listen)
-        if ":" in addresses.advertise and bind_host == "0.0.0.0":
-            bind_host = "::"
         gossip = Gossip(
             GossipConfig(
                 advertise_host=addresses.advertise,
                 advertise_port=GOSSIP_PORT,
-                bind_host=bind_host,
+                bind_host=self._gossip_host,
                 bind_port=GOSSIP_PORT,
                 node_name=self._run_dir.gossip_name(random_name(random.SystemRandom())),
                 # Higher than any of an earlier run, which grew by far less than one a second.
@@ -332,19 +440,37 @@ class RunningMember:
                 group.create_task(gossip.run())
                 await gossip.ready()
                 self.gossip = gossip
-                self.error = ""
+                self._gossip_error = ""
                 networks.set_gossip(gossip)  # before any exchange, or our old entries look stale
                 self._last_members = self._run_dir.load_members()
                 self._update_seeds()
                 group.create_task(self._save_members(gossip))
                 group.create_task(self._confirm_entries(gossip, networks))
                 group.create_task(self._follow_members(gossip))
+                group.create_task(self._nat.run())
                 await self.session.active()
                 if self._accepted is not None and not self._accepted.done():
                     self._accepted.set_result(None)
+                await self._seed_with_nodes(gossip)
         finally:
             self.gossip = None
             networks.set_gossip(None)
+
+    async def _seed_with_nodes(self, gossip: Gossip) -> None:
+        """Let the only manager contact the other nodes after a reboot: they may not know its new address."""
+        if (
+            not self._info.manager
+            or self._other_managers()
+            or self._last_members
+            or _others(gossip)
+        ):
+            return
+        with contextlib.suppress(SwarmError):
+            nodes = set(await ManagerClient(self._settings.run_dir).node_addresses())
+            nodes.discard(self._info.addresses.advertise)
+            chosen = random.sample(sorted(nodes), min(len(nodes), MAX_NODE_SEEDS))
+            self._last_members = tuple((address, GOSSIP_PORT) for address in chosen)
+            self._update_seeds()
 
     async def _save_members(self, gossip: Gossip) -> None:
         """Save some members as seeds for the next start of this agent.
@@ -418,13 +544,14 @@ class RunningMember:
         self.gossip.set_seeds(seeds or self._last_members)
 
     def _search_manager(self) -> None:
-        """Let the session try other nodes, in case the cluster was restored on a new host.
+        """Let the session try other nodes, in case the manager has a new address or was restored on a new host.
 
         They are the nodes that started last. Only a manager of this cluster has a certificate that the session accepts.
         """
-        if self.gossip is None or not self.session.managers:
+        if self.gossip is None:
             return
-        _, port = split_target(self.session.managers[0].addr)
+        known = dict(split_target(peer.addr) for peer in self.session.managers)
+        port = next(iter(known.values()), MANAGER_PORT)
         own = self._info.addresses.advertise
         living = [
             each
@@ -433,7 +560,8 @@ class RunningMember:
         ]
         living.sort(key=lambda member: member.incarnation, reverse=True)
         self.session.set_candidates(
-            tuple(Peer(addr=join_address(each.host, port)) for each in living[:MAX_CANDIDATES])
+            tuple(Peer(addr=join_address(each.host, port)) for each in living[:MAX_CANDIDATES]),
+            likely=known.keys().isdisjoint([own, *(each.host for each in living)]),
         )
 
     # -- events of the session ---------------------------------------------------------------
@@ -442,6 +570,7 @@ class RunningMember:
         match event:
             case SessionOpened():
                 self.sessions += 1
+                self._nat.session_opened(self.session.source)
                 self._save_session()
                 self._update_seeds()  # the manager may have been away, and Docker engines only wait
             case SessionLost():

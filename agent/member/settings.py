@@ -21,6 +21,8 @@ class MemberSettings:
 
     Attributes:
         engine: socket of the container engine; None to look for one (:func:`agent.engines.detect.find_engine`).
+        outbound_pool: addresses of the containers' outbound interfaces; None to choose them automatically.
+        outbound_pool6: the same for IPv6.
     """
 
     state_dir: Path
@@ -29,6 +31,8 @@ class MemberSettings:
     log_level: str = "info"
     timing: Timing = LAN
     engine: Path | None = None
+    outbound_pool: ipaddress.IPv4Network | None = None
+    outbound_pool6: ipaddress.IPv6Network | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,10 +97,10 @@ class ClusterOptions:
             raise InvalidArgumentError(f"subnets of /{self.subnet_size} are too small: at most /29")
         for pool in self.default_address_pools:
             try:
-                ipaddress.IPv4Network(pool)
+                ipaddress.ip_network(pool, strict=False)
             except ValueError as error:
                 raise InvalidArgumentError(
-                    f"default address pool {pool!r} is not an IPv4 subnet: {error}"
+                    f"default address pool {pool!r} is not a subnet: give one such as 10.20.0.0/16"
                 ) from error
         if 0 < self.cert_expiry_ns < _HOUR_NS:
             raise InvalidArgumentError("node certificates must be valid for at least an hour")

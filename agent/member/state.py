@@ -5,6 +5,8 @@
 ``<state>/state.json``         the known managers, in dockerd's format
 ``<state>/certificates/``      see ``swarm.identity.keystore``
 ``<state>/manager.json``       configuration of the manager process, on manager nodes
+``<state>/engine``             what the container engine last said about itself
+``<state>/unreachable``        why NAT keeps other nodes from reaching this one, if it does
 ``<state>/backup``             state of a cluster that the manager process restores
 ``<run>/session.json``         session id, encryption keys and node object
 ``<run>/gossip``               name of this node in gossip
@@ -18,6 +20,7 @@ tmpfs, survive only a restart of the agent, so that an attach never waits for a 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import ipaddress
 import re
@@ -30,16 +33,19 @@ from typing import Any, Final
 
 import structlog
 
-from agent.member.address import Addresses
+from agent.member.address import Addresses, split_host_port
 from agent.networks.files import NetworkFiles
 from swarm.api import codec
 from swarm.contract import BACKUP, CERTIFICATES, ETCD_STATE, MANAGER_CONFIG, RAFT
 from swarm.errors import HostError, PreconditionError, SwarmError
 from swarm.files import from_json, private_directory, read_json, replace_file, write_json
-from swarm.model import EncryptionKey, Node, Peer
+from swarm.identity.keystore import KeyStore
+from swarm.model import EncryptionKey, Node, NodeDescription, Peer
 
 NODE_FILE: Final = "node.json"
 MANAGERS_FILE: Final = "state.json"
+ENGINE_FILE: Final = "engine"
+NAT_FILE: Final = "unreachable"
 
 _GOSSIP_NAME: Final = re.compile(r"(?=.*[a-f])[0-9a-f]{12}")
 
@@ -54,6 +60,14 @@ class MemberInfo:
     cluster_id: str
     manager: bool
     addresses: Addresses
+
+    def others(self, managers: Iterable[Peer]) -> tuple[Peer, ...]:
+        """Return the managers that are not this node."""
+        return tuple(
+            peer
+            for peer in managers
+            if peer.node_id != self.node_id and peer.addr != self.addresses.manager
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,33 +94,83 @@ class StateDirectory:
         """Whether this manager's log is in etcd instead of on its disk."""
         return (self.path / RAFT / ETCD_STATE).exists()
 
+    @property
+    def has_manager(self) -> bool:
+        return (self.path / MANAGER_CONFIG).exists()
+
     def load(self) -> MemberInfo | None:
         """Return the membership, None if the node is in no cluster."""
-        content = read_json(self.path / NODE_FILE)
-        if content is None:
+        if not (self.path / NODE_FILE).exists():
             return None
+        content = read_json(self.path / NODE_FILE)
         try:
             addresses = from_json(Addresses, content["addresses"])
+            for address in (
+                addresses.advertise,
+                addresses.data_path,
+                addresses.listen_host or "::",
+            ):
+                ipaddress.ip_address(address)
             return from_json(MemberInfo, {**content, "addresses": addresses})
-        except (KeyError, TypeError) as error:
+        except (KeyError, TypeError, ValueError, SwarmError) as error:
             raise HostError(f"{self.path / NODE_FILE} is damaged: {error}") from error
+
+    def rebuild(self, addresses: Addresses) -> MemberInfo:
+        """Return the membership that this node's certificate proves, in place of a damaged one."""
+        identity = KeyStore(self.certificates).identity()
+        return MemberInfo(
+            node_id=identity.node_id,
+            cluster_id=identity.cluster_id,
+            manager=self.has_manager,
+            addresses=addresses,
+        )
 
     def save(self, info: MemberInfo) -> None:
         write_json(self.path / NODE_FILE, dataclasses.asdict(info), durable=True)
 
     def load_managers(self) -> tuple[Peer, ...]:
-        content = read_json(self.path / MANAGERS_FILE) or []
+        """Return the known managers; none if the file is damaged, because the next session replaces it."""
         try:
-            return tuple(Peer(node_id=entry["node_id"], addr=entry["addr"]) for entry in content)
-        except (KeyError, TypeError) as error:
-            raise HostError(f"{self.path / MANAGERS_FILE} is damaged: {error}") from error
+            content = read_json(self.path / MANAGERS_FILE) or []
+            peers = tuple(Peer(node_id=str(each["node_id"]), addr=each["addr"]) for each in content)
+            for peer in peers:
+                split_host_port(peer.addr)
+        except (SwarmError, KeyError, TypeError) as error:
+            log.warning("state.managers.damaged", detail=str(error))
+            return ()
+        return peers
 
     def save_managers(self, peers: tuple[Peer, ...]) -> None:
         content = [{"node_id": peer.node_id, "addr": peer.addr} for peer in peers]
         write_json(self.path / MANAGERS_FILE, content, durable=True)
 
+    def load_engine(self) -> NodeDescription:
+        """Return what the engine last said; nothing if the file is missing or damaged."""
+        with contextlib.suppress(OSError, SwarmError):
+            return codec.loads(NodeDescription, (self.path / ENGINE_FILE).read_bytes())
+        return NodeDescription()
+
+    def save_engine(self, facts: NodeDescription) -> None:
+        replace_file(self.path / ENGINE_FILE, codec.dumps(facts), durable=True)
+
+    def load_nat_problem(self) -> str:
+        with contextlib.suppress(OSError):
+            return (self.path / NAT_FILE).read_text(encoding="utf-8", errors="replace")
+        return ""
+
+    def save_nat_problem(self, problem: str) -> None:
+        if problem:
+            replace_file(self.path / NAT_FILE, problem.encode())
+        else:
+            (self.path / NAT_FILE).unlink(missing_ok=True)
+
     def load_manager_config(self) -> dict[str, Any]:
-        content = read_json(self.path / MANAGER_CONFIG)
+        """Return the manager's configuration; an empty one if it is damaged, because it can be derived again."""
+        try:
+            content = read_json(self.path / MANAGER_CONFIG)
+        except HostError as error:
+            log.warning("state.manager.damaged", detail=str(error))
+            return {}
         return content if isinstance(content, dict) else {}
 
     def save_manager_config(self, config: Mapping[str, Any]) -> None:
@@ -198,6 +262,10 @@ class RunDirectory:
             replace_file(path, name.encode("ascii"))
         return name
 
+    def forget_gossip_name(self) -> None:
+        """Let this node get a new name: gossip rejects a known name with another address."""
+        (self.path / "gossip").unlink(missing_ok=True)
+
     def load_members(self) -> tuple[tuple[str, int], ...]:
         """Return the addresses of some gossip members as (IP address, port)."""
         try:
@@ -220,5 +288,5 @@ class RunDirectory:
 
 def _address(host: str, port: int) -> tuple[str, int]:
     if not 0 < port < 1 << 16:
-        raise ValueError(f"{port} is no port")
+        raise ValueError(f"{port} is not a port")
     return str(ipaddress.ip_address(host)), port

@@ -55,6 +55,11 @@ from swarm.model import (
 CANDIDATES_AFTER = 3
 """Failed attempts after which nodes that are not known as managers are tried, too."""
 
+NO_MANAGER = (
+    "no manager is known: run 'swarm node reconnect MANAGER' with the address of one, "
+    "or leave the swarm and join it again"
+)
+
 _CONNECTED = frozenset({SessionPhase.REGISTERING, SessionPhase.ACTIVE})
 
 
@@ -96,6 +101,7 @@ class SessionCore:
         self._is_urgent = False  # a user waits
         self._is_told_to_wait = False  # by a busy manager
         self._candidates: tuple[Peer, ...] = ()
+        self._are_candidates_likely = False
         self._deadline: float | None = None  # end of a pause, or of the time to register
         self._heartbeat_at: float | None = None
         self.managers = ManagerList(managers)
@@ -150,9 +156,12 @@ class SessionCore:
         self.phase = SessionPhase.CLOSED
         self._deadline = self._heartbeat_at = None
 
-    def set_candidates(self, peers: tuple[Peer, ...]) -> None:
-        """Set nodes that may be managers, to be tried when the known managers do not answer."""
-        self._candidates = peers
+    def set_candidates(self, peers: tuple[Peer, ...], *, likely: bool = False) -> None:
+        """Set nodes that may be managers, to be tried when the known managers do not answer.
+
+        If it is ``likely`` that the managers have moved, the candidates are tried from the first failure on, in order.
+        """
+        self._candidates, self._are_candidates_likely = peers, likely
 
     def set_urgent(self, urgent: bool, now: float) -> None:
         """Set whether a user waits for a session. Then pauses are short, except those that a busy manager asks for."""
@@ -269,7 +278,7 @@ class SessionCore:
         self._sending = ()
         self.peer = self._choose()
         if self.peer is None:
-            self._pause("no manager is known", now)
+            self._pause(NO_MANAGER, now)
             return
         self.epoch += 1
         self.phase = SessionPhase.REGISTERING
@@ -279,8 +288,15 @@ class SessionCore:
 
     def _choose(self) -> Peer | None:
         """Return the next manager to try; after several failures, every second time a candidate."""
-        if self._candidates and self._failures >= CANDIDATES_AFTER and self._failures % 2:
-            return self._rng.choice(self._candidates)
+        if self._candidates and self._failures % 2:
+            if self._are_candidates_likely:
+                # The first one is tried again after each of the others: it may not have been ready.
+                attempt = self._failures // 2
+                return self._candidates[
+                    (attempt + 1) // 2 % len(self._candidates) if attempt % 2 else 0
+                ]
+            if self._failures >= CANDIDATES_AFTER:
+                return self._rng.choice(self._candidates)
         return self.managers.choose(self._rng)
 
     def _pause(self, reason: str, now: float, retry_after: float | None = None) -> None:

@@ -41,7 +41,7 @@ from swarm.api.docker.swarmkit import (
 )
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
 from swarm.errors import SwarmError, UnavailableError, WireError, error_of
-from swarm.identity.certs import MANAGER_NAME
+from swarm.identity.certs import MANAGER_NAME, CertificateError
 from swarm.model import (
     EncryptionKey,
     Network,
@@ -94,6 +94,7 @@ class Session:
         dialer: connects to managers.
         describe: returns this node's description for the next registration.
         on_event: called on the event loop for each event, in order; must not block.
+        problem: returns why this node cannot run tasks, for the next registration; empty if it can.
     """
 
     def __init__(
@@ -103,11 +104,14 @@ class Session:
         dialer: TlsDialer,
         describe: Callable[[], NodeDescription],
         on_event: Callable[[SessionEvent], None],
+        problem: Callable[[], str] = str,
     ) -> None:
         self._core = core
         self._dialer = dialer
         self._describe = describe
         self._on_event = on_event
+        self._problem = problem
+        self._reported_problem = ""
         self._inputs: asyncio.Queue[Callable[[float], None]] = asyncio.Queue()
         self._connection: _Connection | None = None
         self._active = asyncio.Event()
@@ -136,6 +140,11 @@ class Session:
     def last_error(self) -> str:
         """Why there is no session now; empty while there is one."""
         return self._core.last_error
+
+    @property
+    def source(self) -> str:
+        """The IP address that the manager has recorded for this node; empty before the first session."""
+        return "" if self._core.node is None else self._core.node.status.addr
 
     def task(self, task_id: str) -> Task | None:
         return self._core.tasks.get(task_id)
@@ -174,18 +183,22 @@ class Session:
         """Send a task's status, now or as soon as there is a session."""
         self._inputs.put_nowait(lambda _: self._core.report(task_id, status))
 
-    def set_candidates(self, peers: tuple[Peer, ...]) -> None:
-        """Set nodes that may be managers, to be tried when the known managers do not answer."""
-        self._inputs.put_nowait(lambda _: self._core.set_candidates(peers))
+    def set_candidates(self, peers: tuple[Peer, ...], *, likely: bool = False) -> None:
+        """Set nodes that may be managers; see :meth:`SessionCore.set_candidates`."""
+        self._inputs.put_nowait(lambda _: self._core.set_candidates(peers, likely=likely))
 
     def forget(self, task_id: str) -> None:
         """Stop reporting a task."""
         self._inputs.put_nowait(lambda _: self._core.forget(task_id))
 
     def update_description(self) -> None:
-        """Register again if this node's description has changed since the last registration."""
-        if self._description is not None and self._describe() != self._description:
-            self._inputs.put_nowait(self._core.restart)
+        """Register again if this node's description or problem has changed since the last registration."""
+        # With an expired certificate there is no description; the next registration says so.
+        with contextlib.suppress(CertificateError):
+            if self._description is not None and (
+                self._problem() != self._reported_problem or self._describe() != self._description
+            ):
+                self._inputs.put_nowait(self._core.restart)
 
     async def attach_network(
         self, target: str, container_id: str, addresses: tuple[str, ...] = ()
@@ -352,7 +365,10 @@ class Session:
 
     async def _receive_session(self, connection: _Connection) -> None:
         self._description = self._describe()
-        request = dispatcher_pb2.SessionRequest(session_id=self.session_id)
+        self._reported_problem = self._problem()
+        request = dispatcher_pb2.SessionRequest(
+            session_id=self.session_id, problem=self._reported_problem
+        )
         request.description.MergeFromString(codec.dumps(self._description))
         stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
         async for message in stub.Session(request):

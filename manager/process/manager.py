@@ -60,7 +60,7 @@ from swarm.errors import InvariantError, PreconditionError, SwarmError, Unavaila
 from swarm.files import private_directory
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Identity, PeerIdentity, Role
-from swarm.identity.keystore import KeyStore
+from swarm.identity.keystore import CERT_FILE, KeyStore
 from swarm.model import Cluster, ManagerStatus, Node, NodeRole, Reachability
 from swarm.net.dialer import TlsDialer
 from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener, server_socket
@@ -107,6 +107,7 @@ class Manager:
         self._rng = random.Random(secrets.token_bytes(32))  # noqa: S311  # spreads timers, makes no keys
         self._leader = LeaderTracker()
         self._replication: Log | None = None
+        self._autolock: Autolock | None = None
         self._has_joined = False
         self._fatal: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -167,6 +168,11 @@ class Manager:
             return opened
         if self.config.mode is Mode.JOIN:
             return await opener.join(await self._join())
+        if not self._backup.exists() and (self._keystore.directory / CERT_FILE).exists():
+            raise PreconditionError(
+                f"the state of the swarm is missing from {self._log_dir}, and no other manager is known: put the "
+                "directory back, or run 'swarm leave --force' and then 'swarm restore' with a backup"
+            )
         for listener in listen_tcp(*self.config.listen):  # fails now if the port is in use
             listener.close()
         if self.config.mode is Mode.RESTORE:
@@ -209,7 +215,9 @@ class Manager:
             cluster_id=opened.identity.cluster_id,
             role=Role.MANAGER,
         )
-        autolock = Autolock(self.store, replication, self._keystore, key=self._unlock_key)
+        autolock = self._autolock = Autolock(
+            self.store, replication, self._keystore, key=self._unlock_key
+        )
         if self.config.mode is Mode.INIT and not len(self.store.view.clusters):
             root = new_root(utc(self.clock.wall()))
             await self._enter_swarm(identity, partial(create_swarm, root=root))
@@ -355,6 +363,11 @@ class Manager:
                 self.replication,
                 lambda status: _is_voter(status) and len(self.store.view.clusters) > 0,
             )
+
+    @property
+    def unlock_key(self) -> bytes | None:
+        """The key that opens this manager's files now; None if they are not locked."""
+        return self._unlock_key if self._autolock is None else self._autolock.key
 
     @property
     def _log_moves(self) -> bool:

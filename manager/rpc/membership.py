@@ -87,19 +87,19 @@ class RaftMembership:
             raise PermissionDeniedError(f"node {node_id} is not a manager")
         caller.check_release()
         if raft_id is not None:
-            await self._update_address(raft_id, node_id, addr)
+            await self._update_address(raft_id, node_id, addr, caller.address)
             return self._join_response(raft_id)
         async with self._log_changes:
-            return await self._add(node_id, addr)
+            return await self._add(node_id, addr, caller.address)
 
-    async def _add(self, node_id: str, addr: str) -> pb.JoinResponse:
+    async def _add(self, node_id: str, addr: str, source: str) -> pb.JoinResponse:
         """Add a new manager, unless all are moving to another log, to which it would not follow."""
         check_not_moving(await self._client.read())
         members = self._replication.status.members.values()
         former = [member for member in members if member.node_id == node_id]
         if len(members) - len(former) >= MAX_VOTERS:
             raise PreconditionError(TOO_MANY_MANAGERS)
-        await self._check_reachable(addr, RAFT)
+        await self._check_reachable(addr, RAFT, source)
         for member in former:
             # It lost its state, and with it everything that this member had acknowledged.
             await self._change_members(partial(self._replication.remove, member.raft_id))
@@ -139,25 +139,29 @@ class RaftMembership:
             raise PermissionDeniedError(f"node {node_id} is not manager {raft_id:x}")
         return None
 
-    async def _update_address(self, raft_id: int, node_id: str, addr: str) -> None:
+    async def _update_address(self, raft_id: int, node_id: str, addr: str, source: str) -> None:
         member = self._replication.status.members.get(raft_id)
         if member is None or member.node_id != node_id:
             raise NotFoundError(f"node {node_id} is not manager {raft_id:x} of this swarm")
         if member.addr != addr:
             # Its Raft service is not ready: it hears no leader until the leader knows its address.
-            await self._check_reachable(addr, "")
+            await self._check_reachable(addr, "", source)
             await self._change_members(
                 lambda: self._replication.update_member(raft_id=raft_id, addr=addr)
             )
             log.info("manager.address_changed", node=node_id, addr=addr, previous=member.addr)
 
-    async def _check_reachable(self, addr: str, service: str) -> None:
+    async def _check_reachable(self, addr: str, service: str, source: str) -> None:
         try:
             await self._check_health(addr, service)
         except SwarmError as error:
-            raise PreconditionError(
-                f"the leader of the swarm cannot reach the new manager at {addr}: {error}"
-            ) from error
+            text = f"the leader of the swarm cannot reach the new manager at {addr}: {error}"
+            if source != split_target(addr)[0]:
+                text += (
+                    f". Its connections come from {source}: if that is 1:1 NAT, use --advertise-addr {source}; "
+                    "behind other NAT, connect the nodes through a VPN"
+                )
+            raise PreconditionError(text) from error
 
     async def _change_members(self, change: Callable[[], Awaitable[None]]) -> None:
         """Change the membership as soon as the previous change is complete."""

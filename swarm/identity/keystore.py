@@ -23,7 +23,16 @@ from cryptography.hazmat.primitives import serialization
 
 from swarm.errors import HostError, PreconditionError
 from swarm.files import private_directory, replace_file, sync_directory
-from swarm.identity.certs import CertificateError, Credentials, key_matches, key_pem_of, load_key
+from swarm.identity.certs import (
+    CertificateError,
+    Credentials,
+    Identity,
+    certificates_untrusted,
+    identity_of,
+    key_matches,
+    key_pem_of,
+    load_key,
+)
 
 ROOT_FILE: Final = "swarm-root-ca.crt"
 CERT_FILE: Final = "swarm-node.crt"
@@ -71,6 +80,16 @@ class KeyStore:
         if not matches:
             raise self._broken(f"{KEY_FILE} is not the key of {CERT_FILE}")
         return Credentials(root_pem=root, cert_pem=cert, key_pem=key)
+
+    def identity(self) -> Identity:
+        """Return whom the certificate names, also if the key is locked; raise HostError if it is unreadable."""
+        cert = self._read(CERT_FILE)
+        if cert is None:
+            raise self._broken(f"{CERT_FILE} is missing")
+        try:
+            return identity_of(certificates_untrusted(cert)[0])
+        except CertificateError as error:
+            raise self._broken(f"{CERT_FILE} cannot be parsed") from error
 
     def save(self, credentials: Credentials, unlock_key: bytes | None = None) -> None:
         """Replace all files atomically; with an unlock key, the private key is encrypted.
@@ -172,7 +191,7 @@ class KeyStore:
     def _broken(self, what: str) -> HostError:
         return HostError(
             f"{what} in {self.directory}: restore the three files from one backup, "
-            "or remove them and join the swarm again"
+            "or run 'swarm leave --force' and join the swarm again"
         )
 
 

@@ -15,7 +15,7 @@ import functools
 import itertools
 import socket
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -94,13 +94,21 @@ class TlsDialer:
     Args:
         directory: for the sockets; no other dialer may use it.
         credentials: roots, and the node's certificate if it has one; None before the first root is known.
+        redirects: where to connect instead of some targets, both as ``host:port``.
 
     Raises:
         HostError: the credentials cannot be loaded.
     """
 
-    def __init__(self, *, directory: Path, credentials: Credentials | None = None) -> None:
+    def __init__(
+        self,
+        *,
+        directory: Path,
+        credentials: Credentials | None = None,
+        redirects: Mapping[str, str] | None = None,
+    ) -> None:
         self.directory = directory
+        self._redirects = redirects or {}
         self._credentials = credentials
         self._context = None if credentials is None else client_context(credentials)
         self._routes: dict[tuple[str, str | None], _Route] = {}
@@ -272,6 +280,7 @@ class TlsDialer:
         self, target: str, server_name: str | None, *protocols: str
     ) -> TlsConnection:
         credentials, context = self._credentials, self._context
+        target = self._redirects.get(target, target)
         if server_name is None:
             return await _connect_tls(target, None, unverified_context())
         if credentials is None or context is None:

@@ -64,7 +64,7 @@ def backup(client: Client, file: Path, passphrase_file: Any) -> None:
 @_PASSPHRASE_FILE
 @pass_client
 def restore(
-    client: Client, file: Path, passphrase_file: Any, availability: str, **flags: str
+    client: Client, file: Path, passphrase_file: Any, availability: str, **flags: Any
 ) -> None:
     """Continue the swarm of a backup, with this host as its only manager.
 

@@ -102,6 +102,7 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
     if answer.unlock_key:
         click.echo()
         print_unlock_key(answer.unlock_key)
+    print_address_notes(client.info())
 
 
 @click.command()
@@ -113,7 +114,7 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
     required=True,
 )
 @pass_client
-def join(client: Client, remote: tuple[str, ...], availability: str, **flags: str) -> None:
+def join(client: Client, remote: tuple[str, ...], availability: str, **flags: Any) -> None:
     """Join a swarm as a node and/or manager."""
     if flags["token"] == "-":  # noqa: S105  # other users of the host can read command lines
         flags["token"] = sys.stdin.readline().strip()
@@ -123,6 +124,26 @@ def join(client: Client, remote: tuple[str, ...], availability: str, **flags: st
     with spinner(f"Joining the swarm at {remote[0]}"):
         answer = client.local.Join(request, timeout=JOIN_TIMEOUT)
     click.echo(f"This node joined a swarm as a {'manager' if answer.manager else 'worker'}.")
+    print_address_notes(answer.info)
+
+
+def print_address_notes(node: local_pb2.InfoResponse) -> None:
+    """Say if this node gets no tasks, or else which NAT it assumes, so that a mistyped address is noticed."""
+    if node.problem:
+        click.echo(
+            f"Warning: no tasks are assigned to this node, because {node.problem}.", err=True
+        )
+        return
+    pairs = {
+        node.advertise_addr: node.local_advertise_addr,
+        node.data_path_addr: node.local_data_path_addr,
+    }
+    for public, local in pairs.items():
+        if local:
+            click.echo(
+                f"Note: {public} is not an address of this host; assuming 1:1 NAT to {local}.",
+                err=True,
+            )
 
 
 @click.command()
@@ -177,6 +198,8 @@ def info(client: Client, form: str) -> None:
         "ListenAddress": answer.listen_addr,
         "NodeAddress": answer.advertise_addr,
         "DataPathAddress": answer.data_path_addr,
+        "LocalNodeAddress": answer.local_advertise_addr,
+        "LocalDataPathAddress": answer.local_data_path_addr,
         "DataPathPort": answer.data_path_port,
         "Managers": [{"NodeID": peer.node_id, "Addr": peer.addr} for peer in answer.managers],
         "Containers": answer.containers_total,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
 
 from swarm.errors import NotFoundError
@@ -16,12 +18,16 @@ from swarmctl.cli.options import (
     list_options,
     option,
     pass_api,
+    pass_client,
     repeatable,
 )
-from swarmctl.cli.output import ListOptions, Row
+from swarmctl.cli.output import ListOptions, Row, spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.tasks import print_tasks
 from swarmctl.cli.views import find_node, hostname, list_nodes, show_nodes
+
+if TYPE_CHECKING:
+    from swarm.client import Client
 
 _nodes_argument = click.argument(
     "names", metavar="self|NODE...", nargs=-1, required=True, shell_complete=complete_nodes
@@ -95,6 +101,51 @@ def update(
     labels.update(label_add)
     _update(api, found, Role=role, Availability=availability)
     click.echo(name)
+
+
+@node.command("set-address")
+@option("--advertise-addr", "Advertised address", metavar="IP|INTERFACE[:PORT]|auto")
+@option("--data-path-addr", "Address to use for data path traffic", metavar="IP|INTERFACE|auto")
+@option("--listen-addr", "Listen address", metavar="IP|INTERFACE[:PORT]|auto")
+@pass_client
+def set_address(client: Client, **flags: str) -> None:
+    """Change the addresses of this node.
+
+    Its containers keep running. Addresses that you do not give stay as they are, but a listen or data path address that
+    equals the advertised one changes with it. 'auto' restores the default.
+    """
+    from swarm.api.overswarm.v1 import local_pb2  # other commands do without protobuf
+    from swarmctl.cli.cluster import JOIN_TIMEOUT, print_address_notes
+
+    with spinner("Changing the addresses"):
+        client.local.SetAddresses(local_pb2.SetAddressesRequest(**flags), timeout=JOIN_TIMEOUT)
+        info = client.info()
+    click.echo(
+        f"This node advertises {info.advertise_addr}; its data path address is {info.data_path_addr}."
+    )
+    print_address_notes(info)
+    if info.lifecycle != local_pb2.NODE_LIFECYCLE_ACTIVE:
+        click.echo(
+            f"Warning: this node is not connected yet: {info.error or 'it is starting'}", err=True
+        )
+
+
+@node.command()
+@click.argument("managers", metavar="HOST[:PORT]...", nargs=-1, required=True)
+@pass_client
+def reconnect(client: Client, managers: tuple[str, ...]) -> None:
+    """Tell this node where the managers are.
+
+    This is needed only if all of them got new addresses while the node was off, or if it has lost its list of managers.
+    """
+    from swarm.api.overswarm.v1 import local_pb2
+    from swarmctl.cli.cluster import JOIN_TIMEOUT
+
+    with spinner(f"Connecting to {managers[0]}"):
+        client.local.Reconnect(
+            local_pb2.ReconnectRequest(remote_addrs=managers), timeout=JOIN_TIMEOUT
+        )
+    click.echo("This node is connected to the swarm.")
 
 
 def _update(api: Api, node: Row, **changes: str | None) -> None:

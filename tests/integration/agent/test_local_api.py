@@ -28,7 +28,18 @@ from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.api.overswarm.v1 import local_pb2, local_pb2_grpc
-from swarm.errors import PreconditionError
+from swarm.errors import HostError, PreconditionError
+
+
+@pytest.fixture(autouse=True)
+def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests run in this machine's network namespace, so a request that is wrongly accepted must not get far."""
+
+    def refuse(*_: object) -> None:
+        raise HostError("the request was accepted")
+
+    monkeypatch.setattr(Member, "_start_manager", refuse)
+    monkeypatch.setattr(Member, "_start_running", refuse)
 
 
 @contextlib.asynccontextmanager
@@ -74,9 +85,9 @@ async def test_info_outside_a_cluster(tmp_path: Path) -> None:
     [
         (
             "Init",
-            local_pb2.InitRequest(advertise_addr="203.0.113.77"),
+            local_pb2.InitRequest(advertise_addr="127.0.0.77"),
             grpc.StatusCode.INVALID_ARGUMENT,
-            "203.0.113.77 is not an address of this host",
+            "127.0.0.77 is not an address of this host",
         ),
         (
             "Init",
@@ -86,9 +97,9 @@ async def test_info_outside_a_cluster(tmp_path: Path) -> None:
         ),
         (
             "Init",
-            local_pb2.InitRequest(advertise_addr="127.0.0.1", default_addr_pools=["10.0.0.1/8"]),
+            local_pb2.InitRequest(advertise_addr="127.0.0.1", default_addr_pools=["10.0.0.0/33"]),
             grpc.StatusCode.INVALID_ARGUMENT,
-            "10.0.0.1/8",
+            "10.0.0.0/33",
         ),
         (
             "Join",

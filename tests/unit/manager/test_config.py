@@ -47,7 +47,7 @@ def test_writing_and_reading_gives_the_same() -> None:
         ({"cert_expiry_ns": 1}, "cert_expiry_ns must be from"),
         ({"heartbeat_ns": 0}, "heartbeat_ns must be from"),
         ({"default_address_pools": "10.0.0.0/8"}, "must be a list of strings"),
-        ({"default_address_pools": ["10.0.0.1/8"]}, "is not an IPv4 subnet"),
+        ({"default_address_pools": ["10.0.0.1/8"]}, "is not a subnet"),
         ({"default_address_pools": ["10.0.0.0/28"]}, "is smaller than a /24 subnet"),
         ({"default_address_pools": ["10.0.0.0/8", "10.1.0.0/16"]}, "overlaps another one"),
         ({"default_address_pools": ["10.0.0.0/24"] * 65}, "more than 64"),

@@ -68,9 +68,9 @@ def test_host_with_ipv6_only() -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"advertise": "192.0.2.9"}, "advertise address 192.0.2.9 is not an address of this host"),
+        ({"advertise": "127.0.0.9"}, "advertise address 127.0.0.9 is not an address of this host"),
         ({"listen": "192.0.2.9"}, "listen address 192.0.2.9 is not an address of this host"),
-        ({"data_path": "192.0.2.9"}, "data path address 192.0.2.9 is not an address of this host"),
+        ({"data_path": "224.0.0.9"}, "data path address 224.0.0.9 is not an address of this host"),
         ({"advertise": "eth7"}, "'eth7' is neither"),
         ({"advertise": "0.0.0.0"}, "non-zero"),
         ({"advertise": "192.0.2.1:99999"}, "no valid port"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import ipaddress
 import json
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
@@ -14,8 +15,9 @@ from typing import Any, ClassVar
 
 import pytest
 
+from agent.member import follow
 from agent.member import member as module
-from agent.member.address import Addresses
+from agent.member.address import Addresses, HostAddress
 from agent.member.member import Lifecycle, Member
 from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, StateDirectory
@@ -34,7 +36,11 @@ INFO = MemberInfo(
     cluster_id=new_id(),
     manager=False,
     addresses=Addresses(
-        listen="0.0.0.0:2377", advertise="192.0.2.1", advertise_port=2377, data_path="192.0.2.1"
+        listen="0.0.0.0:2377",
+        advertise="192.0.2.1",
+        advertise_port=2377,
+        data_path="192.0.2.1",
+        advertise_interface="eth0",
     ),
 )
 
@@ -62,12 +68,12 @@ class FakeRunningMember:
     failures: ClassVar[list[str]] = []
     networks = None
     dataplane = None
-    error = ""
+    failure = problem = session_error = ""
 
     def __init__(self, _: Any, info: MemberInfo, *__: Any, install: Any, **___: Any) -> None:
         self.info = info
         self.install: Callable[[Credentials], Any] = install
-        self.session = SimpleNamespace(phase=SessionPhase.ACTIVE, last_error="")
+        self.session = SimpleNamespace(phase=SessionPhase.ACTIVE)
 
     async def run(self) -> None:
         if self.failures:
@@ -79,6 +85,8 @@ class FakeRunningMember:
 def _fakes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ManagerProcess", FakeManagerProcess)
     monkeypatch.setattr(module, "RunningMember", FakeRunningMember)
+    host = [HostAddress(interface="eth0", ip=ipaddress.ip_address("192.0.2.1"))]
+    monkeypatch.setattr(follow, "host_addresses", lambda: host)
 
 
 @contextlib.asynccontextmanager

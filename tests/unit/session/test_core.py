@@ -382,7 +382,7 @@ def test_waits_without_managers() -> None:
     )
     core.start(0.0)
     assert core.phase is SessionPhase.WAITING
-    assert core.last_error == "no manager is known"
+    assert core.last_error.startswith("no manager is known: run 'swarm node reconnect")
 
 
 class TestAssignments:

@@ -1,0 +1,299 @@
+"""How a node's addresses follow its host.
+
+An address that was detected, or given as the name of an interface, follows that interface. While the interface has
+no address, a detected one moves to another interface, and returns afterwards. An IP address that the user chose never
+changes, but the private address behind it does, if there is NAT.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import ipaddress
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from agent.member.address import (
+    Addresses,
+    HostAddress,
+    host_addresses,
+    interface_of,
+    local_address,
+    preferred,
+    resolve,
+    source_address,
+    split_host_port,
+)
+from agent.member.settings import AddressOptions
+from swarm.errors import HostError, InvalidArgumentError, SwarmError
+from swarm.ip import IPAddress
+from swarm.linux.netlink import DATAGRAM
+from swarm.net.sockets import join_address
+
+AUTO: Final = "auto"
+"""In place of an address: the one that ``swarm join`` would use by default."""
+
+SETTLE_SECONDS: Final = 1.0
+"""Pause after a change of the host's addresses: programs often remove an address and add it again."""
+
+POLL_SECONDS: Final = 2.0
+"""Time between two checks while an address is missing, or away from its interface."""
+
+CONNECT_SECONDS: Final = 2.0
+
+_ADDRESS_GROUPS: Final = 0x10 | 0x100  # linux/rtnetlink.h: RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostView:
+    """The addresses and routes of a host.
+
+    Attributes:
+        route_to: returns the source address of packets to an address.
+        reach_manager: returns the source address of a connection that another manager has accepted.
+        alone: no other manager is known.
+    """
+
+    addresses: Sequence[HostAddress]
+    route_to: Callable[[IPAddress], IPAddress | None]
+    reach_manager: Callable[[], IPAddress | None]
+    alone: bool
+
+    def has(self, address: str) -> bool:
+        return bool(interface_of(ipaddress.ip_address(address), self.addresses))
+
+    def usable(self, version: int, interface: str = "") -> Sequence[HostAddress]:
+        """Return the addresses of an interface, or those of all that lead to other hosts."""
+        return preferred(
+            [
+                entry
+                for entry in self.addresses
+                if entry.ip.version == version
+                and not (entry.ip.is_link_local or entry.ip.is_loopback)
+                and (entry.interface == interface if interface else entry.reachable)
+            ]
+        )
+
+
+def look(managers: Sequence[str]) -> HostView:
+    """Describe this host; ``managers`` are the other managers, as ``host:port``. The result's functions block, too."""
+
+    def reach_manager() -> IPAddress | None:
+        for manager in managers:
+            with contextlib.suppress(SwarmError):
+                source = source_address(*split_host_port(manager), within=CONNECT_SECONDS)
+                if source is not None:
+                    return source
+        return None
+
+    return HostView(
+        addresses=host_addresses(),
+        route_to=route_to,
+        reach_manager=reach_manager,
+        alone=not managers,
+    )
+
+
+def route_to(ip: IPAddress) -> IPAddress | None:
+    """Return the source address of packets to an address, None if there is no route."""
+    return source_address(str(ip), 9)  # any port: nothing is sent
+
+
+def follow(old: Addresses, host: HostView) -> Addresses:
+    """Return the addresses that a node has on a host as it is now; one that has no successor stays."""
+    detected = old.detected and not old.listen_host
+    interface = old.advertise_interface
+    if detected and not interface:  # saved by 0.1.0
+        interface = interface_of(ipaddress.ip_address(old.advertise), host.addresses)
+    advertise = _on_interface(old.advertise, interface, host)
+    if detected and not host.has(advertise):
+        advertise = _elsewhere(advertise, host)
+    listen = old.listen
+    if old.listen_host:
+        moved = _on_interface(old.listen_host, old.listen_interface, host)
+        listen = join_address(moved, split_host_port(listen)[1])
+    new = replace(
+        old,
+        listen=listen,
+        advertise=advertise,
+        advertise_interface=interface,
+        advertise_nat=_behind_nat(old.advertise, old.advertise_nat, host),
+    )
+    if old.data_path == old.advertise:
+        return replace(new, data_path=new.advertise, data_path_nat=new.advertise_nat)
+    return replace(
+        new,
+        data_path=_on_interface(old.data_path, old.data_path_interface, host),
+        data_path_nat=_behind_nat(old.data_path, old.data_path_nat, host),
+    )
+
+
+def _on_interface(address: str, interface: str, host: HostView) -> str:
+    """Return the address that takes the place of one on an interface."""
+    ip = ipaddress.ip_address(address)
+    if not interface or any(
+        (each.interface, each.ip) == (interface, ip) for each in host.addresses
+    ):
+        return address
+    found = [entry.ip for entry in host.usable(ip.version, interface)]
+    if len(found) > 1 and (source := host.reach_manager()) in found:
+        return str(source)
+    return str(found[0]) if found else address
+
+
+def _elsewhere(address: str, host: HostView) -> str:
+    """Return an address of another interface, if it is certain to be the right one.
+
+    A route to a manager is not enough: while a VPN is down, the default route seems to lead there.
+    """
+    found = [entry.ip for entry in host.usable(ipaddress.ip_address(address).version)]
+    if host.alone:
+        return str(found[0]) if len(found) == 1 else address
+    source = host.reach_manager()
+    return str(source) if source in found else address
+
+
+def _behind_nat(public: str, local: str, host: HostView) -> str:
+    """Return the address of the host behind a public one; empty if there is no NAT."""
+    if not local or host.has(public):
+        return ""
+    if host.has(local):
+        return local
+    ip = ipaddress.ip_address(public)
+    try:
+        return str(local_address(ip, "public", host.addresses, (host.route_to(ip),)))
+    except SwarmError:
+        return local
+
+
+def change(old: Addresses, options: AddressOptions, host: HostView) -> Addresses:
+    """Return the addresses of a node after its user has chosen some anew; :data:`AUTO` means the default again.
+
+    Raises:
+        SwarmError: as :func:`agent.member.address.resolve`, or the host lacks an address that is to stay.
+    """
+    listen_port = split_host_port(old.listen)[1]
+    listen = join_address(old.listen_interface or split_host_port(old.listen)[0], listen_port)
+    data_path = "" if old.data_path == old.advertise else old.data_path_interface or old.data_path
+    if options.advertise_addr:
+        advertise = options.advertise_addr
+    elif old.detected:
+        advertise = AUTO
+    else:  # another public port than the listen port stays
+        advertise = old.advertise_interface or old.advertise
+        if old.advertise_port != listen_port:
+            advertise = join_address(advertise, old.advertise_port)
+    goes_along = bool(options.advertise_addr) and old.listen_host == old.local_advertise
+    if goes_along:
+        listen = join_address("0.0.0.0", listen_port)
+    route = (
+        ipaddress.ip_address(old.advertise) if old.detected and host.has(old.advertise) else None
+    )
+    new = resolve(
+        listen=_chosen(options.listen_addr, listen),
+        advertise=_chosen(advertise, ""),
+        data_path=_chosen(options.data_path_addr, data_path),
+        host=host.addresses,
+        route=route or host.reach_manager(),
+        route_to=host.route_to,
+    )
+    if goes_along and not options.listen_addr:
+        listen = join_address(new.local_advertise, listen_port)
+        new = replace(new, listen=listen, listen_interface=new.advertise_interface)
+    lost_advertise = not options.advertise_addr and new.advertise_nat and not old.advertise_nat
+    lost_data_path = (
+        not options.data_path_addr and data_path and new.data_path_nat and not old.data_path_nat
+    )
+    if lost_advertise or lost_data_path:  # it must not be taken for a public address
+        what = "advertise" if lost_advertise else "data path"
+        raise InvalidArgumentError(
+            f"this host no longer has the {what} address either: give a new one as well"
+        )
+    return new
+
+
+def _chosen(given: str, current: str) -> str:
+    return "" if given == AUTO else given or current
+
+
+def missing(addresses: Addresses, host: HostView) -> str:
+    """Say which address the host lacks, and what to do; empty if it has all."""
+    for what, address in _local(addresses).items():
+        if not host.has(address):
+            return (
+                f"the {what} address {address} is no longer an address of this host: restore it, or run "
+                f"'swarm node set-address --{what.replace(' ', '-')}-addr ADDRESS' on this node"
+            )
+    return ""
+
+
+def is_settled(addresses: Addresses, host: HostView) -> bool:
+    """Tell whether the addresses stay as they are until the host loses one."""
+    interface = interface_of(ipaddress.ip_address(addresses.advertise), host.addresses)
+    return not missing(addresses, host) and addresses.advertise_interface in {"", interface}
+
+
+def in_use(addresses: Addresses) -> tuple[str, ...]:
+    """Return what sockets, tunnels and other nodes depend on."""
+    public = (addresses.manager, addresses.data_path)
+    return (addresses.listen, *public, addresses.local_advertise, addresses.local_data_path)
+
+
+def _local(addresses: Addresses) -> dict[str, str]:
+    found = {
+        "listen": addresses.listen_host,
+        "advertise": addresses.local_advertise,
+        "data path": addresses.local_data_path,
+    }
+    return {what: address for what, address in found.items() if address}
+
+
+class AddressMonitor:
+    """Calls ``changed`` a moment after the kernel has added or removed a watched address, until it is closed.
+
+    Raises:
+        HostError: the kernel refuses.
+    """
+
+    def __init__(self, changed: Callable[[], None]) -> None:
+        kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
+        try:
+            self._socket = socket.socket(socket.AF_NETLINK, kind, socket.NETLINK_ROUTE)
+            self._socket.bind((0, _ADDRESS_GROUPS))
+        except OSError as error:
+            raise HostError(f"cannot watch this host's addresses: {error.strerror}") from error
+        self._watched: list[bytes] = []
+        self._changed = changed
+        self._timer: asyncio.TimerHandle | None = None
+        asyncio.get_running_loop().add_reader(self._socket, self._receive)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        asyncio.get_running_loop().remove_reader(self._socket)
+        self._socket.close()
+
+    def watch(self, addresses: Addresses) -> None:
+        """Notice changes of these addresses from now on, and none of containers."""
+        self._watched = [ipaddress.ip_address(each).packed for each in _local(addresses).values()]
+
+    def _notice(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(SETTLE_SECONDS, self._report)
+
+    def _report(self) -> None:
+        self._timer = None
+        self._changed()
+
+    def _receive(self) -> None:
+        try:
+            data = self._socket.recv(DATAGRAM)
+        except OSError as error:
+            if error.errno != errno.EAGAIN:  # notifications were lost
+                self._notice()
+        else:
+            if any(packed in data for packed in self._watched):
+                self._notice()

@@ -1,0 +1,135 @@
+"""Finds out whether NAT keeps other nodes from reaching this one.
+
+There is NAT if the node advertises an address that its host does not have, or if a manager sees its connections come
+from such an address. That alone is no fault: the NAT may be 1:1, or the nodes may reach each other through a VPN. So a
+manager is asked to connect to the gossip port at the advertised address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import socket
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import grpc.aio
+import structlog
+
+from agent.member.address import Addresses, host_addresses, interface_of
+from agent.member.state import StateDirectory
+from swarm.api.overswarm.v1 import reachability_pb2, reachability_pb2_grpc
+from swarm.contract import GOSSIP_PORT
+from swarm.errors import HostError, SwarmError
+from swarm.net.dialer import TlsDialer
+
+CALL_SECONDS: Final = 6.0
+REPEAT_SECONDS: Final = 10.0
+"""Time between two checks while this node cannot be reached."""
+
+log = structlog.get_logger(component="nat")
+
+
+def explain(addresses: Addresses, source: str) -> str:
+    """Say why managers cannot connect to a node whose connections come from ``source``, and what to do."""
+    advertise = addresses.advertise
+    if source == advertise:
+        return (
+            f"this node is behind NAT, and managers cannot connect to its public address {advertise}: forward or open "
+            f"port {GOSSIP_PORT} (TCP and UDP) and the data path port (UDP), or connect the nodes through a VPN"
+        )
+    if source == addresses.local_advertise:
+        return (
+            f"this node advertises {advertise}, which it does not have, and no NAT leads from there to it: "
+            f"run 'swarm node set-address --advertise-addr {source}' on this node"
+        )
+    return (
+        f"this node is behind NAT: its connections come from {source}, and managers cannot connect to {advertise}. "
+        f"If the NAT is 1:1, run 'swarm node set-address --advertise-addr {source}' on this node; "
+        "otherwise connect the nodes through a VPN"
+    )
+
+
+class NatCheck:
+    """Checks this node after each new session, and until a fault is corrected.
+
+    Args:
+        addresses: of this node.
+        state_dir: keeps the result, so that a restart does not make the node look healthy.
+        dialer: connects to managers.
+        managers: returns the other managers as ``host:port``.
+
+    Attributes:
+        problem: what is wrong and what to do; empty if nothing is known to be wrong.
+    """
+
+    def __init__(
+        self,
+        addresses: Addresses,
+        state_dir: StateDirectory,
+        dialer: TlsDialer,
+        managers: Callable[[], Sequence[str]],
+    ) -> None:
+        self._addresses = addresses
+        self._state_dir = state_dir
+        self._dialer = dialer
+        self._managers = managers
+        self._due = asyncio.Event()
+        self.problem = state_dir.load_nat_problem()
+
+    def session_opened(self, source: str) -> None:
+        """Handle a new session, which the manager saw come from ``source``."""
+        if self.problem or self._addresses.advertise_nat or source != self._addresses.advertise:
+            self._due.set()
+
+    async def run(self) -> None:
+        """Check whenever it is due, until cancelled. Gossip must be listening."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REPEAT_SECONDS if self.problem else None):
+                    await self._due.wait()
+            self._due.clear()
+            await self._check()
+
+    async def check_before_gossip(self, host: str) -> None:
+        """Check a new node before it gets any task, listening at ``host`` in the place of gossip."""
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        # If the port is taken, gossip says so.
+        with contextlib.suppress(OSError), socket.create_server((host, GOSSIP_PORT), family=family):
+            await self._check()
+
+    async def _check(self) -> None:
+        """Ask the first manager that answers. Those of Docker and of release 0.1.0 do not."""
+        managers = self._managers()
+        if not managers:  # this node is the only one
+            self._set_problem("")
+        for manager in managers:
+            try:
+                self._set_problem(await self._ask(manager))
+            except (grpc.aio.AioRpcError, SwarmError, ValueError) as error:
+                log.debug("nat.unchecked", manager=manager, reason=str(error))
+            else:
+                return
+
+    async def _ask(self, manager: str) -> str:
+        async with self._dialer.channel(manager) as channel:
+            stub = reachability_pb2_grpc.ReachabilityStub(channel)
+            answer = await stub.Probe(reachability_pb2.ProbeRequest(), timeout=CALL_SECONDS)
+            source = ipaddress.ip_address(answer.source)
+            if not self._addresses.advertise_nat and (
+                str(source) == self._addresses.advertise
+                or interface_of(source, await asyncio.to_thread(host_addresses))
+            ):
+                return ""
+            request = reachability_pb2.ProbeRequest(address=self._addresses.advertise)
+            answer = await stub.Probe(request, timeout=CALL_SECONDS)
+        return explain(self._addresses, str(source)) if answer.error else ""
+
+    def _set_problem(self, problem: str) -> None:
+        if problem != self.problem:
+            self.problem = problem
+            try:
+                self._state_dir.save_nat_problem(problem)
+            except HostError as error:
+                log.warning("nat.unsaved", reason=str(error))

@@ -1,0 +1,120 @@
+"""Hosts whose addresses change. Their containers keep running, and reach each other again."""
+
+from __future__ import annotations
+
+import pytest
+from support.cluster import Cluster
+from support.labs import clean_lab
+from support.majority import await_managers, statuses
+from support.nodes import await_active, await_info, await_status, await_traffic, info
+
+from swarmctl.lab.processes import wait_until
+
+pytestmark = [pytest.mark.lab, pytest.mark.long]
+
+
+def formed(lab, names, **options):
+    """Form a cluster with detected addresses, and start a container on each host."""
+    lab.build(names, **options)
+    lab.form(names, detect=True)
+    cluster = Cluster(lab)
+    cluster.network("blue")
+    for host in names:
+        cluster.serve(host, f"on-{host}", "blue")
+    await_traffic(cluster, *names)
+    return cluster
+
+
+def readdress(cluster, host):
+    """Give a host an address that no host has had."""
+    number = max(each.number for each in cluster.lab.state.hosts.values()) + 1
+    return cluster.lab.readdress(host, number).address
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with clean_lab("addr") as lab:
+        yield formed(lab, ["m1", "w1"])
+
+
+def test_worker_follows_its_host(cluster):
+    address = readdress(cluster, "w1")
+    await_status(cluster, "w1", "ready", address)
+    await_traffic(cluster, "m1", "w1")
+
+
+def test_worker_starts_at_a_new_address(cluster):
+    cluster.lab.kill("w1")
+    address = readdress(cluster, "w1")
+    cluster.lab.start("w1")
+    await_status(cluster, "w1", "ready", address)
+    await_traffic(cluster, "m1", "w1")
+
+
+def test_only_manager_follows_its_host_and_is_not_locked(cluster):
+    cluster.swarm("m1", "update", "--autolock=true")
+    address = readdress(cluster, "m1")
+    await_info(
+        cluster, "w1", lambda node: [each.addr for each in node.managers] == [f"{address}:2377"]
+    )
+    await_status(cluster, "m1", "ready", address)
+    await_active(cluster, "m1", "w1")
+    await_traffic(cluster, "m1", "w1")
+    cluster.swarm("m1", "update", "--autolock=false")
+
+
+def test_only_manager_boots_at_a_new_address(cluster):
+    cluster.lab.kill("m1")
+    (cluster.lab.state.run_dir("m1") / "members.json").unlink(missing_ok=True)
+    address = readdress(cluster, "m1")
+    cluster.lab.start("m1")
+    await_info(
+        cluster, "w1", lambda node: [each.addr for each in node.managers] == [f"{address}:2377"]
+    )
+    await_traffic(cluster, "m1", "w1")
+
+
+def test_chosen_address_is_changed_with_one_command(cluster):
+    chosen = cluster.lab.state.hosts["w1"].address
+    cluster.swarm("w1", "node", "set-address", "--advertise-addr", chosen, "--listen-addr", chosen)
+    address = readdress(cluster, "w1")
+    message = await_status(cluster, "w1", "disconnected")
+    assert f"{chosen} is no longer an address of this host" in message
+    assert message in cluster.swarm("m1", "node", "ls")
+    assert info(cluster, "w1").advertise_addr == chosen
+
+    cluster.swarm("w1", "node", "set-address", "--advertise-addr", address)
+    assert info(cluster, "w1").listen_addr == f"{address}:2377"
+    await_status(cluster, "w1", "ready", address)
+    await_traffic(cluster, "m1", "w1")
+    cluster.swarm("w1", "node", "set-address", "--advertise-addr", "auto", "--listen-addr", "auto")
+    await_active(cluster, "w1")
+
+
+def test_two_managers_with_only_ipv6_get_new_addresses():
+    """Neither has a quorum without the other, so they cannot first commit the change."""
+
+    def await_members():
+        wanted = {f"[{each.address}]:2377" for each in lab.state.hosts.values()}
+        await_active(cluster, "m1", "m2")
+        await_managers(lab, "m1", 2)
+        wait_until(
+            lambda: {each.addr for each in statuses(lab, "m1").values()} == wanted,
+            seconds=30,
+            what=lambda: str(statuses(lab, "m1")),
+        )
+
+    with clean_lab("adr6") as lab:
+        cluster = formed(lab, ["m1", "m2"], ipv6_only=True)
+        address = readdress(cluster, "m2")
+        await_status(cluster, "m2", "ready", address)
+        await_members()
+
+        for host in ("m1", "m2"):
+            lab.kill(host)
+            address = readdress(cluster, host)
+        for host in ("m1", "m2"):
+            lab.start(host)
+        cluster.attempt("m1", "node", "reconnect", address)  # an election may outlast the command
+        await_members()
+        await_traffic(cluster, "m1", "m2")
