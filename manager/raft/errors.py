@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from pathlib import Path
 
 from swarm.errors import HostError, PreconditionError
 
@@ -44,6 +45,14 @@ class StorageError(HostError):
 
 class CorruptStateError(StorageError):
     """The Raft state on disk is incomplete or was changed."""
+
+
+def remedy(path: Path) -> str:
+    """Say what to do about a damaged file of the Raft state."""
+    return (
+        f"If other managers run, delete {path.parent}, and this one joins them again. "
+        "If it is the only one, run 'swarm leave --force' and then 'swarm restore' with a backup."
+    )
 
 
 class RaftLockedError(PreconditionError):

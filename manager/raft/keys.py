@@ -17,7 +17,7 @@ from typing import Any
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from manager.raft.errors import CorruptStateError, RaftLockedError
+from manager.raft.errors import CorruptStateError, RaftLockedError, remedy
 from swarm.files import replace_file
 
 KEY_BYTES = 32
@@ -120,8 +120,7 @@ def _read(path: Path) -> dict[str, Any]:
             document = json.loads(file.read(MAX_KEY_FILE_BYTES))
     except FileNotFoundError as cause:
         raise CorruptStateError(
-            f"{path} is missing; without it the raft state cannot be read. Restore it from a "
-            "backup, or remove the state and join this manager again."
+            f"{path} is missing; without it the raft state cannot be read. {remedy(path)}"
         ) from cause
     except ValueError as cause:
         raise _corrupt(path) from cause
@@ -151,7 +150,4 @@ def _unwrap(wrapped: bytes, unlock_key: bytes | None) -> bytes:
 
 
 def _corrupt(path: Path) -> CorruptStateError:
-    return CorruptStateError(
-        f"{path} is not a readable key file. Restore it from a backup, or remove the state and "
-        "join this manager again."
-    )
+    return CorruptStateError(f"{path} is not a readable key file. {remedy(path)}")

@@ -29,7 +29,7 @@ from typing import NamedTuple
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from manager.raft.errors import CorruptStateError, StorageError
+from manager.raft.errors import CorruptStateError, StorageError, remedy
 from manager.raft.keys import NONCE_BYTES, DataKeys, is_locked, load_keys, rewrap, save_keys
 from manager.raft.membership import RaftMembership
 from manager.raft.messages import EntryKind, RaftEntry, RaftSnapshot
@@ -440,6 +440,5 @@ def _translate_errors(path: Path) -> Iterator[None]:
 def _corrupt(path: Path, detail: str) -> CorruptStateError:
     return CorruptStateError(
         f"The raft state in {path} is damaged ({detail}). It is not used, because a manager that "
-        "forgets what it confirmed endangers the others. If other managers run, remove "
-        f"{path.parent} and join this manager again; if this is the only one, restore a backup."
+        f"forgets what it confirmed endangers the others. {remedy(path)}"
     )

@@ -193,7 +193,7 @@ def test_changed_records_are_detected(tmp_path: Path, edit: tuple[str, ...]) -> 
     _edit(tmp_path, *edit)
     with pytest.raises(StorageError, match=r"raft\.db") as caught:
         _load(tmp_path)
-    assert "join this manager again" in str(caught.value) or "Cannot read" in str(caught.value)
+    assert "this one joins them again" in str(caught.value) or "Cannot read" in str(caught.value)
 
 
 def test_an_older_state_record_is_detected(tmp_path: Path) -> None:
