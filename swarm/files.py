@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from swarm.errors import HostError
+from swarm.errors import HostError, InvalidArgumentError
+from swarm.text import pem
 
 MAX_FILE: Final = 16 << 20
 
@@ -79,15 +80,15 @@ def read_json(path: Path) -> Any:
 
 
 def read_texts(directory: Path, names: Iterable[str]) -> tuple[str, ...]:
-    """Read small text files that must all exist.
+    """Read PEM files that must all exist.
 
     Raises:
         HostError: one cannot be read; the text names all that are needed.
     """
     names = tuple(names)
     try:
-        return tuple((directory / name).read_text(encoding="ascii") for name in names)
-    except (OSError, UnicodeDecodeError) as error:
+        return tuple(pem((directory / name).read_bytes(), name).decode() for name in names)
+    except (OSError, InvalidArgumentError) as error:
         raise HostError(f"{directory} must contain {', '.join(names)}: {error}") from error
 
 

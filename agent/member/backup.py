@@ -5,7 +5,9 @@ A backup contains the private key of the cluster's CA, so it must never be store
 
 from __future__ import annotations
 
+import contextlib
 import os
+import unicodedata
 import zlib
 from typing import Final
 
@@ -15,6 +17,7 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from swarm.contract import MAX_MESSAGE
 from swarm.errors import ExhaustedError, InvalidArgumentError, PermissionDeniedError
+from swarm.text import BOM
 
 MIN_PASSPHRASE: Final = 8
 MAX_STATE: Final = 1 << 30
@@ -32,6 +35,7 @@ def seal(state: bytes, passphrase: str) -> bytes:
         InvalidArgumentError: the passphrase is too short.
         ExhaustedError: the state is too large.
     """
+    passphrase = _normalize(passphrase)
     if len(passphrase) < MIN_PASSPHRASE:
         raise InvalidArgumentError(f"the passphrase needs at least {MIN_PASSPHRASE} characters")
     salt, nonce = os.urandom(_SALT), os.urandom(_NONCE)
@@ -56,11 +60,12 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
     salt, nonce, sealed = body[:_SALT], body[_SALT : _SALT + _NONCE], body[_SALT + _NONCE :]
     if len(sealed) < 16:
         raise InvalidArgumentError("the backup is incomplete")
-    try:
-        compressed = AESGCM(_key(passphrase, bytes(salt))).decrypt(bytes(nonce), sealed, _HEADER)
-    except InvalidTag as error:
-        raise PermissionDeniedError("the passphrase is wrong, or the backup is damaged") from error
-    return inflate(compressed)
+    # Release 0.1.0 took the passphrase as it was, with the byte order mark of its file.
+    bare = passphrase.lstrip(BOM)
+    for form in dict.fromkeys((_normalize(passphrase), bare, BOM + bare, passphrase)):
+        with contextlib.suppress(InvalidTag):
+            return inflate(AESGCM(_key(form, bytes(salt))).decrypt(bytes(nonce), sealed, _HEADER))
+    raise PermissionDeniedError("the passphrase is wrong, or the backup is damaged")
 
 
 def inflate(compressed: bytes) -> bytes:
@@ -72,6 +77,11 @@ def inflate(compressed: bytes) -> bytes:
     if len(state) > MAX_STATE:
         raise InvalidArgumentError(f"the state in the backup is larger than {MAX_STATE} bytes")
     return state
+
+
+def _normalize(passphrase: str) -> str:
+    """Remove what its user cannot see: a byte order mark, spaces around it, and how accents are encoded."""
+    return unicodedata.normalize("NFC", passphrase.lstrip(BOM).strip())
 
 
 def _key(passphrase: str, salt: bytes) -> bytes:

@@ -7,6 +7,7 @@ Source: SwarmKit ``ca/certificates.go``.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from swarm import text
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.identity.certs import (
     MAX_PEM,
@@ -218,7 +220,7 @@ def import_root_untrusted(cert_pem: bytes, key_pem: bytes, now: datetime) -> Sig
         CertificateError: the certificate is not a self-signed CA, or expires within a year.
         InvalidArgumentError: the key is unusable, or does not belong to the certificate.
     """
-    found = certificates_untrusted(cert_pem)
+    found = certificates_untrusted(_tidy(cert_pem))
     if len(found) > 1:
         raise CertificateError("the desired CA certificate cannot contain multiple certificates")
     (root,) = found
@@ -231,12 +233,19 @@ def import_root_untrusted(cert_pem: bytes, key_pem: bytes, now: datetime) -> Sig
     if len(key_pem) > MAX_PEM:
         raise InvalidArgumentError(f"the CA key is larger than {MAX_PEM} bytes")
     try:
-        key = load_key(key_pem)
+        key = load_key(_tidy(key_pem))
     except ValueError as error:
         raise InvalidArgumentError(f"the CA key cannot be used: {error}") from error
     if public_key_der(key.public_key()) != public_key_der(root.public_key()):
         raise InvalidArgumentError("the CA key does not belong to the CA certificate")
     return SigningCA(cert_pem=pem_of(found), key_pem=key_pem_of(key))
+
+
+def _tidy(data: bytes) -> bytes:
+    """Return a user's PEM file in its plain form; what is not one is left for the parser to reject."""
+    with contextlib.suppress(InvalidArgumentError):
+        return text.pem(data, "") if len(data) <= MAX_PEM else data
+    return data
 
 
 def new_key_and_csr() -> tuple[bytes, bytes]:

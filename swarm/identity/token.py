@@ -19,6 +19,7 @@ from typing import Final
 
 from swarm.errors import InvalidArgumentError
 from swarm.identity.ids import base36
+from swarm.text import unwrap
 
 DIGEST_LENGTH: Final = 50
 SECRET_LENGTH: Final = 25
@@ -44,12 +45,12 @@ class JoinToken:
 
     @classmethod
     def parse(cls, text: str) -> JoinToken:
-        """Parse a token.
+        """Parse a token; quotes, white space and invisible characters are ignored.
 
         Raises:
             TokenError: the text is not a join token.
         """
-        found = _FORMAT.fullmatch(text)
+        found = _FORMAT.fullmatch(unwrap(text))
         if found is None or int(found[2], 36) >= 1 << 256:
             raise TokenError(
                 f"this is not a join token: it must have the form SWMTKN-1-DIGEST-SECRET, with {DIGEST_LENGTH} and "

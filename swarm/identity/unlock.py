@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from swarm.errors import InvalidArgumentError
+from swarm.text import unwrap
 
 KEY_BYTES: Final = 32
 PREFIX: Final = "SWMKEY-1-"
@@ -25,12 +26,12 @@ def format_unlock_key(key: bytes) -> str:
 
 
 def parse_unlock_key(text: str) -> bytes:
-    """Parse an unlock key; surrounding white space is ignored.
+    """Parse an unlock key; quotes, white space and invisible characters are ignored.
 
     Raises:
         InvalidArgumentError: the text is not an unlock key.
     """
-    text = text.strip()
+    text = unwrap(text)
     try:
         key = base64.b64decode(text.removeprefix(PREFIX) + "=", validate=True)
     except ValueError:

@@ -14,6 +14,7 @@ from swarm.client import Client
 from swarm.contract import MAX_MESSAGE
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.files import replace_file
+from swarm.text import first_line
 from swarmctl.cli.cluster import (
     JOIN_TIMEOUT,
     LOG_OPTIONS,
@@ -30,7 +31,7 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PASSPHRASE_FILE: Final = option(
     "--passphrase-file",
     "File with the passphrase, for scripts (default: ask for it)",
-    type=click.File(),
+    type=click.File("rb"),
     default=None,
     show_default=False,
 )
@@ -101,10 +102,7 @@ def _read(file: Path) -> bytes:
 
 def _passphrase(file: Any, *, confirm: bool) -> str:
     if file is not None:
-        try:
-            return str(file.readline().rstrip("\n"))
-        except UnicodeDecodeError as error:
-            raise InvalidArgumentError(f"{file.name} has no passphrase: it is not text") from error
+        return first_line(file, "the passphrase file")
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", GetPassWarning)  # it would show the passphrase

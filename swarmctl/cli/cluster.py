@@ -11,6 +11,7 @@ from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.errors import PreconditionError
+from swarm.text import first_line
 from swarmctl.cli.options import (
     AVAILABILITY,
     add_options,
@@ -117,7 +118,7 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
 def join(client: Client, remote: tuple[str, ...], availability: str, **flags: Any) -> None:
     """Join a swarm as a node and/or manager."""
     if flags["token"] == "-":  # noqa: S105  # other users of the host can read command lines
-        flags["token"] = sys.stdin.readline().strip()
+        flags["token"] = first_line(sys.stdin.buffer, "the token on standard input")
     request = local_pb2.JoinRequest(
         remote_addrs=remote, availability=availability_value(availability), **flags
     )
@@ -175,7 +176,10 @@ def unlock(client: Client) -> None:
         raise PreconditionError("This node is not part of a swarm")
     if lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
         raise PreconditionError("swarm is not locked")
-    key = click.prompt("Please enter unlock key", hide_input=True, err=True)
+    if sys.stdin.isatty():
+        key = click.prompt("Please enter unlock key", hide_input=True, err=True)
+    else:
+        key = first_line(sys.stdin.buffer, "the unlock key on standard input")
     with spinner("Unlocking the manager"):
         client.local.Unlock(local_pb2.UnlockRequest(unlock_key=key), timeout=UNLOCK_TIMEOUT)
 

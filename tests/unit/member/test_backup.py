@@ -32,3 +32,17 @@ def test_a_state_that_expands_too_much_is_rejected(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(backup, "MAX_STATE", 100)
     with pytest.raises(InvalidArgumentError, match="larger than 100 bytes"):
         backup.unseal(sealed, "correct horse")
+
+
+def test_what_cannot_be_seen_is_not_part_of_the_passphrase() -> None:
+    sealed = backup.seal(STATE, "\ufeffcafe\u0301 au lait ")
+    assert backup.unseal(sealed, "caf\u00e9 au lait") == STATE
+
+
+def test_backup_with_a_byte_order_mark_in_its_passphrase_opens(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with monkeypatch.context() as old_release:
+        old_release.setattr(backup, "_normalize", str)
+        sealed = backup.seal(STATE, "\ufeffcorrect horse ")
+    assert backup.unseal(sealed, "correct horse ") == STATE

@@ -1,0 +1,83 @@
+"""Text as editors and shells on any system save it, and as people paste it."""
+
+from __future__ import annotations
+
+import codecs
+import re
+import unicodedata
+from typing import IO, Final
+
+from swarm.errors import InvalidArgumentError
+
+BOM: Final = "\ufeff"
+MAX_LINE: Final = 64 << 10
+"""Bytes of a file that are searched for a passphrase, token or key."""
+
+_WIDE: Final = (
+    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it starts with
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_WIDE_MARKS: Final = tuple(mark for mark, _ in _WIDE)
+_QUOTES: Final = "'\"`\u2018\u2019\u201c\u201d"
+
+
+def decode(data: bytes, name: str) -> str:
+    """Decode UTF-8, or UTF-16 or UTF-32 with a byte order mark; the mark is not part of the result.
+
+    Raises:
+        InvalidArgumentError: the data is none of these; ``name`` says where it is from.
+    """
+    encoding = next((each for mark, each in _WIDE if data.startswith(mark)), "utf-8-sig")
+    try:
+        return data.decode(encoding)
+    except UnicodeDecodeError as error:
+        raise InvalidArgumentError(f"{name} is not text: save it as UTF-8") from error
+
+
+def first_line(file: IO[bytes], name: str) -> str:
+    """Return the first line that is not blank, without its end. A pipe need not be closed after it.
+
+    Raises:
+        InvalidArgumentError: as :func:`decode`, or there is no such line within :data:`MAX_LINE` bytes.
+    """
+    data = b""
+    while chunk := file.readline(MAX_LINE - len(data)):
+        data += chunk
+        if data.startswith(_WIDE_MARKS):
+            data += file.read(MAX_LINE - len(data))
+        elif data.removeprefix(codecs.BOM_UTF8).strip():
+            break
+    if len(data) >= MAX_LINE:
+        raise InvalidArgumentError(f"{name} is too long: at most {MAX_LINE} bytes are read")
+    lines = [line for line in re.split(r"[\r\n]", decode(data, name)) if line.strip()]
+    if not lines:
+        raise InvalidArgumentError(f"{name} is empty")
+    return lines[0]
+
+
+def unwrap(text: str) -> str:
+    """Return a token or key without the quotes, spaces and invisible characters that copying adds."""
+    visible = (each for each in text if not each.isspace() and unicodedata.category(each) != "Cf")
+    return "".join(visible).strip(_QUOTES)
+
+
+def pem(data: bytes, name: str) -> bytes:
+    """Return the blocks of a PEM file, without indentation and the text around them.
+
+    Raises:
+        InvalidArgumentError: there is no block.
+    """
+    text = decode(data, name) if data.startswith(_WIDE_MARKS) else data.decode("latin-1")
+    blocks = re.findall(r"-----BEGIN [^-]+-----.*?-----END [^-]+-----", text, re.DOTALL)
+    lines = [line.strip() for block in blocks for line in re.split(r"[\r\n]", block)]
+    if not lines or not all(map(str.isascii, lines)):
+        raise InvalidArgumentError(
+            f"{name} is not in PEM format: it needs lines from '-----BEGIN' to '-----END'"
+        )
+    # An empty line ends the headers of an encrypted key.
+    kept = (
+        f"{line}\n\n" if line.startswith("DEK-Info:") else f"{line}\n" for line in lines if line
+    )
+    return "".join(kept).encode()
