@@ -17,6 +17,7 @@ PREFIXES: Final = (
     "/docker.swarmkit.v1.Control/",
     "/docker.swarmkit.v1.CA/GetUnlockKey",
     "/docker.swarmkit.v1.Logs/",
+    "/overswarm.v1.Events/",
     "/overswarm.v1.Keys/",
     "/overswarm.v1.Log/Move",
     "/overswarm.v1.Networks/",
@@ -28,6 +29,7 @@ STREAMS: Final = frozenset(
     {
         "/docker.swarmkit.v1.Logs/SubscribeLogs",
         "/overswarm.v1.Diagnostics/Ask",
+        "/overswarm.v1.Events/WatchEvents",
         "/overswarm.v1.Scheduler/Watch",
     }
 )
@@ -103,7 +105,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
             ):
                 # The connection failed, or the manager is stopping and cancelled the call.
                 code = grpc.StatusCode.UNAVAILABLE
-                problem = self._problem() or "it is starting, or ending"
+                problem = self._problem() or "it is starting or stopping"
                 text = f"the manager of this node is not answering: {problem}"
             await context.abort(code, text, metadata)
             raise
