@@ -33,6 +33,8 @@ from swarm.model import (
     NodeStatus,
     PluginDescription,
     Reachability,
+    Task,
+    TaskState,
 )
 from swarm.release import require_compatible
 
@@ -139,7 +141,7 @@ def update_node(
 def remove_node(
     tx: Transaction, node_id: str, managers: Mapping[str, ManagerStatus], *, force: bool
 ) -> None:
-    """Delete a node and its tasks, refuse its certificate from now on, and have the keys replaced that it knows."""
+    """Delete a node and end its tasks, refuse its certificate from now on, and replace the keys that it knows."""
     node = tx.nodes.require(node_id)
     if node_id in managers:
         raise PreconditionError(
@@ -151,8 +153,25 @@ def remove_node(
     cluster = refuse_certificate(tx.clusters.only(), node, tx.now)
     tx.update(replace(cluster, exposed_key_clock=cluster.encryption_key_lamport_clock))
     for task in tx.tasks.by_node(node_id):
-        tx.delete(task)
+        if not _has_slot_state(tx, task):
+            tx.delete(task)
+        elif task.status.state <= TaskState.RUNNING:
+            status = replace(
+                task.status,
+                state=TaskState.ORPHANED,
+                timestamp=tx.now,
+                message="its node was removed",
+            )
+            tx.update(replace(task, status=status))
     tx.delete(node)
+
+
+def _has_slot_state(tx: Transaction, task: Task) -> bool:
+    """Tell whether a task must outlive its node, because it records a slot's restarts or a job's completion."""
+    if task.job_iteration is None:
+        return bool(task.slot) and task.slot_state is not None
+    service = tx.services.get(task.service_id)
+    return bool(task.slot) or (service is not None and service.spec.replicated_job is not None)
 
 
 def demote_lost_managers(tx: Transaction, managers: Container[str]) -> None:
