@@ -1,4 +1,4 @@
-"""This node's place in a cluster over the life of the daemon: init, join, leave, restart, role changes."""
+"""This node's membership in a cluster over the life of the daemon: init, join, leave, restart, role changes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
 from agent.session.service import raise_if_cancelled
 from swarm.backoff import Backoff
-from swarm.contract import GOSSIP_PORT
+from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.errors import (
     DeadlineError,
     HostError,
@@ -92,6 +92,9 @@ ALREADY_MEMBER: Final = (
     'This node is already part of a swarm. Use "swarm leave" to leave this swarm '
     "and join another one."
 )
+
+DEFAULT_LISTEN: Final = f"0.0.0.0:{MANAGER_PORT}"
+"""Clients send this also if their user gave no listen address."""
 
 LOCKED: Final = "this manager is locked: run 'swarm unlock' and enter its unlock key"
 
@@ -271,7 +274,7 @@ class Member:
         """Create a cluster with this node as its manager; return the unlock key too if autolock is on."""
         async with self._changing:
             if options.force_new_cluster and self.info is not None:
-                return await self._force_new_cluster(), ""
+                return await self._force_new_cluster(options), ""
             if self.info is not None:
                 raise PreconditionError(ALREADY_MEMBER)
             options.cluster.check()
@@ -330,9 +333,16 @@ class Member:
         credentials = await load_credentials(self.settings)
         return await self._enter(credentials, addresses, addresses.manager)
 
-    async def _force_new_cluster(self) -> MemberInfo:
+    async def _force_new_cluster(self, options: AddressOptions) -> MemberInfo:
         """Restart the manager on its own data, as the only manager of the cluster."""
         info = self.require_manager()
+        given = AddressOptions(
+            listen_addr="" if options.listen_addr == DEFAULT_LISTEN else options.listen_addr,
+            advertise_addr=options.advertise_addr,
+            data_path_addr=options.data_path_addr,
+        )
+        if given != AddressOptions():
+            info = await self._with_addresses(info, given)
         config = self._state_dir.load_manager_config()
         key = b""
         with contextlib.suppress(SwarmError):  # a manager that is not running may not need a key
@@ -340,8 +350,10 @@ class Member:
         self._state_dir.save_manager_config({**config, "force_new_cluster": True})
         await self._stop()
         try:
+            await self._move(info)
             await self._start_manager(key).ready(MANAGER_TIMEOUT)
         finally:
+            config = self._state_dir.load_manager_config()
             self._state_dir.save_manager_config({**config, "force_new_cluster": False})
             self._start_running()
         return info
@@ -486,11 +498,7 @@ class Member:
                     raise InvalidArgumentError(
                         "nothing to change: use --advertise-addr, --data-path-addr or --listen-addr"
                     )
-                host = await asyncio.to_thread(follow.look, self._other_managers())
-                addresses = await asyncio.to_thread(
-                    follow.change, self.info.addresses, options, host
-                )
-                info = dataclasses.replace(self.info, addresses=addresses)
+                info = await self._with_addresses(self.info, options)
             elif self._damage:
                 managers = self._other_managers()
                 info = self._state_dir.rebuild(await _resolve(options, *managers[:1]))
@@ -500,6 +508,11 @@ class Member:
             await self._move(info)
         await self._wait_until_active(RECONNECT_TIMEOUT)
         return info
+
+    async def _with_addresses(self, info: MemberInfo, options: AddressOptions) -> MemberInfo:
+        host = await asyncio.to_thread(follow.look, self._other_managers())
+        addresses = await asyncio.to_thread(follow.change, info.addresses, options, host)
+        return dataclasses.replace(info, addresses=addresses)
 
     async def reconnect(self, remotes: Sequence[str]) -> None:
         """Contact the managers at these addresses, besides the known ones; raise DeadlineError if none answers."""
