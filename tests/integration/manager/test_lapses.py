@@ -107,11 +107,19 @@ async def test_a_silent_node_goes_down_and_registers_again(
 
 async def test_a_disconnected_node_is_not_down_yet(stopped_swarm: Any, shifted: Shifted) -> None:
     swarm = stopped_swarm
-    engine = await swarm.worker()
-    session = await engine.register()
-    await session.close()
-    await engine.register(session.id)
-    assert swarm.view.nodes.require(engine.node_id).status.state is NodeState.READY
+    silent, engine = await swarm.worker(), await swarm.worker()
+
+    def state(node: Any) -> NodeState:
+        return swarm.view.nodes.require(node.node_id).status.state
+
+    await silent.register()
+    shifted.offset += 12 * SECOND
+    await (await engine.register()).close()
+    shifted.offset += 5 * SECOND
+    await until(swarm, lambda: state(silent) is NodeState.DOWN)  # so the dispatcher has looked
+    assert state(engine) is NodeState.READY
+    shifted.offset += 12 * SECOND
+    await until(swarm, lambda: state(engine) is NodeState.DOWN)
 
 
 async def test_a_node_that_never_registers_goes_down(stopped_swarm: Any, shifted: Shifted) -> None:
