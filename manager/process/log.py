@@ -64,6 +64,8 @@ class LogOpener:
         self._machine = machine
         self._dialer = dialer
         self._rng = rng
+        self.snapshot_interval = config.snapshot_interval
+        """Entries between two snapshots; the manager sets it when the cluster's setting changes."""
 
     async def open(self, unlock_key: bytes | None) -> OpenedLog | None:
         """Open the log; None if there is none yet."""
@@ -119,11 +121,11 @@ class LogOpener:
                 addr=config.advertise_addr,
                 bootstrap=config.mode is Mode.INIT,
                 force_new_group=config.force_new_cluster,
-                snapshot_entries=config.snapshot_interval,
             ),
             storage=storage,
             transport=transport,
             rng=self._rng,
+            snapshot_entries=lambda: self.snapshot_interval,
         )
         raft = RaftThread(self._machine, lambda machine: create_node(machine=machine))
         return OpenedLog(

@@ -105,6 +105,7 @@ class Manager:
         self._dialer = TlsDialer(directory=self._control_socket.with_name("dial"))
         self._key_age = KeyAge(state_dir / KEY_AGE_FILE, self.clock.wall)
         self._rng = random.Random(secrets.token_bytes(32))  # noqa: S311  # spreads timers, makes no keys
+        self._opener = LogOpener(self._log_dir, self.config, self.store, self._dialer, self._rng)
         self._leader = LeaderTracker()
         self._replication: Log | None = None
         self._autolock: Autolock | None = None
@@ -162,7 +163,7 @@ class Manager:
 
     async def _open_log(self) -> OpenedLog:
         """Open the log; at the first start, create a new swarm or join one."""
-        opener = LogOpener(self._log_dir, self.config, self.store, self._dialer, self._rng)
+        opener = self._opener
         opened = await opener.open(self._unlock_key)
         if opened is not None:
             return opened
@@ -312,6 +313,7 @@ class Manager:
             group.create_task(record_key_age(self.store, self._key_age))
             group.create_task(autolock.run())
             group.create_task(self._update_listener(listener))
+            group.create_task(self._follow_snapshot_interval())
             group.create_task(follower.follow())
             group.create_task(follower.search(self._dialer))
             group.create_task(
@@ -425,6 +427,14 @@ class Manager:
                 removed = frozenset(cluster.blacklisted_certificates)
                 listener.refuse(removed - refused)
                 refused = removed
+
+    async def _follow_snapshot_interval(self) -> None:
+        changes = ChangeFeed(self.store, Cluster)
+        while True:
+            await changes.next()
+            for cluster in self.store.view.clusters.all():
+                interval = cluster.spec.raft.snapshot_interval
+                self._opener.snapshot_interval = interval or self.config.snapshot_interval
 
     async def _forget_expired_certificates(self) -> None:
         while True:

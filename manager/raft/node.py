@@ -95,7 +95,10 @@ class RaftNode:
         machine: StateMachine,
         transport: RaftTransport,
         rng: random.Random,
+        snapshot_entries: Callable[[], int] | None = None,
     ) -> None:
+        """``snapshot_entries`` returns the current value of the setting with this name, if that can change."""
+        self._snapshot_entries = snapshot_entries or (lambda: config.snapshot_entries)
         self._config = config
         self._storage = storage
         self._machine = machine
@@ -359,7 +362,7 @@ class RaftNode:
         """Return whether a start would take noticeably longer to apply the log than to load a snapshot."""
         size = max(self._config.snapshot_bytes, len(core.log.snapshot.data))
         entries = core.log.applied - core.log.snapshot.index
-        return entries >= self._config.snapshot_entries or self._applied_bytes >= size
+        return entries >= self._snapshot_entries() or self._applied_bytes >= size
 
     async def _compact(self, core: RaftCore) -> None:
         """Replace the log by a snapshot whenever that is due. A thread encodes it."""
