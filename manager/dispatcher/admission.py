@@ -31,7 +31,7 @@ class Admission:
     def __init__(self, now: Callable[[], int], rng: random.Random) -> None:
         self._now = now
         self._rng = rng
-        self._places = asyncio.Semaphore(AT_ONCE)
+        self._slots = asyncio.Semaphore(AT_ONCE)
         self._waiting: dict[object, int] = {}
         """When each node called, the first one first."""
 
@@ -41,8 +41,8 @@ class Admission:
         return self._longest_wait() > MAX_WAIT // 2
 
     @contextlib.asynccontextmanager
-    async def place(self) -> AsyncIterator[None]:
-        """Wait for a place, and keep it while the block runs.
+    async def slot(self) -> AsyncIterator[None]:
+        """Wait for a slot, and hold it while the block runs.
 
         Raises:
             BusyError: it would take too long.
@@ -54,14 +54,14 @@ class Admission:
         ticket = object()
         self._waiting[ticket] = self._now()
         try:
-            await self._places.acquire()
+            await self._slots.acquire()
         finally:
             del self._waiting[ticket]
         try:
             await asyncio.sleep(0)  # Raft and other calls continue between two sessions
             yield
         finally:
-            self._places.release()
+            self._slots.release()
 
     def _longest_wait(self) -> int:
         first = next(iter(self._waiting.values()), None)

@@ -153,8 +153,8 @@ class Dispatcher:
         self._admission = Admission(clock.monotonic, rng)
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
-        self.turns = Pacer()
-        """Everything that nodes cause waits for its turn, so that it never delays Raft."""
+        self.pacer = Pacer()
+        """Paces all work that nodes cause, so that it never delays Raft."""
         self._expired: dict[str, Phase] = {}  # nodes whose new phase is not stored yet
         self._engine_keys: dict[str, tuple[EncryptionKey, ...]] = {}  # received by each engine
         self._running = False
@@ -247,7 +247,7 @@ class Dispatcher:
         problem: str,
     ) -> _Streams:
         """Wait until this node is admitted, then open its streams and store that it is ready."""
-        async with self._admission.place():
+        async with self._admission.slot():
             self._check_running()
             streams = self._open_streams(node_id, session_id, description)
             streams.keys = streams.older_keys = self._engine_keys.get(node_id, ())
@@ -413,12 +413,12 @@ class Dispatcher:
         )
 
     async def _wait(self, event: asyncio.Event, until: int | None) -> None:
-        """Wait for an event, at most until a monotonic time, and then for a turn."""
+        """Wait for an event, at most until a monotonic time, and then for the pacer."""
         seconds = None if until is None else max(until - self._now(), 0) / SECOND
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await event.wait()
-        await self.turns.next()
+        await self.pacer.next()
 
     # Changes of the store
 
@@ -509,7 +509,7 @@ class Dispatcher:
         due = loop.time()
         while True:
             # After a delay, heartbeats may have arrived that were not handled yet.
-            delay = max(loop.time() - due, self.turns.delay)
+            delay = max(loop.time() - due, self.pacer.delay)
             if self._admission.busy or delay > MAX_DELAY:
                 self.postpone()
             for node_id, phase in self._sessions.expire(self._now()):

@@ -11,7 +11,7 @@ from typing import Final, Generic, TypeVar
 from swarm.ip import IPAddress
 
 _SUBNET_BITS: Final = {4: 24, 6: 48}
-"""Prefix length of a subnet by IP version. Anybody can have all addresses of one."""
+"""Prefix length of a subnet by IP version. One attacker can easily hold all addresses of one."""
 
 
 T = TypeVar("T", bound=Hashable)
@@ -19,7 +19,7 @@ T = TypeVar("T", bound=Hashable)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConnectionLimits:
-    """How many places there are, and how many of them one address and one subnet can have."""
+    """The number of connection slots: in total, per address and per subnet."""
 
     total: int
     address: int
@@ -27,7 +27,7 @@ class ConnectionLimits:
 
 
 class ConnectionLimiter(Generic[T]):
-    """Gives every new client a place. Another one loses its own if there are too many.
+    """Limits connections per address and subnet. A new client always gets a slot, and may evict another.
 
     That is the client that has been idle longest: of the same address if that has too many, else of the
     same subnet, else of the subnet that has most. This host's own processes only count in total.
@@ -48,28 +48,28 @@ class ConnectionLimiter(Generic[T]):
         return len(self._clients) >= self._limits.total
 
     def is_free(self, now: float, patience: float) -> bool:
-        """Return whether there is a place, or one whose client has been idle for longer than ``patience``."""
+        """Return whether there is a free slot, or one whose client has been idle for longer than ``patience``."""
         if not self.full:
             return True
         active, _ = next(iter(self._clients.values()))
         return now - active > patience
 
     def enter(self, client: T, host: str, now: float = 0.0) -> T | None:
-        """Give a client a place; return the one that loses its own."""
+        """Give a client a slot; return the client that it evicts."""
         address, subnet = keys = _keys(host)
-        loser = None
+        evicted = None
         if address is not None and self._counts[address] >= self._limits.address:
-            loser = self._first(address)
+            evicted = self._first(address)
         elif subnet is not None and self._counts[subnet] >= self._limits.subnet:
-            loser = self._first(subnet)
+            evicted = self._first(subnet)
         elif self.full:
             subnets = Counter(subnet for _, (_, subnet) in self._clients.values())
-            loser = self._first(subnets.most_common(1)[0][0])
-        if loser is not None:
-            self.leave(loser)
+            evicted = self._first(subnets.most_common(1)[0][0])
+        if evicted is not None:
+            self.leave(evicted)
         self._clients[client] = now, keys
         self._counts.update(keys)
-        return loser
+        return evicted
 
     def _first(self, key: Hashable) -> T:
         """Return the client of an address or subnet that has been idle longest."""
@@ -77,11 +77,11 @@ class ConnectionLimiter(Generic[T]):
 
     def touch(self, client: T, now: float = 0.0) -> None:
         """Note that a client is active."""
-        if (place := self._clients.pop(client, None)) is not None:
-            self._clients[client] = now, place[1]
+        if (slot := self._clients.pop(client, None)) is not None:
+            self._clients[client] = now, slot[1]
 
     def leave(self, client: T) -> None:
-        """Free the place of a client, if it has one."""
+        """Free the slot of a client, if it has one."""
         _, keys = self._clients.pop(client, (0.0, None))
         for key in keys or ():
             self._counts[key] -= 1

@@ -3,11 +3,11 @@
 gRPC's own TLS cannot accept clients with and without a certificate on one port, and it insists on ALPN, which Docker
 engines stop offering after they renew their certificate.
 
-There are three gRPC servers (:class:`Server`), so that strangers and nodes cannot use up what others need. Each
-listens on a unix socket in a private directory. The listener connects to it from an abstract address that names the
+There are three gRPC servers (:class:`Server`), so that neither unauthenticated clients nor nodes can starve the others.
+Each listens on a unix socket in a private directory. The listener connects to it from an abstract address that names the
 client; RPC handlers find the name in ``context.peer()``, and :func:`peer_of` reads it.
 
-Anybody can connect to this port, so :class:`ListenerLimits` bounds the resources used. The manager runs the listener in
+Anyone can connect to this port, so :class:`ListenerLimits` bounds the resources used. The manager runs the listener in
 a process of its own (:mod:`manager.process.front`), because handshakes would delay Raft.
 """
 
@@ -75,7 +75,7 @@ class Server(StrEnum):
     """The servers of a manager, by who is connected to them."""
 
     PUBLIC = "public"
-    """Strangers: clients without a certificate, and removed nodes."""
+    """Unauthenticated clients ("strangers"): those without a certificate, and removed nodes."""
     MEMBERS = "members"
     MANAGERS = "managers"
     RAFT = "raft"
@@ -118,8 +118,8 @@ class ListenerLimits:
     """Seconds that a step of a handshake may wait for the CPU. If it is more, connections wait in the backlog, so that an
     overloaded manager finishes what it has begun."""
     patience: float = 1.0
-    """Seconds for which nobody loses the place of a handshake because all are taken. Connections wait in the backlog
-    meanwhile. Otherwise thousands of nodes that return at once would replace each other for ever."""
+    """Seconds for which a handshake is not evicted because all slots are taken. Connections wait in the backlog
+    meanwhile. Otherwise thousands of nodes that return at once would keep evicting each other."""
     members: int = field(default_factory=most_members)
     """Established connections of members."""
     member: int = 32
@@ -179,7 +179,7 @@ class TlsListener:
         self._context = server_context(credentials)
         self._sockets = list(sockets)
         self._refused: set[str] = set()
-        self._turns = Pacer()
+        self._pacer = Pacer()
         self._handshakes: ConnectionLimiter[asyncio.Task[None]] = ConnectionLimiter(
             self.limits.handshakes
         )
@@ -253,7 +253,7 @@ class TlsListener:
 
                 def is_ready() -> bool:
                     free = self._handshakes.is_free(loop.time(), self.limits.patience)
-                    if free and self._turns.delay < self.limits.delay:
+                    if free and self._pacer.delay < self.limits.delay:
                         return True
                     self.on_busy()
                     return False
@@ -268,7 +268,7 @@ class TlsListener:
         if has_hung_up(sock):  # it has waited in the backlog for too long
             return
         address = join_address(peer[0], peer[1])
-        client = TlsConnection(self._context, server_side=True, turns=self._turns)
+        client = TlsConnection(self._context, server_side=True, pacer=self._pacer)
         try:
             if await self._handshake(client, sock, address):
                 await self._established(client, address)

@@ -19,10 +19,10 @@ class Pacer:
         return asyncio.get_running_loop().time() - self._waiting[0][0] if self._waiting else 0.0
 
     async def next(self) -> None:
-        """Wait for a turn; what follows, until the caller waits for something else, is one step."""
-        turn = asyncio.Event()
-        self.add(turn.set)
-        await turn.wait()
+        """Wait until the next step is due; the step lasts until the caller awaits something else."""
+        due = asyncio.Event()
+        self.add(due.set)
+        await due.wait()
 
     def add(self, callback: Callable[[], None]) -> None:
         """Run ``callback`` as a step."""

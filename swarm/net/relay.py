@@ -1,7 +1,7 @@
-"""Relays bytes between two connections, of which one speaks TLS.
+"""Relays bytes between two connections, each of which may speak TLS.
 
-gRPC itself listens and connects on unix sockets only; :mod:`swarm.net.listener` and
-:mod:`swarm.net.dialer` relay those connections to TLS connections.
+gRPC itself listens and connects on unix sockets only; :mod:`swarm.net.listener` and :mod:`swarm.net.dialer` relay
+those connections to TLS connections. The Docker API relays its clients to the host's engine.
 
 While one connection cannot take more data, the other stops reading, so memory use stays bounded. When one
 closes, the other is closed after it has sent its remaining data.
@@ -42,7 +42,7 @@ class RelayConnection(asyncio.Protocol):
         on_closed: called when the connection is closed, before the other one is.
         error: why the connection was closed, if not normally.
         received: bytes read so far, without the TLS overhead.
-        half_open: go on sending after the peer has ended its side of a TLS connection.
+        half_open: pass it on when the peer ends its side of the connection, and go on sending to it.
     """
 
     def __init__(self) -> None:
@@ -71,6 +71,15 @@ class RelayConnection(asyncio.Protocol):
             OSError: the connection is closed already.
         """
         await asyncio.get_running_loop().connect_accepted_socket(lambda: self, sock)
+
+    def take_over(self, transport: asyncio.BaseTransport) -> None:
+        """Take over a connection from another protocol."""
+        if transport.is_closing():  # the other protocol may have been told already
+            self._set_transport(transport)
+            self.connection_lost(None)
+        else:
+            transport.set_protocol(self)
+            self.connection_made(transport)
 
     @property
     def transport(self) -> asyncio.Transport:
@@ -145,8 +154,13 @@ class RelayConnection(asyncio.Protocol):
         if self._other is not None and not self._other.transport.is_closing():
             self._other.transport.resume_reading()
 
-    def eof_received(self) -> None:
-        """Close the connection: HTTP/2 does not use half-closed ones."""
+    def eof_received(self) -> bool:
+        """Return whether the connection stays open."""
+        if not self.half_open or self._other is None:
+            return False
+        if not self._other.transport.is_closing():
+            self._other.transport.write_eof()
+        return True
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.error = self.error or exc
@@ -167,7 +181,8 @@ class RelayConnection(asyncio.Protocol):
 
     def _set_transport(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's does not inherit from it
-        self._transport.set_write_buffer_limits(high=WRITE_HIGH)
+        if not self._transport.is_closing():
+            self._transport.set_write_buffer_limits(high=WRITE_HIGH)
         if self._aborted:
             self._transport.abort()
 
@@ -198,11 +213,11 @@ class TlsConnection(RelayConnection):
         *,
         server_side: bool,
         server_name: str | None = None,
-        turns: Pacer | None = None,
+        pacer: Pacer | None = None,
     ) -> None:
         """Prepare the TLS session; clients pass the server name to verify, and to send as SNI.
 
-        With ``turns``, the steps of the handshake wait for their turn. Each takes up to a millisecond.
+        ``pacer`` spreads the steps of the handshake over the event loop; each takes up to a millisecond.
 
         Raises:
             ValueError: the server name is malformed.
@@ -214,7 +229,7 @@ class TlsConnection(RelayConnection):
         )
         self._handshake_done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._failed = False
-        self._turns = turns
+        self._pacer = pacer
 
     async def adopt(self, sock: socket.socket) -> None:
         try:
@@ -277,18 +292,22 @@ class TlsConnection(RelayConnection):
         self._incoming.write(data)
         if self._handshake_done.done():
             self._decrypt()
-        elif self._turns is None:
+        elif self._pacer is None:
             self._continue_handshake()
         else:
             self.transport.pause_reading()
-            self._turns.add(self._take_turn)
+            self._pacer.add(self._paced_step)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._handshake_done.done():
             self._fail(exc or ConnectionResetError(errno.ECONNRESET, "the peer hung up"))
         super().connection_lost(exc)
 
-    def _take_turn(self) -> None:
+    def eof_received(self) -> bool:
+        """Close the connection: in TLS, only ``close_notify`` ends one side."""
+        return False
+
+    def _paced_step(self) -> None:
         if not self._failed and not self.transport.is_closing():
             self.transport.resume_reading()
             self._continue_handshake()
@@ -320,10 +339,8 @@ class TlsConnection(RelayConnection):
             if not isinstance(error, ssl.SSLZeroReturnError):
                 self._fail(error)
         self._flush()
-        if self.half_open and not self._failed and self._other is not None:
-            self._other.transport.write_eof()
-            return
-        self.transport.close()  # close_notify, or an error
+        if self._failed or not super().eof_received():  # an error, or close_notify
+            self.transport.close()
 
     def _flush(self) -> None:
         if self._outgoing.pending and not self.transport.is_closing():

@@ -30,7 +30,7 @@ class Nodes:
 
     async def open(self, number: int) -> None:
         try:
-            async with self.admission.place():
+            async with self.admission.slot():
                 self.opened.append(number)
                 await self._free.acquire()
         except BusyError as error:
@@ -98,5 +98,5 @@ async def test_a_node_that_gives_up_leaves_its_place() -> None:
     await asyncio.wait(tasks)
     nodes.clock.now = 100 * SECOND
     assert not nodes.admission.busy
-    async with nodes.admission.place():
+    async with nodes.admission.slot():
         pass
