@@ -6,6 +6,7 @@ they apply Docker's defaults. Durations are nanoseconds. All raise :class:`~swar
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, TypeVar
@@ -103,6 +104,11 @@ def update_config_of(spec: ServiceSpec, *, rollback: bool = False) -> UpdateConf
 def assigned_resources_of(task: Task) -> tuple[GenericResource, ...]:
     """Return the generic resources, such as GPUs, that the scheduler gave to a task."""
     return tuple(codec.loads(GenericResource, data) for data in task.assigned_generic_resources)
+
+
+def serialize_resources(resources: Iterable[GenericResource]) -> tuple[bytes, ...]:
+    """Return the value of ``Task.assigned_generic_resources``."""
+    return tuple(map(codec.dumps, resources))
 
 
 @lru_cache(maxsize=1024)

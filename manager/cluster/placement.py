@@ -32,6 +32,7 @@ from swarm.model import (
     Annotations,
     Driver,
     Endpoint,
+    GenericResource,
     Network,
     NetworkAttachment,
     NetworkAttachmentConfig,
@@ -40,11 +41,13 @@ from swarm.model import (
     PortConfig,
     PublishMode,
     Service,
+    SlotState,
     Task,
     TaskState,
     TaskStatus,
 )
 from swarm.scheduler.model import PlacedTask, PlacementResult, Refusal, RefusalReason, TaskPlacement
+from swarm.specs import serialize_resources
 
 _START_STATES: Final = frozenset({TaskState.READY, TaskState.RUNNING})
 _Attachment: TypeAlias = tuple[Network, NetworkAttachmentConfig]
@@ -75,7 +78,7 @@ def place_tasks(
     tx: Transaction, placements: Sequence[TaskPlacement], task_ids: Sequence[str]
 ) -> tuple[PlacementResult, ...]:
     """Create a task for each possible placement; return a refusal for each of the others."""
-    placer = _Placer(tx)
+    placer = Placer(tx)
 
     def place(placement: TaskPlacement, task_id: str) -> PlacementResult:
         task = tx.tasks.get(task_id)  # created by a request that is too old to be remembered
@@ -119,7 +122,7 @@ def set_desired_state(tx: Transaction, task_id: str, state: TaskState) -> Refusa
     return None
 
 
-class _Placer:
+class Placer:
     """Creates the tasks of one request."""
 
     def __init__(self, tx: Transaction) -> None:
@@ -135,15 +138,28 @@ class _Placer:
             applied_at=tx.now,
         )
 
-    def place(self, placement: TaskPlacement, task_id: str) -> Task:
-        """Create one task; if that fails, raise PlacementError and change nothing."""
+    def place(
+        self,
+        placement: TaskPlacement,
+        task_id: str,
+        *,
+        slot_state: SlotState | None = None,
+        resources: Sequence[GenericResource] = (),
+    ) -> Task:
+        """Create a task, or assign a pending one; if that fails, raise PlacementError and change nothing."""
         try:
             with self._tx.part():
-                return self._place(placement, task_id)
+                return self._place(placement, task_id, slot_state, resources)
         except (InvalidArgumentError, ConflictError) as error:
             raise _refused(RefusalReason.INVALID, str(error), "correct the placement") from error
 
-    def _place(self, placement: TaskPlacement, task_id: str) -> Task:
+    def _place(
+        self,
+        placement: TaskPlacement,
+        task_id: str,
+        slot_state: SlotState | None,
+        resources: Sequence[GenericResource],
+    ) -> Task:
         tx, node_id = self._tx, placement.node_id
         if node_id not in self._own_agents:
             self._own_agents[node_id] = _check_node(tx, node_id)
@@ -171,8 +187,13 @@ class _Placer:
             log_driver=template.log_driver,
             spec_version=service.spec_version,
             job_iteration=job_iteration(service),
+            assigned_generic_resources=serialize_resources(resources),
+            slot_state=slot_state,
         )
-        tx.create(task)
+        if (pending := tx.tasks.get(task_id)) is None:
+            tx.create(task)
+        else:
+            tx.update(replace(task, meta=pending.meta))
         for network, _ in template.attachments:
             if (node_id, network.id) not in self._balanced:
                 try:

@@ -13,8 +13,9 @@ from typing import Final
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_spec import is_job, mode_of, service_networks
-from manager.cluster.tasks import job_iteration
-from manager.store import Transaction
+from manager.cluster.tasks import is_active, is_current
+from manager.store import Transaction, View
+from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -36,6 +37,9 @@ from swarm.model import (
 ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 """States of an update in which tasks are being replaced."""
 
+PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
+"""States in which no more tasks are replaced until the user updates the service again."""
+
 SHUTDOWN_AT_ONCE: Final = 1000
 """Tasks of a removed service that are stopped in its transaction; the task reaper stops the others."""
 
@@ -53,65 +57,105 @@ def create_service(tx: Transaction, spec: ServiceSpec, *, service_id: str) -> Se
 
 
 def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None:
-    """Replace the spec of a service and keep the old one for a rollback."""
+    """Replace the spec of a service and keep the old one for a rollback.
+
+    Even an unchanged spec resumes a paused update, and runs a job again.
+    """
+    _check_change(service.spec, spec)
     current, status = service.spec, service.update_status
-    if spec.task != current.task or spec.endpoint != current.endpoint:
-        status = UpdateStatus(
-            state=UpdateState.UPDATING, started_at=tx.now, message="update in progress"
+    state = status.state if status else UpdateState.UNKNOWN
+    same_tasks = (spec.task, spec.endpoint) == (current.task, current.endpoint)
+    if spec == current:
+        updated = service
+    elif (
+        same_tasks
+        and state in {UpdateState.UPDATING, UpdateState.PAUSED}
+        and service.previous_spec is not None
+    ):
+        # The update is unfinished. If it fails, the service must go back to what worked, in its new size.
+        previous = replace(service.previous_spec, replicated=spec.replicated)
+        updated = replace(
+            service, spec=spec, spec_version=service.meta.version, previous_spec=previous
         )
-    elif status is not None and status.state in ACTIVE and service.previous_spec is not None:
-        # The tasks are still being replaced. If that fails, the service must go back to what worked, in its new size.
-        current = replace(service.previous_spec, replicated=spec.replicated)
     else:
+        updated = _with_spec(service, spec)
+    if not (same_tasks and state in ACTIVE):
         status = None
-    _replace_spec(tx, service, spec, status, previous=current)
+        is_external = has_external_scheduler(tx, updated)
+        if not same_tasks if is_external else _has_outdated_task(tx, updated):
+            status = UpdateStatus(
+                state=UpdateState.UPDATING, started_at=tx.now, message="update in progress"
+            )
+    _store(tx, updated, status)
 
 
-def roll_back_service(
-    tx: Transaction, service: Service, message: str = "manually requested rollback"
-) -> None:
-    """Let a service go back to its previous spec; the message says why."""
+def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -> None:
+    """Let a service go back to its previous spec.
+
+    ``failure`` is why an update is rolled back automatically. Its spec is then forgotten, so that no further rollback
+    deploys it again.
+    """
     if service.previous_spec is None:
         raise PreconditionError(f"service {service.id} does not have a previous spec")
+    updated = _with_spec(service, service.previous_spec)
+    if failure:
+        updated = replace(updated, previous_spec=None, previous_spec_version=None)
+    message = failure or "manually requested rollback"
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=tx.now, message=message)
-    _replace_spec(tx, service, service.previous_spec, status, previous=service.spec)
+    _store(tx, updated, status)
 
 
-def _replace_spec(
-    tx: Transaction,
-    service: Service,
-    spec: ServiceSpec,
-    status: UpdateStatus | None,
-    *,
-    previous: ServiceSpec,
-) -> None:
-    current = service.spec
+def has_external_scheduler(view: View, service: Service) -> bool:
+    """Return whether the built-in scheduler must leave a service alone."""
+    return SCHEDULER_LABEL in service.spec.annotations.labels or any(
+        SCHEDULER_LABEL in cluster.spec.annotations.labels for cluster in view.clusters
+    )
+
+
+def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
+    """Label a service whose tasks an external scheduler places, so that the built-in one does not fight it."""
+    annotations = service.spec.annotations
+    labels = {**annotations.labels, SCHEDULER_LABEL: "detected"}
+    spec = replace(service.spec, annotations=replace(annotations, labels=labels))
+    tx.update(replace(service, spec=spec))
+
+
+def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
     if spec.annotations.name != current.annotations.name:
         raise UnimplementedError("renaming services is not supported")
     if mode_of(spec) != mode_of(current):
         raise UnimplementedError("service mode change is not allowed")
-    if current.networks and spec.networks and spec.networks != current.networks:
+    if spec.networks != current.networks and spec.task.networks == current.task.networks:
         raise UnimplementedError("networks must be migrated to TaskSpec before being changed")
-    if spec == current:
-        return
-    iteration = job_iteration(service)
-    if iteration is not None:
-        status = None  # it runs again at once
-        if spec.task != current.task:
-            following = Version(index=iteration.index + 1)
-            job = JobStatus(job_iteration=following, last_execution=tx.now)
-            service = replace(service, job_status=job)
-    updated = replace(
+
+
+def _with_spec(service: Service, spec: ServiceSpec) -> Service:
+    return replace(
         service,
         spec=spec,
-        previous_spec=previous,
         spec_version=service.meta.version,
-        previous_spec_version=(
-            service.spec_version if previous is current else service.previous_spec_version
-        ),
-        update_status=status,
+        previous_spec=service.spec,
+        previous_spec_version=service.spec_version,
     )
-    tx.update(_with_endpoint(tx, updated))
+
+
+def _has_outdated_task(view: View, service: Service) -> bool:
+    """Return whether a slot's latest task, or any that is to run, does not match the service's spec."""
+    tasks = [t for t in view.tasks.by_service(service.id) if t.desired_state < TaskState.REMOVE]
+    tasks.sort(key=lambda t: (is_active(t), t.slot_state is not None, t.meta.created_at or 0))
+    latest = {(task.slot, "" if task.slot else task.node_id): task for task in tasks}
+    return not all(
+        is_current(service, task, view.nodes.get(task.node_id))
+        for task in (*latest.values(), *filter(is_active, tasks))
+    )
+
+
+def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> None:
+    if service.job_status is not None:  # a job has no rolling update; it runs again at once
+        following = Version(index=service.job_status.job_iteration.index + 1)
+        job = JobStatus(job_iteration=following, last_execution=tx.now)
+        service, status = replace(service, job_status=job), None
+    tx.update(_with_endpoint(tx, replace(service, update_status=status)))
 
 
 def remove_service(tx: Transaction, service_id: str) -> None:

@@ -9,6 +9,8 @@ Source: SwarmKit ``manager/resourceapi/allocator.go`` and ``manager/orchestrator
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import lru_cache
+from typing import Final
 
 from manager.cluster.addresses import (
     allocate_addresses,
@@ -25,6 +27,7 @@ from swarm.errors import (
     PreconditionError,
 )
 from swarm.model import (
+    EndpointSpec,
     Network,
     NetworkAttachment,
     NetworkAttachmentConfig,
@@ -38,6 +41,10 @@ from swarm.model import (
     TaskStatus,
     Version,
 )
+from swarm.scheduler.constraints import satisfies
+from swarm.specs import container_of
+
+_OWN_ENDS: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
 
 def attach_container(
@@ -90,8 +97,33 @@ def remove_task(tx: Transaction, task: Task) -> None:
 
 
 def has_ended(view: View, task: Task) -> bool:
-    """Return whether nothing runs for a task any more: it ended, or its node was removed."""
-    return task.status.state > TaskState.RUNNING or task.node_id not in view.nodes
+    """Return whether nothing runs for a task: it has ended or is pending, or its node was removed."""
+    return not is_live(task) or task.node_id not in view.nodes
+
+
+def is_assigned(task: Task) -> bool:
+    """Return whether a task was sent to a node."""
+    return task.status.state >= TaskState.ASSIGNED
+
+
+def is_live(task: Task) -> bool:
+    """Return whether a task was sent to a node that has not reported its end."""
+    return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
+
+
+def is_active(task: Task) -> bool:
+    """Return whether a task has not been told to stop."""
+    return task.desired_state <= TaskState.RUNNING
+
+
+def ended_by_itself(task: Task) -> bool:
+    """Return whether a task has exited, or could not be started."""
+    return task.status.state in _OWN_ENDS
+
+
+def status_time(task: Task) -> int:
+    """Return when a task reached its state, by the managers' clock if possible."""
+    return task.status.applied_at or task.status.timestamp or task.meta.updated_at or 0
 
 
 def runtime_of(spec: TaskSpec) -> str:
@@ -106,15 +138,38 @@ def job_iteration(service: Service) -> Version | None:
     return None if service.job_status is None else service.job_status.job_iteration
 
 
-def is_current(service: Service, task: Task) -> bool:
-    """Return whether a task matches its service's spec. A new number of replicas or label does not affect tasks."""
+def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
+    """Return whether a task matches its service's spec, so that an update leaves it alone.
+
+    Replicas and labels do not affect tasks. Neither do placement rules if the task's ``node`` meets the constraints,
+    nor registry credentials once it has its image.
+
+    Source: SwarmKit ``manager/orchestrator/task.go``.
+    """
     if service.job_status is not None:
         return task.job_iteration == job_iteration(service)
-    if task.spec_version == service.spec_version:
+    if task.spec_version is not None and task.spec_version == service.spec_version:
         return True
-    task_endpoint = task.endpoint.spec if task.endpoint else None
-    service_endpoint = service.endpoint.spec if service.endpoint else None
-    return task.spec == service.spec.task and task_endpoint == service_endpoint
+    if task.endpoint is not None and task.endpoint.spec != service.spec.endpoint:
+        default = EndpointSpec()
+        if (task.endpoint.spec or default) != (service.spec.endpoint or default):
+            return False
+    actual, wanted = task.spec, service.spec.task
+    if actual == wanted:
+        return True
+    if node is not None and is_assigned(task) and satisfies(wanted.placement, node):
+        actual = replace(actual, placement=wanted.placement)
+    has_image = TaskState.READY <= task.status.state != TaskState.REJECTED
+    if has_image and _without_login(actual.container) == _without_login(wanted.container):
+        actual = replace(actual, container=wanted.container)
+    return actual == wanted
+
+
+@lru_cache(maxsize=256)
+def _without_login(container: bytes | None) -> bytes:
+    message = container_of(TaskSpec(container=container))
+    message.ClearField("pull_options")
+    return message.SerializeToString(deterministic=True)
 
 
 def give_up_task(tx: Transaction, task_id: str) -> None:

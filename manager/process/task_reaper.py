@@ -1,8 +1,7 @@
 """Deletes tasks that nobody needs any more; runs on the leader.
 
 - A task whose desired state is REMOVE, or whose service was removed, is stopped and then deleted.
-- Of the ended tasks in a slot of a service, the newest are kept as history, up to the cluster's
-  limit.
+- Of the tasks in a slot of a service, the newest are kept as history, up to the cluster's limit.
 - A network that was removed while its tasks were shutting down is deleted after them.
 - An attachment that ended is kept for a minute, in which its engine normally detaches it.
 
@@ -12,7 +11,6 @@ Source: SwarmKit ``manager/orchestrator/taskreaper``.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Iterable
 from functools import partial
 from typing import Final, TypeAlias
@@ -22,13 +20,18 @@ import structlog
 from manager.clock import Clock
 from manager.cluster.changes import ChangeFeed, transact_in_batches
 from manager.cluster.networks import finish_removal
-from manager.cluster.tasks import remove_task
-from manager.store import Change, Store, Transaction, holds_addresses
+from manager.cluster.services import has_external_scheduler
+from manager.cluster.tasks import is_active, remove_task
+from manager.store import Change, Store, Transaction, View, holds_addresses
 from swarm.errors import InvariantError, SwarmError
 from swarm.model import Network, Node, Service, Task, TaskState
+from swarm.specs import restart_policy_of
 
 ATTACHMENT_SECONDS: Final = 60
 """How long an attachment that ended is kept."""
+
+MAX_KEPT_ATTEMPTS: Final = 100
+"""Most restart attempts of a slot that are kept beyond the history limit."""
 
 RETRY_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
@@ -46,7 +49,7 @@ class TaskReaper:
         self._store = store
         self._now = clock.wall
         self._remove: dict[str, None] = {}
-        self._slots: set[Slot] = set()  # slots in which a task has ended
+        self._slots: set[Slot] = set()  # slots in which a task has ended or was created
         self._attachments: dict[str, int] = {}  # ended attachment -> when to delete it
         self._networks: set[str] = set()  # removed, but not deleted yet
 
@@ -95,7 +98,7 @@ class TaskReaper:
                 task.service_id and task.service_id not in self._store.view.services
             ):
                 self._remove[task.id] = None
-            elif ended and task.service_id:
+            elif task.service_id and (ended or task.meta.created_at == task.meta.updated_at):
                 self._slots.add(slot_of(task))
 
     async def _reap(self) -> None:
@@ -115,19 +118,38 @@ class TaskReaper:
     def _trim_history(self) -> None:
         """Remove the oldest ended tasks of slots that exceed the history limit."""
         slots, self._slots = self._slots, set()
-        clusters = self._store.view.clusters.all()
+        view = self._store.view
+        clusters = view.clusters.all()
         limit = clusters[0].spec.orchestration.task_history_retention_limit if clusters else -1
         if limit < 0:
             return
-        limit = max(limit, 1)  # the last end tells the scheduler when the next task may start
-        ended = defaultdict(list)
-        for service_id in {slot[0] for slot in slots}:
-            for task in self._store.view.tasks.by_service(service_id):
-                if task.status.state > TaskState.RUNNING and slot_of(task) in slots:
-                    ended[slot_of(task)].append(task)
-        for tasks in ended.values():
-            tasks.sort(key=lambda task: task.meta.created_at or 0)
-            self._remove.update((task.id, None) for task in tasks[: max(len(tasks) - limit, 0)])
+        found: dict[Slot, list[Task]] = {}
+        for service_id, number in sorted({slot[:2] for slot in slots}):
+            for task in view.tasks.by_slot(service_id, number):
+                if slot_of(task) in slots:
+                    found.setdefault(slot_of(task), []).append(task)
+        for (service_id, _, _), tasks in found.items():
+            if len(tasks) > 1 and (service := view.services.get(service_id)) is not None:
+                surplus = _surplus(view, service, tasks, limit)
+                self._remove.update((task.id, None) for task in surplus)
+
+
+def _surplus(view: View, service: Service, tasks: list[Task], limit: int) -> list[Task]:
+    """Return the ended tasks of a slot that are too old to be kept."""
+    ended = [task for task in tasks if task.status.state > TaskState.RUNNING]
+    ended.sort(key=lambda task: task.meta.created_at or 0)
+    if has_external_scheduler(view, service):
+        return ended[: -max(limit, 1)]  # the last end tells it when the next task may start
+    if attempts := restart_policy_of(service.spec.task).max_attempts:
+        limit = min(attempts + 1, max(limit, MAX_KEPT_ATTEMPTS))
+    # The scheduler still needs a task that has the slot's state, or whose end it has not handled yet.
+    history = [task for task in ended if task.slot_state is None and not _is_unhandled(task, tasks)]
+    return history[: max(len(tasks) - max(limit, 1), 0)]
+
+
+def _is_unhandled(task: Task, tasks: list[Task]) -> bool:
+    newest = max(other.meta.created_at or 0 for other in tasks)
+    return is_active(task) and (task.meta.created_at or 0) == newest
 
 
 def slot_of(task: Task) -> Slot:

@@ -10,9 +10,12 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, suppress
 from typing import Final
 
+import structlog
+
 from manager.cluster.changes import BATCH_SIZE
 from manager.cluster.placement import place_tasks, placed, set_desired_state
 from manager.cluster.service_spec import MAX_SPEC
+from manager.cluster.services import has_external_scheduler, leave_to_external_scheduler
 from manager.cluster.tasks import delete_task, remove_task
 from manager.rpc.access import Caller, derived_id
 from manager.rpc.passwords import hide_passwords
@@ -21,6 +24,7 @@ from manager.rpc.watch import Watches, WatchFilter
 from manager.store import RepeatedError, Transaction
 from swarm.api import codec
 from swarm.api.overswarm.v1 import scheduler_pb2 as pb
+from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError, WireError
 from swarm.model import TaskState
 from swarm.scheduler.codec import encode_result, encode_update
@@ -35,6 +39,8 @@ MAX_TASKS: Final = 2000
 _DESIRED_STATES: Final[frozenset[int]] = frozenset(
     {TaskState.READY, TaskState.RUNNING, TaskState.SHUTDOWN, TaskState.REMOVE}
 )
+
+log = structlog.get_logger(__name__)
 
 
 class _RollbackError(Exception):
@@ -80,18 +86,27 @@ class Scheduler:
         atomic: bool,
     ) -> Sequence[PlacementResult]:
         """Create tasks in one transaction, and note in ``response`` what has become of it."""
+        contested: list[str] = []
 
         def build(tx: Transaction) -> tuple[PlacementResult, ...]:
             results = place_tasks(tx, placements, task_ids)
             refused = any(isinstance(each, Refusal) for each in results)
             if refused and (atomic or not any(isinstance(each, PlacedTask) for each in results)):
                 raise _RollbackError(results)
+            contested[:] = _claim_services(tx, results)
             return results
 
         results: Sequence[PlacementResult]
         try:
             results = await self._client.transact(caller, build, request_key=key)
             response.committed = True
+            for name in contested:
+                log.warning(
+                    "scheduler.external_detected",
+                    service=name,
+                    detail=f"an external scheduler places the tasks of {name}, so the built-in one no longer"
+                    f" does; to undo this: service update --label-rm {SCHEDULER_LABEL} {name}",
+                )
         except RepeatedError:
             response.committed = response.repeated = True
             return [*map(self._repeated_result, placements, task_ids)]
@@ -190,6 +205,16 @@ class Scheduler:
         created = (tasks.get(each.task_id) for each in results if isinstance(each, PlacedTask))
         versions = (task.meta.version.index for task in created if task is not None)
         return max(versions, default=self._store.index)
+
+
+def _claim_services(tx: Transaction, results: Sequence[PlacementResult]) -> Iterator[str]:
+    """Take the services of new tasks away from the built-in scheduler, and yield their names."""
+    tasks = (tx.tasks.require(task.task_id) for task in results if isinstance(task, PlacedTask))
+    for service_id in sorted({task.service_id for task in tasks}):
+        service = tx.services.get(service_id)
+        if service is not None and not has_external_scheduler(tx, service):
+            leave_to_external_scheduler(tx, service)
+            yield service.spec.annotations.name
 
 
 def _placements_untrusted(messages: Sequence[pb.TaskPlacement]) -> list[TaskPlacement]:

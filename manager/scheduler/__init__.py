@@ -1,13 +1,16 @@
 """The built-in scheduler: keeps the tasks of services running, spread over the nodes.
 
-It runs on the leading manager, over the store. Services and clusters with the label ``overswarm.scheduler`` are left to
-other schedulers, which use the gRPC API (``manager.rpc.scheduler``).
+It runs on the leading manager. All that it must remember is in the store, so a new leader continues where the old one
+stopped. Services and clusters with the label ``overswarm.scheduler`` are left to external schedulers, which use the
+gRPC API (``manager.rpc.scheduler``).
 
-- ``scheduler``: plans every service that a change may affect, and carries the plan out;
-- ``planner``: which tasks of a service to create, shut down or release;
-- ``nodes``: which node gets a new task, and why none does.
+- ``scheduler``: the loop, and the only module with I/O; ``executor`` writes its plans into transactions;
+- ``planner``: which slots a service has, and what happens to each; ``plan`` and ``slots`` are its data;
+- ``restarts``, ``updates``: restart policies and rolling updates;
+- ``starts``: when a task may start;
+- ``nodes``, ``capacity``: which node gets a task, and why none does.
 
-``docs/scheduler.md`` describes the API and the decisions.
+``docs/scheduler.md`` states the rules.
 """
 
 from manager.scheduler.scheduler import Scheduler

@@ -7,39 +7,63 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Mapping
-from functools import lru_cache
+from collections.abc import Collection, Mapping
 from typing import Final, TypeAlias
 
-from manager.cluster.nodes import can_run
-from manager.cluster.tasks import is_current, runtime_of
+from manager.cluster.nodes import can_run, engine_of
+from manager.cluster.tasks import is_current, runtime_of, status_time
+from manager.scheduler.capacity import Capacity, host_ports
 from manager.store import View
-from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.model import Node, NodeAvailability, NodeState, Resources, Service, TaskState
+from swarm.contract import AGENT_VERSION_LABEL
+from swarm.model import (
+    GenericResource,
+    Node,
+    NodeAvailability,
+    NodeState,
+    Resources,
+    Service,
+    Task,
+    TaskSpec,
+    TaskState,
+)
 from swarm.scheduler.constraints import has_platform, satisfies, spread_keys, value_of
+from swarm.specs import container_of, placement_of, resources_of
 
-REJECTION_MEMORY: Final = 300 * 1_000_000_000
-"""How long a node that has rejected a task is the last choice for its service, in nanoseconds."""
+FAILURE_MEMORY: Final = 300 * 1_000_000_000
+"""How long a failure or rejection counts against a node, in nanoseconds."""
+
+MAX_FAILURES: Final = 5
+"""Recent failures of a service's tasks that make a node its last choice. One rejection has the same effect."""
 
 # Reasons, with "{}" for the number of nodes.
 _NOT_AVAILABLE: Final = "{} not available for new tasks"
+_TOO_SMALL: Final = "insufficient resources on {}"
+_NO_PLUGIN: Final = "missing plugin on {}"
 _CONSTRAINTS: Final = "scheduling constraints not satisfied on {}"
 _PLATFORM: Final = "unsupported platform on {}"
 _NO_ENGINE: Final = "no container engine on {}: install Docker or Podman there"
 _NO_RUNTIME: Final = "unsupported kind of task on {}"
-_FULL: Final = "max replicas per node limit exceeded on {}"
-_TOO_SMALL: Final = "insufficient resources on {}"
+_PORT_IN_USE: Final = "host-mode port already in use on {}"
+_FULL: Final = "max replicas per node limit exceed"
+
+_VOLUME_MOUNT: Final = 1
+
+_Rank: TypeAlias = tuple[int, tuple[int, ...], int, int, str]
+Choice: TypeAlias = tuple[str, tuple[GenericResource, ...]]
+"""The id of a node, and the generic resources that the task gets there."""
 
 
-_Rank: TypeAlias = tuple[int, tuple[int, ...], int, int, str, Node]
+def runs_first_release(node: Node) -> bool:
+    """Return whether a node runs Overswarm 0.1."""
+    return engine_of(node.description).labels.get(AGENT_VERSION_LABEL, "").startswith("0.1.")
 
 
 class NodeChooser:
     """Chooses nodes for the tasks of a service.
 
-    The best node is one that has not rejected a task of the service recently. Then, it is in the group with the fewest
-    tasks of the service, if the service has a preference for groups (``--placement-pref``). Of these nodes, it has the
-    fewest tasks of the service, and then the fewest tasks.
+    The best node is one where the service has not been failing. Then, it is in the group with the fewest tasks of the
+    service, if the service has a preference for groups (``--placement-pref``). Of these nodes, it has the fewest tasks
+    of the service, and then the fewest tasks.
 
     Args:
         view: the state of the cluster.
@@ -49,141 +73,186 @@ class NodeChooser:
     """
 
     def __init__(self, view: View, service: Service, now: int, refused: Mapping[str, str]) -> None:
-        self.nodes: list[Node] = []
-        self._why_not: Counter[str] = Counter()
-        for node in view.nodes.all():
-            reason = refused.get(node.id) or _why_not(node, service)
-            if reason:
-                self._why_not[reason] += 1
-            else:
-                self.nodes.append(node)
+        spec = service.spec.task
         self._view = view
         self._service = service
-        self._placement = specs_pb2.Placement.FromString(service.spec.task.placement or b"")
-        self._reservation = reservation(service.spec.task.resources)
-        self._rejections = Counter(
-            task.node_id
-            for task in view.tasks.by_service(service.id)
-            if task.status.state is TaskState.REJECTED
-            and is_current(service, task)
-            and now - (task.status.timestamp or 0) < REJECTION_MEMORY
-        )
-        self._spread_keys = spread_keys(service.spec.task.placement)
+        self._refused = refused
+        self._limit = placement_of(spec).max_replicas
+        self._wanted = resources_of(spec).reservations
+        self._ports = host_ports(service.endpoint)
+        self._takes_capacity = bool(self._ports) or self._wanted != Resources()
+        self._plugins = _plugins(spec)
+        self._spread_keys = spread_keys(spec.placement)
+        self._failures = _recent_failures(view, service, now)
+        self._added: Counter[str] = Counter()
+        """By node, the tasks that this plan adds, minus those that it stops."""
+        self._replaced: Counter[str] = Counter()
+        """By node, the tasks that run only until their replacements do."""
+        self._capacities: dict[str, Capacity] = {}
+        self._given: dict[str, list[tuple[GenericResource, ...]]] = {}
+        """By node, the generic resources of each task that this plan adds."""
         self._by_group: Counter[tuple[str, ...]] = Counter()
         self._best: list[_Rank] | None = None
         """A heap of the nodes that may have room."""
-        self._of_service: Counter[str] = Counter()
-        self._total: Counter[str] = Counter()
-        self._cpus: Counter[str] = Counter()
-        self._memory: Counter[str] = Counter()
+        self._explanation = ""
 
-    @property
     def has_untried_node(self) -> bool:
-        """Whether a node is left that has not rejected a task of the service recently."""
-        return any(node.id not in self._rejections for node in self.nodes)
+        """Return whether a suitable node is left where the service has not been failing."""
+        return any(
+            node.id not in self._failures and not self._why_not(node) for node in self._view.nodes
+        )
 
-    def choose(self, only: str = "") -> str | None:
-        """Return a node and count the new task; None if there is no suitable one.
+    def discount(self, task: Task, *, stops: bool) -> None:
+        """Ignore a task that this plan stops or replaces; call this before :meth:`choose`."""
+        if stops:
+            self._added[task.node_id] -= 1
+        else:
+            self._replaced[task.node_id] += 1
 
-        Args:
-            only: the id of one of the nodes, to consider no other.
-        """
+    def choose(self) -> Choice | None:
+        """Return the best node and count the new task; None if no node is suitable."""
         if self._best is None:
-            self._count()
-            self._best = list(map(self._rank, self.nodes))
-            heapq.heapify(self._best)
-        if only:
-            if self._why_full(self._view.nodes.require(only)):
-                return None
-            self._add(only, self._reservation, of_service=True)
-            return only
+            nodes = self._view.nodes.all()
+            for node in nodes if self._spread_keys else ():
+                self._by_group.update(dict.fromkeys(self._groups(node), self._share(node.id)))
+            self._best = sorted(self._rank(node) for node in nodes if not self._why_not(node))
         while self._best:
-            node = self._best[0][-1]
-            if self._why_full(node):
+            node = self._view.nodes.require(self._best[0][-1])
+            if self._is_full(node):
                 heapq.heappop(self._best)
-                continue
-            rank = self._rank(node)
-            if rank != self._best[0]:  # another node of its group got a task
+            elif (rank := self._rank(node)) != self._best[0]:  # it or its group got a task
                 heapq.heapreplace(self._best, rank)
-                continue
-            self._add(node.id, self._reservation, of_service=True)
-            heapq.heapreplace(self._best, self._rank(node))
-            return node.id
+            else:
+                return self._take(node, self._capacity(node))
         return None
 
+    def choose_only(self, node: Node) -> Choice | None:
+        """Return a given node and count the new task; None if it is not suitable."""
+        return None if self._why_not(node) else self._take(node, self._capacity(node))
+
+    def choose_in_place(
+        self, node: Node, stopping: Collection[str], kept: Collection[str]
+    ) -> Choice | None:
+        """Return a node that has room only if the task takes the place of its predecessors there.
+
+        Args:
+            node: the node of the predecessors.
+            stopping: ids of tasks that end before the new one starts, so it can have what they reserve.
+            kept: ids of tasks that end after it has started; they do not count against the limit per node.
+        """
+        if runs_first_release(node):  # it binds host ports before a task starts
+            stopping = ()
+        others = (task for task in self._view.tasks.reserving(node.id) if task.id not in stopping)
+        capacity = Capacity(node, others)
+        for generic in self._given.get(node.id, ()):
+            capacity.take(self._wanted, generic, self._ports)
+        if self._why_not(node, capacity, spare=len(kept)):
+            return None
+        return self._take(node, capacity)
+
+    def explain(self, only: Node | None = None) -> str:
+        """Return why no node is suitable, or why a given one is not."""
+        if only is not None:
+            return _explanation([self._why_not(only)])
+        if not self._explanation:
+            self._explanation = _explanation([self._why_not(node) for node in self._view.nodes])
+        return self._explanation
+
+    def _take(self, node: Node, capacity: Capacity | None) -> Choice:
+        self._added[node.id] += 1
+        self._by_group.update(self._groups(node))
+        generic = (capacity.select(self._wanted) if capacity else None) or ()
+        self._given.setdefault(node.id, []).append(generic)
+        if (left := self._capacity(node)) is not None:
+            left.take(self._wanted, generic, self._ports)
+        return node.id, generic
+
+    def _count(self, node_id: str) -> int:
+        return self._view.tasks.count_active(node_id, self._service.id) + self._added[node_id]
+
+    def _share(self, node_id: str) -> int:
+        return self._count(node_id) - self._replaced[node_id]
+
     def _rank(self, node: Node) -> _Rank:
-        key = node.id
         groups = tuple(self._by_group[group] for group in self._groups(node))
-        return self._rejections[key], groups, self._of_service[key], self._total[key], key, node
+        total = self._view.tasks.count_active(node.id) + self._added[node.id]
+        return self._failures[node.id], groups, self._share(node.id), total, node.id
 
     def _groups(self, node: Node) -> list[tuple[str, ...]]:
         """Return the groups of a node, from the largest to the smallest."""
         values = [value_of(node, key) for key in self._spread_keys]
         return [tuple(values[: length + 1]) for length in range(len(values))]
 
-    def explain(self) -> str:
-        """Return why there is no suitable node."""
-        reasons = self._why_not + Counter(filter(None, map(self._why_full, self.nodes)))
-        text = "; ".join(
-            reason.replace("{}", "1 node" if count == 1 else f"{count} nodes")
-            for reason, count in reasons.most_common()
-        )
-        return f"no suitable node ({text})" if text else "no suitable node"
+    def _capacity(self, node: Node) -> Capacity | None:
+        if self._takes_capacity and node.id not in self._capacities:
+            self._capacities[node.id] = Capacity(node, self._view.tasks.reserving(node.id))
+        return self._capacities.get(node.id)
 
-    def _why_full(self, node: Node) -> str:
-        limit = self._placement.max_replicas
-        if limit and self._of_service[node.id] >= limit:
+    def _is_full(self, node: Node) -> bool:
+        if self._limit and self._count(node.id) >= self._limit:
+            return True
+        capacity = self._capacity(node)
+        return capacity is not None and (
+            capacity.select(self._wanted) is None or bool(capacity.ports & self._ports)
+        )
+
+    def _why_not(self, node: Node, capacity: Capacity | None = None, spare: int = 0) -> str:
+        """Return the first filter that a node fails, in SwarmKit's order; empty if it passes all."""
+        spec = self._service.spec.task
+        if (
+            node.status.state is not NodeState.READY
+            or node.spec.availability is not NodeAvailability.ACTIVE
+        ):
+            return _NOT_AVAILABLE
+        capacity = capacity or self._capacity(node)
+        if capacity is not None and capacity.select(self._wanted) is None:
+            return _TOO_SMALL
+        if not all(_has_plugin(node, *plugin) for plugin in self._plugins):
+            return _NO_PLUGIN
+        if not satisfies(spec.placement, node):
+            return _CONSTRAINTS
+        if not has_platform(spec.placement, node):
+            return _PLATFORM
+        if not can_run(node.description, runtime_of(spec)):
+            return _NO_ENGINE if runtime_of(spec) == "container" else _NO_RUNTIME
+        if capacity is not None and capacity.ports & self._ports:
+            return _PORT_IN_USE
+        if self._limit and self._count(node.id) - spare >= self._limit:
             return _FULL
-        wanted = self._reservation
-        if not wanted.nano_cpus and not wanted.memory_bytes:
-            return ""
-        offered = (node.description.resources if node.description else None) or Resources()
-        fits = (
-            self._cpus[node.id] + wanted.nano_cpus <= offered.nano_cpus
-            and self._memory[node.id] + wanted.memory_bytes <= offered.memory_bytes
-        )
-        return "" if fits else _TOO_SMALL
-
-    def _count(self) -> None:
-        """Count the tasks of the cluster; only done if a task is to be placed."""
-        for task in self._view.tasks.all():
-            if task.desired_state <= TaskState.RUNNING >= task.status.state and task.node_id:
-                self._add(
-                    task.node_id,
-                    reservation(task.spec.resources),
-                    of_service=task.service_id == self._service.id
-                    and is_current(self._service, task),
-                )
-
-    def _add(self, node_id: str, reserved: Resources, *, of_service: bool) -> None:
-        self._of_service[node_id] += of_service
-        if of_service and self._spread_keys and (node := self._view.nodes.get(node_id)):
-            self._by_group.update(self._groups(node))
-        self._total[node_id] += 1
-        self._cpus[node_id] += reserved.nano_cpus
-        self._memory[node_id] += reserved.memory_bytes
+        return self._refused.get(node.id, "")
 
 
-@lru_cache(maxsize=1024)
-def reservation(resources: bytes | None) -> Resources:
-    """Return what a task reserves on its node."""
-    reserved = types_pb2.ResourceRequirements.FromString(resources or b"").reservations
-    return Resources(nano_cpus=reserved.nano_cpus, memory_bytes=reserved.memory_bytes)
+def _explanation(reasons: list[str]) -> str:
+    text = "; ".join(
+        reason.replace("{}", "1 node" if count == 1 else f"{count} nodes")
+        for reason, count in Counter(filter(None, reasons)).most_common()
+    )
+    return f"no suitable node ({text})" if text else "no suitable node"
 
 
-def _why_not(node: Node, service: Service) -> str:
-    """Return why a node can run no task of a service, however few tasks it has; empty if it can."""
-    if (
-        node.status.state is not NodeState.READY
-        or node.spec.availability is not NodeAvailability.ACTIVE
-    ):
-        return _NOT_AVAILABLE
-    spec = service.spec.task
-    if not satisfies(spec.placement, node):
-        return _CONSTRAINTS
-    if not has_platform(spec.placement, node):
-        return _PLATFORM
-    runtime = runtime_of(spec)
-    if not can_run(node.description, runtime):
-        return _NO_ENGINE if runtime == "container" else _NO_RUNTIME
-    return ""
+def _recent_failures(view: View, service: Service, now: int) -> Counter[str]:
+    """Return how badly the service's current spec has done on the nodes that are its last choice."""
+    scores: Counter[str] = Counter()
+    for task in view.tasks.failed(service.id):
+        if now - status_time(task) < FAILURE_MEMORY and is_current(service, task):
+            scores[task.node_id] += MAX_FAILURES if task.status.state is TaskState.REJECTED else 1
+    return Counter({node: score for node, score in scores.items() if score >= MAX_FAILURES})
+
+
+def _plugins(spec: TaskSpec) -> list[tuple[str, str]]:
+    """Return the type and name of the plugins that a task needs."""
+    drivers = {
+        mount.volume_options.driver_config.name
+        for mount in container_of(spec).mounts
+        if mount.type == _VOLUME_MOUNT
+    }
+    needed = [("Volume", name) for name in drivers - {"", "local"}]
+    if spec.log_driver is not None and spec.log_driver.name not in {"", "none"}:
+        needed.append(("Log", spec.log_driver.name))
+    return needed
+
+
+def _has_plugin(node: Node, kind: str, name: str) -> bool:
+    """Return whether a node has a plugin; assumed if it lists none of that type."""
+    names = {plugin.name for plugin in engine_of(node.description).plugins if plugin.type == kind}
+    return not names or name in names or f"{name}:latest" in names

@@ -1,279 +1,417 @@
-"""Plans which tasks of a service to create, shut down or release. No I/O.
+"""Plans what happens to the slots of a service. No I/O; ``docs/scheduler.md`` states the rules.
 
-Tasks are spread over the nodes. If nothing else changes after a plan was carried out, the next plan is empty,
-unless more than ``MAX_NEW_SLOTS`` tasks were missing.
+Source: SwarmKit ``manager/orchestrator``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from itertools import islice
-from typing import Final, TypeAlias
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from functools import cached_property
+from itertools import count, islice
+from typing import Final
 
-from manager.cluster.service_spec import MAX_REPLICAS
-from manager.cluster.tasks import is_current
-from manager.scheduler.nodes import NodeChooser
-from manager.scheduler.updates import ENDED_BY_THEMSELVES, PAUSED
+from manager.cluster.nodes import can_run
+from manager.cluster.tasks import (
+    ended_by_itself,
+    is_active,
+    is_assigned,
+    is_current,
+    is_live,
+    runtime_of,
+    status_time,
+)
+from manager.scheduler.capacity import Capacity
+from manager.scheduler.nodes import NodeChooser, runs_first_release
+from manager.scheduler.plan import ServicePlan
+from manager.scheduler.restarts import after_restart
+from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
+from manager.scheduler.starts import Starter
+from manager.scheduler.updates import Update
 from manager.store import View
-from swarm.api.docker.swarmkit import specs_pb2
-from swarm.model import NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
-from swarm.scheduler.model import TaskPlacement
-
-SECOND: Final = 1_000_000_000
-RESTART_DELAY: Final = 5 * SECOND
-"""Default delay before a task that has ended is replaced."""
-
-MAX_RESTART_DELAY: Final = 60 * SECOND
-"""The delay doubles with each failure in a slot, up to this."""
-
-QUICK_TRIES: Final = 3
-"""After this many ended tasks in a slot, the next one waits even if another node could try."""
+from swarm.model import Node, NodeAvailability, NodeState, Service, SlotState, Task, TaskState
+from swarm.scheduler.constraints import is_well_formed, satisfies
+from swarm.specs import resources_of, restart_policy_of
 
 MAX_NEW_SLOTS: Final = 2000
-"""Empty slots that one plan fills. The cost of a plan depends on the tasks that exist, not on how many are asked for."""
+"""Slots that one plan adds, and that may wait for a node. A plan's cost does not depend on the number asked for."""
 
-SlotKey: TypeAlias = tuple[int, str]
-"""(number of the replica, "") for replicated services, (0, node id) for global ones."""
-
-
-@dataclass(slots=True, kw_only=True)
-class ServicePlan:
-    """What to do for one service.
-
-    Attributes:
-        place: tasks to create.
-        shutdown: tasks to shut down; they are kept as history.
-        release: tasks to shut down and delete.
-        waiting: the first slot that no node can run now, and why.
-        next_time: when to plan again even if nothing changes, in nanoseconds since the epoch.
-    """
-
-    place: list[TaskPlacement] = field(default_factory=list)
-    shutdown: list[str] = field(default_factory=list)
-    release: list[str] = field(default_factory=list)
-    waiting: tuple[int, str] | None = None
-    next_time: int | None = None
+QUICK_TRIES: Final = 3
+"""After this many quick failures in a slot, the next task waits even if another node could try."""
 
 
 def plan_service(
-    view: View, service: Service, now: int, refused: Mapping[str, str] | None = None
+    view: View,
+    service: Service,
+    now: int,
+    refused: Mapping[str, str] | None = None,
+    only: Collection[int] | None = None,
 ) -> ServicePlan:
     """Plan a service of any mode.
-
-    A slot that no node can run has a pending task without a node, whose error says why.
 
     Args:
         view: the state of the cluster.
         service: the service.
         now: nanoseconds since the epoch.
         refused: why tasks of the service could not be placed on some nodes recently, by node id.
+        only: slots among the last plan's :attr:`~ServicePlan.steady` ones, if nothing but their tasks has changed.
     """
-    plan = ServicePlan()
-    count, at_once = _size(service)
-    is_job = service.job_status is not None
-    chooser = NodeChooser(view, service, now, refused or {})
-    pending: list[Task] = []
-    tasks: dict[SlotKey, list[Task]] = {}
-    for task in sorted(view.tasks.by_service(service.id), key=_age):
-        if task.node_id:
-            tasks.setdefault((task.slot, "" if task.slot else task.node_id), []).append(task)
+    planner = _Planner(view, service, now, refused or {})
+    return (planner.plan_slots(only) if only else None) or planner.plan_all()
+
+
+class _Planner:
+    """Makes one plan."""
+
+    def __init__(self, view: View, service: Service, now: int, refused: Mapping[str, str]) -> None:
+        self._view = view
+        self._service = service
+        self._now = now
+        self._refused = refused
+        self._plan = ServicePlan()
+        self._update = Update(service, now)
+        self._start_first = self._update.config.start_first
+        self._satisfied: dict[str, bool] = {}
+
+    @cached_property
+    def _chooser(self) -> NodeChooser:
+        return NodeChooser(self._view, self._service, self._now, self._refused)
+
+    @cached_property
+    def _has_old_manager(self) -> bool:
+        """Whether a 0.1.0 manager could take over. It would never start a task that waits on its node."""
+        return any(map(runs_first_release, self._view.nodes.managers()))
+
+    def plan_slots(self, numbers: Collection[int]) -> ServicePlan | None:
+        """Plan some slots of a steady service; None if their changes concern the others too."""
+        by_slot = self._view.tasks.by_slot
+        slots = [self._slot((n, ""), list(by_slot(self._service.id, n))) for n in sorted(numbers)]
+        if any(slot.head is None or slot.is_outdated for slot in slots):
+            return None
+        for slot in slots:
+            self._update.observe(slot)
+            self._maintain(slot)
+        self._start(slots)
+        if not self._plan.is_waiting:
+            self._plan.steady = frozenset(numbers)
+        return self._finish(slots)
+
+    def plan_all(self) -> ServicePlan:
+        """Plan every slot."""
+        service, plan = self._service, self._plan
+        groups = group_by_slot(service, self._view.tasks.by_service(service.id))
+        slots = {key: self._slot(key, groups[key]) for key in sorted(groups)}
+        if service.job_status is not None:
+            self._end_earlier_iterations(slots.values())
+        frozen: list[Slot] = []
+        if is_global(service):
+            wanted, frozen = self._global_slots(slots)
         else:
-            pending.append(task)
-    if count is not None:
-        wanted = _numbered_slots(count, tasks)
-    else:
-        wanted = [(0, node.id) for node in chooser.nodes]
-        if not wanted:
-            plan.waiting = 0, chooser.explain()
-    for key in tasks.keys() - set(wanted):
-        plan.release += [
-            task.id
-            for task in tasks[key]
-            if task.desired_state < TaskState.REMOVE
-            and (key[0] or _must_move(view, task))
-            and not (is_job and task.status.state > TaskState.RUNNING)
-        ]
-    update = _update_config(service)
-    start_first = update.order == specs_pb2.UPDATE_ORDER_START_FIRST
-    slots = [_Slot(view, service, tasks.get(key, ())) for key in wanted]
-    updates_left = (update.parallelism or len(wanted)) - sum(slot.is_changing for slot in slots)
-    if is_job:
-        updates_left = len(wanted)
-    at_once -= sum(slot.current is not None for slot in slots)
-    if service.update_status is not None and service.update_status.state in PAUSED:
-        updates_left = 0
-    if any(slot.outdated for slot in slots) and (delay := update.delay.ToNanoseconds()):
-        started = (slot.current.status.timestamp or 0 for slot in slots if slot.current)
-        if (earliest := max(started, default=0) + delay) > now:
-            updates_left, plan.next_time = 0, earliest
-    for key, slot in zip(wanted, slots, strict=True):
-        plan.shutdown += [task.id for task in slot.lost]
-        plan.release += [task.id for task in slot.surplus]
-        outdated = [task.id for task in slot.outdated]
-        if slot.current is not None:
-            if slot.current.status.state is TaskState.RUNNING:
-                plan.shutdown += outdated
-            continue
-        if outdated:
-            if updates_left <= 0:
-                continue
-            updates_left -= 1
-            if not start_first:
-                plan.shutdown += outdated
-                continue
-        elif slot.is_stopping:
-            continue
-        time = _start_time(service, slot.ended)
-        if time is None or at_once <= 0:
-            continue
-        if time > now and not (slot.was_rejected and not key[1] and chooser.has_untried_node):
-            plan.next_time = min(time, plan.next_time or time)
-            continue
-        node_id = chooser.choose(key[1])
-        if node_id is not None:
-            at_once -= 1
-            plan.place.append(TaskPlacement(node_id=node_id, service_id=service.id, slot=key[0]))
-        elif plan.waiting is None:
-            plan.waiting = key[0], chooser.explain()
-    _keep_pending(plan, pending)
-    return plan
+            wanted = self._numbered_slots(slots)
+        for slot in (*wanted, *frozen):
+            self._update.observe(slot)
+        plan.status = self._update.failure(wanted)
+        if plan.status is not None:
+            return (
+                plan  # first, so that no further task gets a spec that is about to be rolled back
+            )
+        for slot in wanted:
+            self._maintain(slot)
+        for slot in frozen:
+            self._maintain(slot, replaces=False)
+        if not is_global(service):
+            wanted += self._add_slots(slots, wanted)
+        self._roll(wanted)
+        self._start([*wanted, *frozen])
+        plan.status = self._update.completion(wanted, plan)
+        if (
+            service.spec.replicated is not None
+            and len(wanted) == service.spec.replicated.replicas
+            and not (self._update.is_active or plan.is_waiting)
+            and not any(slot.is_outdated for slot in wanted)
+        ):
+            plan.steady = frozenset(slot.key[0] for slot in wanted)
+        return self._finish(slots.values())
 
+    def _slot(self, key: SlotKey, tasks: list[Task]) -> Slot:
+        return Slot(self._view, self._service, key, tasks)
 
-def _size(service: Service) -> tuple[int | None, int]:
-    """Return how many slots a service has, None for one on each node, and how many tasks may run at once."""
-    if service.spec.replicated is not None:
-        return service.spec.replicated.replicas, MAX_REPLICAS
-    job = service.spec.replicated_job
-    if job is None:
-        return None, MAX_REPLICAS
-    count = job.total_completions or job.max_concurrent or 1
-    return count, job.max_concurrent or count
+    def _start(self, slots: list[Slot]) -> None:
+        Starter(
+            view=self._view,
+            plan=self._plan,
+            now=self._now,
+            chooser=lambda: self._chooser,
+            start_first=self._start_first,
+            may_prepare=not self._has_old_manager,
+        ).run(slots)
 
+    def _finish(self, slots: Collection[Slot]) -> ServicePlan:
+        self._plan.slots = [slot for slot in slots if slot.changes or slot.new]
+        self._plan.hides_nodes = self._has_old_manager
+        return self._plan
 
-def _numbered_slots(count: int, occupied: Iterable[SlotKey]) -> list[SlotKey]:
-    """Return the slots up to ``count`` that have tasks, and the first empty ones."""
-    numbers = {number for number, _ in occupied if 1 <= number <= count}
-    empty = (number for number in range(1, count + 1) if number not in numbers)
-    return [(number, "") for number in sorted([*numbers, *islice(empty, MAX_NEW_SLOTS)])]
+    # Which slots a service has
 
+    def _numbered_slots(self, slots: dict[SlotKey, Slot]) -> list[Slot]:
+        """Return the existing slots that are to stay, and remove the others."""
+        replicated = self._service.spec.replicated
+        if replicated is None:
+            return [slot for slot in slots.values() if slot.head is not None]
+        used = [slot for slot in slots.values() if slot.head is not None and slot.key[0]]
+        if (unnumbered := slots.get((0, ""))) is not None:  # another scheduler's tasks
+            unnumbered.remove(task for task in unnumbered.tasks if self._is_lost(task))
+        if len(used) <= replicated.replicas:
+            return used
+        used.sort(key=lambda slot: not slot.is_running)
+        seen: Counter[str] = Counter()
+        ranks = {}
+        for slot in used:
+            head = slot.head
+            node_id = head.node_id if head is not None else ""
+            seen[node_id] += 1
+            runs = slot.is_running and head is not None and not self._is_lost(head)
+            ranks[slot.key] = not runs, not slot.is_occupied, not node_id, seen[node_id], slot.key
+        used.sort(key=lambda slot: ranks[slot.key])
+        for slot in used[replicated.replicas :]:
+            slot.remove(slot.tasks)
+        return sorted(used[: replicated.replicas], key=lambda slot: slot.key)
 
-def _update_config(service: Service) -> specs_pb2.UpdateConfig:
-    """Return how tasks are replaced; one at a time unless the service says otherwise."""
-    status = service.update_status
-    is_rollback = status is not None and status.state is UpdateState.ROLLBACK_STARTED
-    data = service.spec.rollback if is_rollback else service.spec.update
-    return (
-        specs_pb2.UpdateConfig(parallelism=1)
-        if data is None
-        else specs_pb2.UpdateConfig.FromString(data)
-    )
+    def _add_slots(self, slots: dict[SlotKey, Slot], used: list[Slot]) -> list[Slot]:
+        """Add the lowest free slots that a replicated service or job lacks, and return them."""
+        spec, first = self._service.spec, 1
+        taken = {slot.key[0] for slot in used}
+        if spec.replicated_job is not None:
+            job = spec.replicated_job
+            total = job.total_completions or job.max_concurrent or 1
+            occupied = sum(slot.is_occupied for slot in used)
+            missing = min(total - len(used), (job.max_concurrent or total) - occupied)
+            # Docker counts from 0, and 0.1.0 from 1. An iteration ends as it has begun.
+            first = int(0 not in taken if taken else self._has_old_manager)
+        else:
+            missing = (spec.replicated.replicas if spec.replicated else 0) - len(used)
+        if missing <= 0:
+            return []
+        pending = sum(slot.head is not None and not is_assigned(slot.head) for slot in used)
+        free = (number for number in count(first) if number not in taken)
+        added = []
+        for number in islice(free, max(min(missing, MAX_NEW_SLOTS - pending), 0)):
+            key = number, ""
+            if key not in slots:
+                slots[key] = self._slot(key, [])
+            self._fill(slots[key])
+            added.append(slots[key])
+        return added
 
-
-def _age(task: Task) -> tuple[int, str]:
-    return task.meta.created_at or 0, task.id
-
-
-def _keep_pending(plan: ServicePlan, pending: Iterable[Task]) -> None:
-    """Release the pending tasks of a service, except for the one that the plan wants.
-
-    They stay while tasks are being placed, because that may be refused.
-    """
-    for task in pending:
-        if plan.waiting == (task.slot, task.status.err):
-            plan.waiting = None
-        elif not plan.place:
-            plan.release.append(task.id)
-
-
-class _Slot:
-    """The tasks of one slot.
-
-    Attributes:
-        current: the task that is to stay.
-        surplus: further tasks with the current spec.
-        outdated: running tasks with an older spec.
-        lost: tasks that must be replaced because their node is lost or drained.
-        ended: tasks with the current spec that have ended by themselves, oldest first.
-        is_stopping: an outdated task is shutting down.
-    """
-
-    def __init__(self, view: View, service: Service, tasks: Iterable[Task]) -> None:
-        self.current: Task | None = None
-        self.surplus: list[Task] = []
-        self.outdated: list[Task] = []
-        self.lost: list[Task] = []
-        self.ended: list[Task] = []
-        self.is_stopping = False
-        for task in tasks:
-            current = is_current(service, task)
-            if task.status.state > TaskState.RUNNING:
-                if current and task.status.state in ENDED_BY_THEMSELVES:
-                    self.ended.append(task)
-            elif task.desired_state > TaskState.RUNNING:
-                self.is_stopping |= not current and not _is_node_lost(view, task)
-            elif _must_move(view, task):
-                self.lost.append(task)
-            elif not current:
-                self.outdated.append(task)
-            elif self.current is None:
-                self.current = task
-            elif self.current.status.state < task.status.state:
-                self.surplus.append(self.current)
-                self.current = task
+    def _global_slots(self, slots: dict[SlotKey, Slot]) -> tuple[list[Slot], list[Slot]]:
+        """Return the slots of nodes that get tasks, and of those that only keep theirs; empty the others."""
+        runtime = runtime_of(self._service.spec.task)
+        nodes = [node for node in self._view.nodes if not _is_gone(node) and self._allows(node)]
+        able = {node.id for node in nodes if can_run(node.description, runtime)}
+        wanted, frozen = [], []
+        for node in nodes:
+            key = 0, node.id
+            if (
+                node.spec.availability is NodeAvailability.PAUSE
+                or node.status.state is NodeState.DISCONNECTED
+                # If no node has a runtime for the service, pending tasks say so.
+                or (able and node.id not in able)
+                or not is_well_formed(self._service.spec.task.placement)
+            ):
+                frozen += [slots[key]] if key in slots else []
             else:
-                self.surplus.append(task)
+                if key not in slots:
+                    slots[key] = self._slot(key, [])
+                wanted.append(slots[key])
+        present = {node.id for node in nodes}
+        for slot in slots.values():
+            if slot.key[1] not in present:
+                self._vacate(slot)
+        return wanted, frozen
 
-    @property
-    def was_rejected(self) -> bool:
-        """Whether the node of the last task could not run it, and another one may try at once."""
-        return (
-            0 < len(self.ended) < QUICK_TRIES and self.ended[-1].status.state is TaskState.REJECTED
+    def _vacate(self, slot: Slot) -> None:
+        """Stop the tasks of a global service on a node that is down, drained or excluded."""
+        for task in filter(is_active, slot.tasks):
+            if task.desired_state < TaskState.RUNNING or not is_assigned(task):
+                slot.remove([task])  # it never started
+            elif task is not slot.head:
+                slot.retire(task)
+            elif not _is_done(task):
+                slot.change(task, desired_state=TaskState.SHUTDOWN, slot_state=slot.state)
+
+    def _end_earlier_iterations(self, slots: Collection[Slot]) -> None:
+        keeps_history = not is_global(self._service)
+        for slot in slots:
+            for task in slot.tasks:
+                if is_current(self._service, task):
+                    continue
+                if keeps_history and task.status.state > TaskState.RUNNING:
+                    slot.change(task, slot_state=None)
+                else:
+                    slot.remove([task])
+
+    # One slot
+
+    def _fill(self, slot: Slot) -> None:
+        slot.add_task(self._update.first_state(paced=False))
+
+    def _maintain(self, slot: Slot, *, replaces: bool = True) -> None:
+        """Replace the head of a slot if it has ended or must move, and stop the tasks that it has replaced."""
+        head = slot.head
+        if head is None:
+            if replaces:
+                self._fill(slot)
+            return
+        if len(slot.tasks) > 1:
+            self._retire_others(slot, head)
+        if slot.state.evicted_task:
+            self._explain_eviction(slot)
+        if _is_done(head):
+            return
+        if is_active(head) and head.status.state <= TaskState.RUNNING:
+            if not is_assigned(head):
+                if slot.is_outdated and replaces:
+                    self._replace(slot, head, slot.state)
+                return
+            if self._must_leave(head):
+                slot.state = replace(slot.state, evicted_task=head.id)
+            elif not self._is_lost(head):
+                return
+        state = self._successor(slot, head) if replaces else None
+        if state is not None:
+            self._replace(slot, head, state)
+            return
+        if replaces and slot.state.update is not None and slot.state.settled_at is None:
+            slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
+        if is_active(head) or head.slot_state is not None:
+            slot.change(head, desired_state=TaskState.SHUTDOWN, slot_state=slot.state)
+
+    def _successor(self, slot: Slot, head: Task) -> SlotState | None:
+        """Return the slot's state for the next task; None if the restart policy allows none."""
+        if ended_by_itself(head):
+            state = after_restart(head, slot.state, self._now)
+            if (
+                state is not None
+                and head.status.state is TaskState.REJECTED
+                and state.quick_failures < QUICK_TRIES
+                and not slot.key[1]
+                and self._chooser.has_untried_node()
+            ):
+                return replace(state, start_at=None)
+            return state
+        policy = restart_policy_of(head.spec)
+        has_started = head.desired_state >= TaskState.RUNNING
+        if not policy.after_failure and has_started and not slot.is_outdated:
+            return None
+        if is_active(head) and head.status.state is TaskState.SHUTDOWN:  # its node stopped it
+            return replace(slot.state, start_at=status_time(head) + policy.delay)
+        return slot.state
+
+    def _replace(self, slot: Slot, head: Task, state: SlotState) -> None:
+        """Give a slot a new task because of its old one, not because it is its turn in an update."""
+        if slot.is_outdated:
+            is_under_way = state.paced and state.settled_at is None
+            first = self._update.first_state(paced=is_under_way or not is_active(head))
+            state = replace(first, start_at=state.start_at, evicted_task=state.evicted_task)
+        slot.retire(head)
+        slot.add_task(state)
+
+    def _retire_others(self, slot: Slot, head: Task) -> None:
+        """Stop all tasks but the head; with start-first, a running one stays until the head runs."""
+        may_stay = self._start_first and head.status.state is not TaskState.RUNNING
+        for task in slot.tasks:
+            if task is head or task.id in slot.changes or task.desired_state >= TaskState.REMOVE:
+                continue
+            if may_stay and self._is_serving(task):
+                may_stay = False
+            elif (is_active(task) or task.slot_state is not None) and not _is_done(task):
+                slot.retire(task)
+
+    def _explain_eviction(self, slot: Slot) -> None:
+        """Show an evicted task as rejected, as Docker does, but only once it has really stopped."""
+        task = self._view.tasks.get(slot.state.evicted_task)
+        if task is not None and is_live(task):
+            return
+        if task is not None and task.status.state is TaskState.SHUTDOWN:
+            status = replace(
+                task.status,
+                state=TaskState.REJECTED,
+                message="task rejected by constraint enforcer",
+                err="assigned node no longer meets constraints",
+            )
+            slot.change(task, status=status)
+        slot.remember(evicted_task="")
+
+    # Updates
+
+    def _roll(self, slots: list[Slot]) -> None:
+        """Update as many outdated slots as the parallelism allows, first those that do not run anyway."""
+        outdated = [slot for slot in slots if slot.is_outdated and self._may_update(slot)]
+        if not outdated:
+            return
+        outdated.sort(key=lambda slot: (slot.is_running, not self._is_reachable(slot)))
+        for slot in outdated[: self._update.room(slots, self._plan)]:
+            may_stay = self._start_first
+            for task in slot.tasks:
+                if may_stay and self._is_serving(slot.planned(task)):
+                    may_stay = False
+                elif is_active(task) or task.slot_state is not None:
+                    slot.retire(task)
+            slot.add_task(self._update.first_state(paced=True))
+
+    def _may_update(self, slot: Slot) -> bool:
+        # A slot that has finished runs again only because of an update, and a global one needs its node.
+        return (slot.is_occupied or self._update.is_active) and (
+            not slot.key[1] or self._is_reachable(slot)
         )
 
-    @property
-    def is_changing(self) -> bool:
-        """Whether no task runs yet, except for slots that only wait for their update.
+    # Nodes
 
-        Updates wait for such slots, so an update to a spec whose tasks crash stops by itself.
-        """
-        if self.current is None:
-            return not self.outdated
-        return self.current.status.state is not TaskState.RUNNING
+    def _is_reachable(self, slot: Slot) -> bool:
+        node = self._view.nodes.get(slot.head.node_id) if slot.head else None
+        return node is not None and node.status.state is NodeState.READY
+
+    def _is_serving(self, task: Task) -> bool:
+        return (
+            is_active(task)
+            and task.status.state is TaskState.RUNNING
+            and not self._is_lost(task)
+            and not self._must_leave(task)
+        )
+
+    def _is_lost(self, task: Task) -> bool:
+        """Return whether a task's node is removed, down or drained."""
+        node = self._view.nodes.get(task.node_id)
+        return node is None or _is_gone(node)
+
+    def _allows(self, node: Node) -> bool:
+        """Return whether the service's constraints let its tasks stay on a node."""
+        if node.id not in self._satisfied:
+            placement = self._service.spec.task.placement
+            self._satisfied[node.id] = satisfies(placement, node) or not is_well_formed(placement)
+        return self._satisfied[node.id]
+
+    def _must_leave(self, task: Task) -> bool:
+        """Return whether a task's node no longer meets its constraints, or has become too small for it."""
+        node = self._view.nodes.get(task.node_id)
+        if node is None or _is_gone(node) or node.spec.availability is NodeAvailability.PAUSE:
+            return False
+        if task.spec.resources and node.description and node.description.resources:
+            reserved = replace(resources_of(task.spec).reservations, generic=())
+            if Capacity(node, ()).select(reserved) is None:
+                return True
+        if self._allows(node):
+            return False
+        # Constraints that an update brings take effect at its pace.
+        is_updating = self._update.is_active or self._update.is_paused
+        return not (is_updating and satisfies(task.spec.placement, node))
 
 
-def _is_node_lost(view: View, task: Task) -> bool:
-    node = view.nodes.get(task.node_id)
-    return node is None or node.status.state is NodeState.DOWN
+def _is_gone(node: Node) -> bool:
+    return node.status.state is NodeState.DOWN or node.spec.availability is NodeAvailability.DRAIN
 
 
-def _must_move(view: View, task: Task) -> bool:
-    """Return whether a task must be replaced on another node."""
-    node = view.nodes.get(task.node_id)
-    return (
-        node is None
-        or node.status.state is NodeState.DOWN
-        or node.spec.availability is NodeAvailability.DRAIN
-    )
-
-
-def _start_time(service: Service, ended: list[Task]) -> int | None:
-    """Return when the next task of a slot may start; None if the restart policy does not allow one."""
-    if not ended:
-        return 0
-    restart = service.spec.task.restart
-    policy = specs_pb2.RestartPolicy.FromString(restart or b"")
-    condition = policy.condition if restart is not None else specs_pb2.RESTART_CONDITION_ANY
-    last = ended[-1]
-    only_failed = (
-        condition == specs_pb2.RESTART_CONDITION_ON_FAILURE or service.job_status is not None
-    )
-    if (
-        condition == specs_pb2.RESTART_CONDITION_NONE
-        or (only_failed and last.status.state is TaskState.COMPLETE)
-        or (policy.max_attempts and len(ended) > policy.max_attempts)
-    ):
-        return None
-    delay = policy.delay.ToNanoseconds() if policy.HasField("delay") else RESTART_DELAY
-    delay = min(delay << min(len(ended) - 1, 16), max(delay, MAX_RESTART_DELAY))
-    return (last.status.timestamp or last.meta.updated_at or 0) + delay
+def _is_done(task: Task) -> bool:
+    """Return whether a task has completed its part of a job; it keeps its desired state."""
+    return task.job_iteration is not None and task.status.state is TaskState.COMPLETE

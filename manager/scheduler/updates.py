@@ -1,80 +1,132 @@
-"""Follows the update of a service until it is complete or has failed. No I/O.
+"""Rolling updates: which slots are next, and whether the update has failed or is complete. No I/O.
+
+An update is identified by its start time, and its progress is in the states of the slots. The service is written only
+when the status changes, because every write makes a client's concurrent update fail.
 
 Source: SwarmKit ``manager/orchestrator/update``, also for the messages.
 """
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from manager.cluster.services import ACTIVE
-from manager.cluster.tasks import is_current
-from manager.store import View
-from swarm.api.docker.swarmkit import specs_pb2
-from swarm.model import Service, Task, TaskState, UpdateState, UpdateStatus
+from manager.cluster.services import ACTIVE, PAUSED
+from manager.cluster.tasks import ended_by_itself, status_time
+from manager.scheduler.plan import ServicePlan
+from manager.scheduler.slots import Slot
+from swarm.model import Service, SlotState, TaskState, UpdateState, UpdateStatus
+from swarm.specs import update_config_of
 
-MONITOR: Final = 5 * 1_000_000_000
-"""How long new tasks must run until an update is complete, unless the service says otherwise; nanoseconds."""
-
-PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
-"""In these states, no more tasks are replaced until the user updates the service again."""
-
-ENDED_BY_THEMSELVES: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
+_ROLLING_BACK: Final = frozenset({UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED})
 
 
-def follow_update(view: View, service: Service, now: int) -> tuple[UpdateStatus | None, int | None]:
-    """Return the status of a service's update, and when to look again even if nothing changes.
+class Update:
+    """The latest update or rollback of a service, which may be over.
 
-    If the status is a new :attr:`UpdateState.ROLLBACK_STARTED`, the service is to go back to its previous spec.
+    Attributes:
+        config: the settings that apply.
+        is_active: it is in progress.
+        is_paused: it has failed, and replaces no more tasks until the service is updated again.
     """
-    status = service.update_status
-    if status is None or status.state not in ACTIVE:
-        return status, None
-    is_rollback = status.state is UpdateState.ROLLBACK_STARTED
-    data = service.spec.rollback if is_rollback else service.spec.update
-    config = specs_pb2.UpdateConfig.FromString(data or b"")
-    tasks = [task for task in view.tasks.by_service(service.id) if task.node_id]
-    new = [
-        task
-        for task in tasks
-        if is_current(service, task) and (task.meta.created_at or 0) >= (status.started_at or 0)
-    ]
-    alive = [task for task in tasks if task.desired_state <= TaskState.RUNNING >= task.status.state]
-    failed = [task for task in new if task.status.state in ENDED_BY_THEMSELVES]
-    wanted = service.spec.replicated.replicas if service.spec.replicated else len(alive)
-    slots = {(task.slot, "" if task.slot else task.node_id) for task in failed}
-    goes_on = config.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE
-    if len(slots) > config.max_failure_ratio * wanted and not goes_on:
-        return _failed(service, status, config, failed[-1], now), None
-    if len(alive) < wanted or not all(_runs(service, task) for task in alive):
-        return status, None
-    monitor = config.monitor.ToNanoseconds() if config.HasField("monitor") else MONITOR
-    stable = max((task.status.timestamp or 0 for task in new), default=0) + monitor
-    if stable > now:
-        return status, stable
-    name = "rollback" if is_rollback else "update"
-    state = UpdateState.ROLLBACK_COMPLETED if is_rollback else UpdateState.COMPLETED
-    return replace(status, state=state, completed_at=now, message=f"{name} completed"), None
 
+    def __init__(self, service: Service, now: int) -> None:
+        self._service = service
+        self._now = now
+        self._status = service.update_status or UpdateStatus()
+        self._id = self._status.started_at or 0
+        self._is_rollback = self._status.state in _ROLLING_BACK
+        self.config = update_config_of(service.spec, rollback=self._is_rollback)
+        self.is_active = self._status.state in ACTIVE
+        self.is_paused = self._status.state in PAUSED
 
-def _runs(service: Service, task: Task) -> bool:
-    return task.status.state is TaskState.RUNNING and is_current(service, task)
+    def first_state(self, *, paced: bool) -> SlotState:
+        """Return the state of a slot that gets its first task with the current spec."""
+        return SlotState(update=self._id if paced or self.is_active else None, paced=paced)
 
+    def observe(self, slot: Slot) -> None:
+        """Record that the task which an update gave to a slot has begun to run, or has failed."""
+        head, state = slot.head, slot.state
+        if head is None or state.update is None or slot.is_outdated:
+            return
+        failed = ended_by_itself(head)
+        if state.settled_at is None:
+            if failed or head.status.state is TaskState.RUNNING:
+                slot.remember(
+                    update=self._id,
+                    settled_at=status_time(head),
+                    failed_task=head.id if failed else "",
+                )
+        elif (
+            failed
+            and not state.failed_task
+            and status_time(head) <= state.settled_at + self.config.monitor
+        ):
+            slot.remember(failed_task=head.id)
 
-def _failed(
-    service: Service, status: UpdateStatus, config: specs_pb2.UpdateConfig, task: Task, now: int
-) -> UpdateStatus:
-    """Return the status after a task of the new spec has failed."""
-    cause = f"due to failure or early termination of task {task.id}"
-    if status.state is UpdateState.ROLLBACK_STARTED:
+    def failure(self, slots: Sequence[Slot]) -> UpdateStatus | None:
+        """Return the new status if more slots have failed than the service tolerates."""
+        if not self.is_active or self.config.failure_action == "continue":
+            return None
+        members = [slot.state for slot in slots if self._is_member(slot)]
+        failed = [state for state in members if state.failed_task]
+        total = len(members) + sum(slot.is_outdated for slot in slots)
+        if not failed or _float32(len(failed) / total) <= self.config.max_failure_ratio:
+            return None
+        last = max(failed, key=lambda state: state.settled_at or 0)
+        cause = f"due to failure or early termination of task {last.failed_task}"
+        if self._is_rollback:
+            state, message = UpdateState.ROLLBACK_PAUSED, f"rollback paused {cause}"
+        elif self.config.failure_action == "rollback" and self._service.previous_spec is not None:
+            state, message = UpdateState.ROLLBACK_STARTED, f"update rolled back {cause}"
+        else:
+            state, message = UpdateState.PAUSED, f"update paused {cause}"
+        return replace(self._status, state=state, message=message)
+
+    def room(self, slots: Sequence[Slot], plan: ServicePlan) -> int:
+        """Return how many more slots may be updated now."""
+        if self.is_paused:
+            return 0
+        busy = 0
+        for slot in slots:
+            if not slot.state.paced or not self._is_member(slot):
+                continue
+            if slot.state.settled_at is None:
+                busy += 1
+            elif (free_at := slot.state.settled_at + self.config.delay) > self._now:
+                busy += 1
+                plan.wake(free_at)
+        return max((self.config.parallelism or len(slots)) - busy, 0)
+
+    def completion(self, slots: Sequence[Slot], plan: ServicePlan) -> UpdateStatus | None:
+        """Return the new status if every slot has the new spec, and the monitoring period is over."""
+        if not self.is_active or any(slot.is_outdated for slot in slots):
+            return None
+        end = 0
+        for slot in filter(self._is_member, slots):
+            if slot.state.settled_at is None:
+                return None
+            end = max(end, slot.state.settled_at + self.config.monitor)
+        if end > self._now:
+            plan.wake(end)
+            return None
+        name = "rollback" if self._is_rollback else "update"
+        state = UpdateState.ROLLBACK_COMPLETED if self._is_rollback else UpdateState.COMPLETED
         return replace(
-            status, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {cause}"
+            self._status, state=state, completed_at=self._now, message=f"{name} completed"
         )
-    if (
-        config.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK
-        and service.previous_spec is not None
-    ):
-        message = f"update rolled back {cause}"
-        return UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message)
-    return replace(status, state=UpdateState.PAUSED, message=f"update paused {cause}")
+
+    def _is_member(self, slot: Slot) -> bool:
+        """Return whether this update changed a slot, or an earlier one did and its task does not run yet."""
+        state = slot.state
+        if state.update is None or slot.is_outdated:
+            return False
+        return state.update == self._id or state.settled_at is None
+
+
+def _float32(value: float) -> float:
+    """Round as the spec's ratio is rounded, so that 7 of 10 does not exceed 0.7."""
+    rounded: float = struct.unpack("f", struct.pack("f", value))[0]
+    return rounded

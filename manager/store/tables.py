@@ -13,11 +13,13 @@ from swarm.model import (
     Config,
     Network,
     Node,
+    NodeRole,
     PortProtocol,
     PublishMode,
     Secret,
     Service,
     Task,
+    TaskState,
 )
 
 StoreObject: TypeAlias = Cluster | Node | Network | Service | Task | Secret | Config
@@ -164,12 +166,18 @@ class NodeTable(Table[Node]):
         """Return the nodes that have a load balancer address on a network."""
         return self._select(("network", network_id))
 
+    def managers(self) -> tuple[Node, ...]:
+        """Return the nodes whose role is manager."""
+        return self._select(("manager",))
+
     def has_address(self, address: str) -> bool:
         """Return whether a node's last session came from this address."""
         return ("address", address) in self._index
 
     def _keys(self, item: Node) -> Iterator[IndexKey]:
         yield "address", item.status.addr
+        if item.role is NodeRole.MANAGER:
+            yield ("manager",)
         for attachment in item.attachments:
             yield "network", attachment.network.id
 
@@ -256,6 +264,22 @@ class TaskTable(Table[Task]):
         """Return the tasks that are attached to a network, or want to be."""
         return self._select(("network", network_id))
 
+    def by_slot(self, service_id: str, slot: int) -> tuple[Task, ...]:
+        """Return the tasks in a slot of a service; all tasks of a global service have slot 0."""
+        return self._select(("slot", service_id, slot))
+
+    def failed(self, service_id: str) -> tuple[Task, ...]:
+        """Return the tasks of a service that have failed or were rejected."""
+        return self._select(("failed", service_id))
+
+    def reserving(self, node_id: str) -> tuple[Task, ...]:
+        """Return the tasks of a node that have not ended and may hold resources or host ports."""
+        return self._select(("reserving", node_id))
+
+    def count_active(self, node_id: str, service_id: str | None = None) -> int:
+        """Return how many tasks of a node, or of one service on it, are to run and have not ended."""
+        return len(self._index.get(("active", node_id, service_id), ()))
+
     def count_on_node(self, node_id: str, network_id: str) -> int:
         """Return how many tasks of a node are attached to a network, whatever their state."""
         return len(self._index.get(("node", node_id, network_id), ()))
@@ -263,6 +287,16 @@ class TaskTable(Table[Task]):
     def _keys(self, item: Task) -> Iterator[IndexKey]:
         yield "node", item.node_id
         yield "service", item.service_id
+        yield "slot", item.service_id, item.slot
+        state = item.status.state
+        if state is TaskState.FAILED or state is TaskState.REJECTED:
+            yield "failed", item.service_id
+        elif TaskState.ASSIGNED <= state <= TaskState.RUNNING:
+            if item.desired_state <= TaskState.RUNNING:
+                yield "active", item.node_id, None
+                yield "active", item.node_id, item.service_id
+            if item.spec.resources or (item.endpoint is not None and item.endpoint.ports):
+                yield "reserving", item.node_id
         for attachment in item.networks:
             yield "network", attachment.network.id
             yield "node", item.node_id, attachment.network.id

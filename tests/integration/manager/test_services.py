@@ -340,12 +340,12 @@ async def test_scaling_goes_on_with_an_update(swarm: Any) -> None:
     assert back.spec.replicated.replicas == 5
 
 
-async def test_a_job_runs_again_when_its_tasks_are_updated(swarm: Any) -> None:
+async def test_every_update_runs_a_job_again(swarm: Any) -> None:
     made = spec("render")
     made.replicated_job.total_completions = 3
     job = await create(swarm, made)
     assert job.HasField("job_status")
-    for image, iteration in (("busybox", 1), ("busybox", 1), ("nginx", 2)):
+    for image, iteration in (("busybox", 1), ("busybox", 2), ("nginx", 3)):
         made.task.container.image = image
         made.replicated_job.total_completions += 1
         job = await update(swarm, job, made)

@@ -1,102 +1,174 @@
-"""The status of an update, as clients wait for it."""
+"""Rolling updates and rollbacks."""
 
-from __future__ import annotations
-
-from typing import Any
+from dataclasses import replace
 
 import pytest
-
-from manager.scheduler.updates import MONITOR, follow_update
-from manager.store import View
-from manager.store.state import StoreState
-from swarm.api.docker.swarmkit import specs_pb2
-from swarm.model import (
-    Meta,
-    ReplicatedService,
-    Service,
-    ServiceSpec,
-    Task,
-    TaskSpec,
-    TaskState,
-    TaskStatus,
-    UpdateState,
-    UpdateStatus,
-    Version,
+from support.managers.scheduling.queries import (
+    deploy,
+    end,
+    load,
+    running,
+    seconds_until,
+    status,
+    tasks,
 )
+from support.managers.scheduling.services import constrained, scaled, with_token
 
-START, NOW = 1_000, 10 * MONITOR
-OLD, NEW = TaskSpec(force_update=1), TaskSpec(force_update=2)
+from manager.cluster.services import roll_back_service
+from swarm.model import NodeAvailability, TaskState
 
-
-def follow(
-    states: list[tuple[TaskSpec, TaskState]],
-    state: UpdateState = UpdateState.UPDATING,
-    previous: ServiceSpec | None = None,
-    **config: Any,
-) -> tuple[UpdateState, str, int | None]:
-    """Return the next status for a service with one task per slot."""
-    update = specs_pb2.UpdateConfig(**config).SerializeToString()
-    service = Service(
-        id="s",
-        spec=ServiceSpec(
-            task=NEW,
-            replicated=ReplicatedService(replicas=len(states)),
-            update=update,
-            rollback=update,
-        ),
-        spec_version=Version(index=2),
-        previous_spec=previous,
-        update_status=UpdateStatus(state=state, started_at=START),
-    )
-    store = StoreState()
-    for slot, (spec, task_state) in enumerate(states, 1):
-        task = Task(
-            id=f"t{slot}",
-            meta=Meta(created_at=START + 1),
-            service_id="s",
-            node_id="n",
-            slot=slot,
-            spec=spec,
-            status=TaskStatus(state=task_state, timestamp=START + 2),
-            desired_state=TaskState.RUNNING,
-        )
-        store.table_of(task).replace(None, task)
-    status, time = follow_update(View(store), service, NOW)
-    assert status is not None
-    return status.state, status.message, time
+BOTH_MODES = pytest.mark.parametrize("mode", ["replicated", "global"])
 
 
-def test_an_update_is_complete_when_all_new_tasks_have_run_for_a_while() -> None:
-    running = (NEW, TaskState.RUNNING)
-    assert follow([running, (OLD, TaskState.RUNNING)])[0] is UpdateState.UPDATING
-    assert follow([running, (NEW, TaskState.STARTING)])[0] is UpdateState.UPDATING
-    assert follow([running, running]) == (UpdateState.COMPLETED, "update completed", None)
-    monitor = {"seconds": 1_000}
-    state, _, time = follow([running], monitor=monitor)
-    assert (state, time) == (UpdateState.UPDATING, START + 2 + 1_000 * 10**9)
+def revisions(world):
+    return sorted(task.spec.force_update for task in running(world))
 
 
-def test_a_failure_pauses_an_update() -> None:
-    states = [(NEW, TaskState.FAILED), (OLD, TaskState.RUNNING)]
-    state, message, _ = follow(states)
-    assert state is UpdateState.PAUSED
-    assert message == "update paused due to failure or early termination of task t1"
-    assert follow(states, max_failure_ratio=0.5)[0] is UpdateState.UPDATING
-    action = specs_pb2.UPDATE_FAILURE_ACTION_CONTINUE
-    assert follow(states, failure_action=action)[0] is UpdateState.UPDATING
+def service(world):
+    return world.store.view.services.require("web")
 
 
-def test_a_failure_rolls_back_where_the_user_wants_that() -> None:
-    action = specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK
-    states = [(NEW, TaskState.REJECTED)]
-    state, message, _ = follow(states, previous=ServiceSpec(), failure_action=action)
-    assert (state, message[:18]) == (UpdateState.ROLLBACK_STARTED, "update rolled back")
-    started = UpdateState.ROLLBACK_STARTED
-    assert follow(states, started, failure_action=action)[0] is UpdateState.ROLLBACK_PAUSED
-    running = [(NEW, TaskState.RUNNING)]
-    assert follow(running, started)[:2] == (UpdateState.ROLLBACK_COMPLETED, "rollback completed")
+@BOTH_MODES
+@pytest.mark.parametrize(
+    ("settings", "fewest"),
+    [({}, 2), ({"parallelism": 2}, 1), ({"parallelism": 0}, 0), ({"start_first": True}, 3)],
+)
+def test_parallelism_and_order(world, mode, settings, fewest):
+    deploy(world, world.spec("web", mode, 3))
+    world.update("web", lambda _: world.spec("web", mode, 3, **settings))
+    counts = []
+
+    def is_over():
+        counts.append(sum(task.desired_state is TaskState.RUNNING for task in running(world)))
+        return status(world) == "completed"
+
+    seconds_until(world, is_over)
+    assert min(counts) == fewest
+    assert revisions(world) == [1, 1, 1]
+    assert load(world) == {"n1": 1, "n2": 1, "n3": 1}
 
 
-@pytest.mark.parametrize("state", [UpdateState.COMPLETED, UpdateState.PAUSED])
-def test_an_ended_update_stays_as_it_is(state: UpdateState) -> None:
-    assert follow([(NEW, TaskState.FAILED)], state)[0] is state
+def test_the_delay_and_the_monitoring_period_outlast_the_leader(world):
+    deploy(world, world.spec("web", replicas=2))
+    deploy(world, world.spec("web", replicas=2, update_delay=30, monitor=20))
+    seconds_until(world, lambda: revisions(world) == [0, 1])
+    world.change_leader()
+    assert round(seconds_until(world, lambda: len(tasks(world)) == 4)) == 30
+    seconds_until(world, lambda: revisions(world) == [1, 1])
+    world.change_leader()
+    assert round(seconds_until(world, lambda: status(world) == "completed")) == 20
+
+
+@BOTH_MODES
+@pytest.mark.parametrize(
+    ("settings", "state", "left"),
+    [
+        ({}, "paused", 2),
+        ({"ratio": 0.4}, "paused", 1),
+        ({"action": "continue"}, "completed", 0),
+        ({"action": "rollback"}, "rollback_completed", 3),
+        ({"action": "rollback", "ratio": 0.4}, "rollback_completed", 3),
+        ({"start_first": True}, "paused", 3),
+    ],
+)
+def test_a_broken_update_reaches_a_final_state(world, mode, settings, state, left):
+    deploy(world, world.spec("web", mode, 3))
+    deploy(world, world.spec("web", mode, 3, behaviour="rejected", **settings))
+    world.run(60)
+    assert (status(world), revisions(world)) == (state, [0] * left)
+
+
+def test_failures_that_equal_the_ratio_are_tolerated(world):
+    """0.7 is a little less as the 32-bit number in the spec."""
+    deploy(world, world.spec("web", replicas=10))
+    deploy(world, world.spec("web", replicas=10, parallelism=0, ratio=0.7, monitor=30))
+    world.run(3)
+    for task in running(world)[:7]:
+        end(world, task)
+    world.run(60)
+    assert status(world) == "completed"
+
+
+@pytest.mark.parametrize(("after", "state"), [(3, "rollback_completed"), (7, "completed")])
+def test_only_a_failure_within_the_monitoring_period_counts(world, after, state):
+    deploy(world, world.spec("web", replicas=2))
+    deploy(world, world.spec("web", replicas=2, update_delay=30, action="rollback"))
+    seconds_until(world, lambda: revisions(world) == [0, 1])
+    world.run(after)
+    end(world, running(world)[-1])
+    world.run(60)
+    assert status(world) == state
+
+
+def test_an_automatic_rollback_keeps_the_new_size_and_forgets_the_broken_spec(world):
+    deploy(world, world.spec("web"))
+    broken = world.spec("web", behaviour="crashes", action="rollback")
+    world.update("web", lambda _: broken)
+    world.update("web", lambda _: scaled(broken, 2))
+    world.run(30)
+    assert (status(world), revisions(world)) == ("rollback_completed", [0, 0])
+    assert service(world).previous_spec is None
+
+
+def test_a_manual_rollback_can_be_undone(world):
+    deploy(world, world.spec("web"))
+    deploy(world, world.spec("web"))
+    for expected in (0, 1):
+        world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
+        world.run(20)
+        assert (status(world), revisions(world)) == ("rollback_completed", [expected])
+
+
+def test_an_update_without_changes_resumes_a_paused_one(world):
+    deploy(world, world.spec("web", replicas=3))
+    spec = world.spec("web", replicas=3, behaviour="first crashes")
+    deploy(world, spec)
+    seconds_until(world, lambda: status(world) == "paused")
+    deploy(world, spec)
+    world.run(30)
+    assert (status(world), revisions(world)[-2:]) == ("completed", [1, 1])
+    assert service(world).previous_spec.task.force_update == 0
+
+
+def test_a_token_and_a_constraint_that_is_met_replace_nothing(world):
+    spec = world.spec("web", replicas=3)
+    deploy(world, spec)
+    before = tasks(world)
+    deploy(world, constrained(with_token(spec, "new"), ["node.labels.ok==yes"]))
+    assert (status(world), tasks(world)) == (None, before)
+    world.set_label("n1", "no")
+    world.run(5)
+    assert set(load(world)) == {"n2", "n3"}, "the constraint applies to them all the same"
+
+
+def test_a_global_update_skips_paused_and_excluded_nodes(world):
+    deploy(world, world.spec("web", "global"))
+    world.set_availability("n2", NodeAvailability.PAUSE)
+    deploy(world, world.spec("web", "global", constraints=["Node.ID!=n1"]))
+    world.run(20)
+    assert (status(world), revisions(world)) == ("completed", [0, 1])
+    world.set_availability("n2", NodeAvailability.ACTIVE)
+    world.run(20)
+    assert (status(world), revisions(world)) == ("completed", [1, 1])
+
+
+def test_a_replacement_is_prepared_while_the_old_task_has_the_port_and_the_gpu(world):
+    deploy(world, world.spec("web", "global", gpus=1, host_port=80))
+    world.update("web", lambda _: world.spec("web", "global", gpus=1, host_port=80))
+    world.run(0.03)
+    new = tasks(world)[-1]
+    assert (new.desired_state, new.status.state) == (TaskState.READY, TaskState.ASSIGNED)
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("seconds", [0.1, 1.5, 3, 4.5])
+def test_an_update_finishes_if_the_slot_states_are_missing(world, mode, seconds):
+    """Managers of 0.1.0 store none, and drop the state from the tasks that they write."""
+    deploy(world, world.spec("web", mode, 3))
+    world.update("web", lambda _: world.spec("web", mode, 3))
+    world.run(seconds)
+    world.write(lambda tx: [tx.update(replace(task, slot_state=None)) for task in tx.tasks])
+    world.change_leader()
+    world.run(60)
+    assert (status(world), revisions(world)) == ("completed", [1, 1, 1])
+    assert world.checker.counts["tasks created"] == 6

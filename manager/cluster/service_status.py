@@ -1,0 +1,54 @@
+"""What lists of services and tasks report.
+
+Source: SwarmKit ``manager/controlapi/service.go`` and ``task.go``.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from manager.cluster.tasks import is_current
+from manager.store import View
+from swarm.model import NodeState, Task, TaskState
+
+
+class TaskCounts(NamedTuple):
+    """The numbers that ``service ls`` shows."""
+
+    desired: int = 0
+    running: int = 0
+    completed: int = 0
+
+
+def is_up_to_date(view: View, task: Task) -> bool:
+    """Return whether a task matches the spec of its service."""
+    service = view.services.get(task.service_id)
+    return service is not None and is_current(service, task, view.nodes.get(task.node_id))
+
+
+def count_tasks(view: View, service_id: str) -> TaskCounts:
+    """Count the tasks of a service as Docker does, except that none runs on a node that is down."""
+    service = view.services.get(service_id)
+    if service is None:
+        return TaskCounts()
+    tasks = view.tasks.by_service(service_id)
+    completed = 0
+    if service.job_status is not None:
+        tasks = tuple(task for task in tasks if is_current(service, task))
+        completed = sum(task.status.state is TaskState.COMPLETE for task in tasks)
+    if service.spec.replicated is not None:
+        desired = service.spec.replicated.replicas
+    elif service.spec.replicated_job is not None:
+        desired = service.spec.replicated_job.max_concurrent
+    else:
+        desired = sum(
+            task.desired_state is TaskState.RUNNING and task.status.state is not TaskState.COMPLETE
+            for task in tasks
+        )
+    running = sum(
+        task.status.state is TaskState.RUNNING
+        and (node := view.nodes.get(task.node_id)) is not None
+        and node.status.state is not NodeState.DOWN
+        for task in tasks
+    )
+    return TaskCounts(desired, running, completed)

@@ -1,0 +1,87 @@
+"""What a node has left for new tasks: CPUs, memory, generic resources and host ports. No I/O.
+
+Source: SwarmKit ``manager/scheduler/nodeinfo.go`` and ``api/genericresource``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import TypeAlias
+
+from swarm.model import (
+    DiscreteGenericResource,
+    Endpoint,
+    GenericResource,
+    Node,
+    PortProtocol,
+    PublishMode,
+    Resources,
+    Task,
+)
+from swarm.specs import assigned_resources_of, resources_of
+
+HostPorts: TypeAlias = frozenset[tuple[PortProtocol, int]]
+
+
+def host_ports(endpoint: Endpoint | None) -> HostPorts:
+    """Return the fixed ports that a task publishes on its own node."""
+    return frozenset(
+        (port.protocol, port.published_port)
+        for port in (endpoint.ports if endpoint else ())
+        if port.publish_mode is PublishMode.HOST and port.published_port
+    )
+
+
+class Capacity:
+    """What remains of a node when some tasks have taken their share."""
+
+    def __init__(self, node: Node, tasks: Iterable[Task]) -> None:
+        total = (node.description.resources if node.description else None) or Resources()
+        self._cpus, self._memory = total.nano_cpus, total.memory_bytes
+        self._quantities: Counter[str] = Counter()
+        self._named: dict[str, list[GenericResource]] = {}
+        self.ports: set[tuple[PortProtocol, int]] = set()
+        for resource in total.generic:
+            if resource.named_resource_spec is not None:
+                self._named.setdefault(resource.named_resource_spec.kind, []).append(resource)
+            elif (quantity := resource.discrete_resource_spec) is not None:
+                self._quantities[quantity.kind] += quantity.value
+        for task in tasks:
+            reserved = resources_of(task.spec).reservations
+            self.take(reserved, assigned_resources_of(task), host_ports(task.endpoint))
+
+    def select(self, wanted: Resources) -> tuple[GenericResource, ...] | None:
+        """Return the generic resources for a reservation; None if it does not fit."""
+        if wanted.nano_cpus > max(self._cpus, 0) or wanted.memory_bytes > max(self._memory, 0):
+            return None
+        counts: Counter[str] = Counter()
+        for request in wanted.generic:
+            if request.discrete_resource_spec is None:
+                return None
+            counts[request.discrete_resource_spec.kind] += request.discrete_resource_spec.value
+        selected: list[GenericResource] = []
+        for kind, count in (+counts).items():
+            if len(self._named.get(kind, ())) >= count:
+                selected += self._named[kind][:count]
+            elif self._quantities[kind] >= count:
+                quantity = DiscreteGenericResource(kind=kind, value=count)
+                selected.append(GenericResource(discrete_resource_spec=quantity))
+            else:
+                return None
+        return tuple(selected)
+
+    def take(
+        self, reserved: Resources, generic: Iterable[GenericResource], ports: HostPorts
+    ) -> None:
+        """Subtract the share of a task."""
+        self._cpus -= reserved.nano_cpus
+        self._memory -= reserved.memory_bytes
+        self.ports |= ports
+        for resource in generic:
+            if resource.named_resource_spec is not None:
+                free = self._named.get(resource.named_resource_spec.kind, [])
+                if resource in free:
+                    free.remove(resource)
+            elif (quantity := resource.discrete_resource_spec) is not None:
+                self._quantities[quantity.kind] -= quantity.value

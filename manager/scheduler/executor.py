@@ -1,0 +1,174 @@
+"""Writes plans into transactions. What has changed since the plan was made is left to the next plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+from manager.cluster.placement import PlacementError, Placer
+from manager.cluster.services import roll_back_service
+from manager.cluster.tasks import has_ended, is_active, is_assigned, job_iteration, remove_task
+from manager.scheduler.slots import NewTask, Slot, SlotKey, group_by_slot
+from manager.store import Transaction
+from swarm.errors import InvariantError, SwarmError
+from swarm.model import (
+    Annotations,
+    Endpoint,
+    Service,
+    Task,
+    TaskState,
+    TaskStatus,
+    UpdateState,
+    UpdateStatus,
+)
+from swarm.scheduler.model import TaskPlacement
+
+
+@dataclass(slots=True, kw_only=True)
+class Outcome:
+    """What became of some slots' plans.
+
+    Attributes:
+        is_complete: everything was done as planned.
+        refused: why a task could not be placed on a node, by node id.
+    """
+
+    is_complete: bool = True
+    refused: dict[str, str] = field(default_factory=dict)
+
+
+def write_slots(
+    tx: Transaction,
+    service: Service,
+    slots: Sequence[Slot],
+    new_id: Callable[[], str],
+    *,
+    hides_nodes: bool,
+) -> Outcome:
+    """Carry out the plans of some slots; see :attr:`~manager.scheduler.plan.ServicePlan.hides_nodes`."""
+    if tx.services.get(service.id) != service:
+        return Outcome(is_complete=False)
+    outcome, placer = Outcome(), Placer(tx)
+    stored: dict[SlotKey, list[Task]] = {}
+    for number in {slot.key[0] for slot in slots}:
+        stored |= group_by_slot(service, tx.tasks.by_slot(service.id, number))
+    for slot in slots:
+        if _active(stored.get(slot.key, ())) - _active(slot.tasks):
+            outcome.is_complete = False  # an earlier write was committed after all
+            continue
+        for task in slot.tasks:
+            if task.id in slot.changes:
+                _change(tx, task, slot.changes[task.id])
+        new = slot.new
+        if new is None or (new.task_id and new.task_id not in tx.tasks):
+            continue
+        task_id = new.task_id or new_id()
+        if new.node_id:
+            try:
+                placement = TaskPlacement(
+                    node_id=new.node_id,
+                    service_id=service.id,
+                    slot=slot.key[0],
+                    desired_state=new.desired_state,
+                )
+                placer.place(placement, task_id, slot_state=slot.state, resources=new.resources)
+                continue
+            except PlacementError as error:
+                reason = f"{error.refusal.message}; {error.refusal.help}"
+                outcome.is_complete, outcome.refused[new.node_id] = False, reason
+                if new.task_id:
+                    continue
+                new = replace(new, error=f"no suitable node ({reason})")
+        _write_pending(tx, _pending(tx, service, slot, new, task_id, hides_node=hides_nodes))
+    return outcome
+
+
+def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> None:
+    """Record how the update of a service has ended, or start its rollback."""
+    if tx.services.get(service.id) != service:
+        return
+    if status.state is UpdateState.ROLLBACK_STARTED:
+        try:
+            with tx.part():
+                roll_back_service(tx, service, failure=status.message)
+        except InvariantError:
+            raise
+        except SwarmError as error:  # for example, a secret of the previous spec was removed
+            message = f"update paused, because it cannot be rolled back: {error}"
+            status = replace(status, state=UpdateState.PAUSED, message=message)
+        else:
+            return
+    tx.update(replace(service, update_status=status))
+
+
+def hand_over(tx: Transaction, task_id: str) -> None:
+    """Remove a task that waits for the built-in scheduler, which no longer manages its service."""
+    task = tx.tasks.get(task_id)
+    if task is not None and is_waiting(task):
+        remove_task(tx, task)
+
+
+def is_waiting(task: Task) -> bool:
+    """Return whether the built-in scheduler has yet to assign or start a task."""
+    return (
+        task.slot_state is not None
+        and is_active(task)
+        and (task.desired_state < TaskState.RUNNING or not is_assigned(task))
+    )
+
+
+def _active(tasks: Sequence[Task]) -> set[tuple[str, bool]]:
+    return {(task.id, is_assigned(task)) for task in tasks if is_active(task)}
+
+
+def _change(tx: Transaction, seen: Task, planned: Task) -> None:
+    task = tx.tasks.get(seen.id)
+    if task is None:
+        return
+    if planned.desired_state >= TaskState.REMOVE and has_ended(tx, task):
+        remove_task(tx, task)
+        return
+    tx.update(
+        replace(
+            task,
+            desired_state=max(task.desired_state, planned.desired_state),
+            slot_state=planned.slot_state,
+            status=task.status if planned.status is seen.status else planned.status,
+        )
+    )
+
+
+def _pending(
+    tx: Transaction, service: Service, slot: Slot, new: NewTask, task_id: str, *, hides_node: bool
+) -> Task:
+    """Return a task that has no addresses and is not sent to any node; its error tells users why."""
+    number, node_id = slot.key
+    name = f"{service.spec.annotations.name}.{number or node_id or 0}.{task_id}"
+    return Task(
+        id=task_id,
+        spec=service.spec.task,
+        service_id=service.id,
+        slot=number,
+        node_id="" if hides_node else node_id,
+        annotations=Annotations(name=name),
+        service_annotations=service.spec.annotations,
+        status=TaskStatus(
+            state=TaskState.PENDING,
+            timestamp=tx.now,
+            message="pending task scheduling",
+            err=new.error,
+        ),
+        desired_state=new.desired_state,
+        endpoint=Endpoint(spec=service.spec.endpoint),
+        spec_version=service.spec_version,
+        job_iteration=job_iteration(service),
+        slot_state=replace(slot.state, node_id=node_id if hides_node else ""),
+    )
+
+
+def _write_pending(tx: Transaction, task: Task) -> None:
+    old = tx.tasks.get(task.id)
+    if old is None:
+        tx.create(task)
+    else:
+        tx.update(replace(task, meta=old.meta))

@@ -1,0 +1,67 @@
+"""Whether and when a task that has ended is replaced. No I/O.
+
+Source: SwarmKit ``manager/orchestrator/restart``; the growing delay is ours.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from manager.cluster.tasks import status_time
+from swarm.model import SlotState, Task, TaskState
+from swarm.specs import restart_policy_of
+
+SECOND: Final = 1_000_000_000
+
+STABLE_RUN: Final = 10 * SECOND
+"""A task that fails sooner doubles the restart delay; one that runs this long resets it."""
+
+MAX_RESTART_DELAY: Final = 60 * SECOND
+"""The delay does not double beyond this."""
+
+MAX_REMEMBERED_RESTARTS: Final = 1000
+"""Restarts within the restart window whose times a slot stores."""
+
+
+def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
+    """Return a slot's state for the replacement of a task that ended by itself; None if it gets none.
+
+    The answer depends on when the task ended, not on ``now``, so a refusal is final.
+    """
+    policy, ended_at = restart_policy_of(task.spec), status_time(task)
+    succeeded = task.status.state is TaskState.COMPLETE
+    if succeeded and (task.job_iteration is not None or not policy.after_success):
+        return None
+    if not policy.after_failure:
+        return None
+    if policy.max_attempts:
+        recent = [time for time in state.restarted_at if time > ended_at - policy.window]
+        if (len(recent) if policy.window else state.restarts) >= policy.max_attempts:
+            return None
+        # The delay stays as it is: a longer one would push attempts out of the window.
+        return replace(
+            state,
+            start_at=ended_at + policy.delay,
+            restarts=state.restarts + 1,
+            restarted_at=(*recent, now)[-MAX_REMEMBERED_RESTARTS:] if policy.window else (),
+            quick_failures=_quick_failures(task, state),
+        )
+    failures = _quick_failures(task, state)
+    doubled = min(policy.delay << min(max(failures - 1, 0), 40), MAX_RESTART_DELAY)
+    return replace(
+        state,
+        start_at=ended_at + max(policy.delay, doubled),
+        restarts=state.restarts + 1,
+        restarted_at=(),
+        quick_failures=failures,
+    )
+
+
+def _quick_failures(task: Task, state: SlotState) -> int:
+    if task.status.state is TaskState.COMPLETE:
+        return 0
+    ran = status_time(task) - (state.start_at or task.meta.created_at or 0)
+    if ran >= STABLE_RUN and task.status.state is not TaskState.REJECTED:
+        return 0
+    return min(state.quick_failures + 1, 255)

@@ -1,0 +1,172 @@
+"""A slot: the place of one replica, with its tasks, its stored state, and the changes planned for it. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeAlias
+
+from manager.cluster.tasks import ended_by_itself, is_active, is_assigned, is_current, status_time
+from manager.store import View
+from swarm.model import GenericResource, Service, SlotState, Task, TaskState
+
+SlotKey: TypeAlias = tuple[int, str]
+"""(number, "") in replicated services and jobs, (0, node id) in global ones."""
+
+EMPTY_STATE: Final = SlotState()
+
+
+@dataclass(slots=True, kw_only=True)
+class NewTask:
+    """A task to create, or a pending one (``task_id``) to assign.
+
+    Attributes:
+        node_id: the node to assign it to; empty if it is to be pending.
+        error: why it has no node.
+        resources: the generic resources that it gets.
+    """
+
+    task_id: str = ""
+    desired_state: TaskState = TaskState.READY
+    node_id: str = ""
+    error: str = ""
+    resources: tuple[GenericResource, ...] = ()
+
+
+class Slot:
+    """The tasks of one slot, and what is to happen to them.
+
+    Attributes:
+        head: the task that represents the slot and carries its state; None if the slot is empty.
+        is_outdated: the head does not match the service's spec.
+        state: the slot's state, including planned changes.
+        changes: planned versions of existing tasks, by id.
+        new: the task that needs a node, if any.
+    """
+
+    __slots__ = ("changes", "head", "is_outdated", "key", "new", "state", "tasks")
+
+    def __init__(self, view: View, service: Service, key: SlotKey, tasks: list[Task]) -> None:
+        self.key = key
+        self.tasks = tasks
+        self.changes: dict[str, Task] = {}
+        self.new: NewTask | None = None
+        self.head: Task | None = None
+        self.is_outdated = False
+        self.state = EMPTY_STATE
+        current: list[Task] = []
+        best: tuple[object, ...] = ()
+        for task in tasks:
+            if task.desired_state >= TaskState.REMOVE:
+                continue
+            matches = is_current(service, task, view.nodes.get(task.node_id))
+            if matches:
+                current.append(task)
+            elif service.job_status is not None:
+                continue  # of an earlier iteration
+            rank = _rank(task, matches=matches)
+            if rank > best:
+                best, self.head, self.is_outdated = rank, task, not matches
+        if self.head is not None:
+            self.state = self.head.slot_state or _recovered_state(service, self.head, current)
+
+    def planned(self, task: Task) -> Task:
+        """Return a task with the changes planned for it."""
+        return self.changes.get(task.id, task)
+
+    def change(self, task: Task, **fields: Any) -> None:
+        """Plan a change of a task's desired state, slot state or status."""
+        old = self.planned(task)
+        if any(getattr(old, name) != value for name, value in fields.items()):
+            self.changes[task.id] = replace(old, **fields)
+
+    def remember(self, **fields: Any) -> None:
+        """Change the slot's state, and store it in the head."""
+        self.state = replace(self.state, **fields)
+        if self.head is not None:
+            self.change(self.head, slot_state=self.state)
+
+    def retire(self, task: Task) -> None:
+        """Shut a task down and keep it as history; one that never had a node is removed."""
+        state = TaskState.SHUTDOWN if is_assigned(task) else TaskState.REMOVE
+        self.change(task, desired_state=max(state, task.desired_state), slot_state=None)
+
+    def remove(self, tasks: Iterable[Task]) -> None:
+        """Shut tasks down and delete them."""
+        for task in tasks:
+            self.change(task, desired_state=max(TaskState.REMOVE, task.desired_state))
+
+    def add_task(self, state: SlotState) -> None:
+        """Plan a new head, which takes over the slot's state."""
+        self.state, self.new, self.is_outdated = state, NewTask(), False
+
+    @property
+    def is_running(self) -> bool:
+        """Whether one of the slot's tasks runs and is to go on running."""
+        return any(
+            task.status.state is TaskState.RUNNING and is_active(self.planned(task))
+            for task in self.tasks
+        )
+
+    @property
+    def is_occupied(self) -> bool:
+        """Whether the slot has a task that is being started or runs, or is about to get one."""
+        if self.new is not None:
+            return True
+        head = self.head
+        return head is not None and (
+            self.planned(head).desired_state <= TaskState.RUNNING >= head.status.state
+        )
+
+
+def is_global(service: Service) -> bool:
+    """Return whether a service or job has one slot for each node."""
+    return service.spec.global_ is not None or service.spec.global_job is not None
+
+
+def group_by_slot(service: Service, tasks: Iterable[Task]) -> dict[SlotKey, list[Task]]:
+    """Return the tasks of a service by their slot."""
+    by_node = is_global(service)
+    slots: dict[SlotKey, list[Task]] = {}
+    for task in tasks:
+        node_id = task.node_id or (task.slot_state or EMPTY_STATE).node_id
+        slots.setdefault((0, node_id) if by_node else (task.slot, ""), []).append(task)
+    return slots
+
+
+def _rank(task: Task, *, matches: bool) -> tuple[object, ...]:
+    """Order the tasks of a slot; the highest is its head."""
+    active, has_state = is_active(task), task.slot_state is not None
+    return (
+        matches and (active or has_state),
+        active,
+        active and task.status.state is TaskState.RUNNING,
+        has_state,
+        task.meta.created_at or 0,
+        task.id,
+    )
+
+
+def _recovered_state(service: Service, head: Task, current: list[Task]) -> SlotState:
+    """Derive the state of a slot from its history, for tasks that another scheduler or release created."""
+    ended = sorted(
+        (task for task in current if task is not head and ended_by_itself(task)), key=status_time
+    )
+    state = SlotState(
+        restarts=len(ended),
+        restarted_at=tuple(map(status_time, ended)),
+    )
+    status = service.update_status
+    if status is None or status.completed_at is not None or head not in current:
+        return state
+    started_at = status.started_at or 0
+    if (head.meta.created_at or 0) < started_at:
+        return state
+    failed = next((task for task in ended if (task.meta.created_at or 0) >= started_at), None)
+    return replace(
+        state,
+        update=started_at,
+        paced=True,
+        settled_at=status_time(failed) if failed else None,
+        failed_task=failed.id if failed else "",
+    )

@@ -1,0 +1,106 @@
+"""The last step of a plan: gives new tasks their nodes, and starts those that no longer have to wait. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from manager.cluster.tasks import is_active, is_assigned, is_live
+from manager.scheduler.nodes import Choice, NodeChooser
+from manager.scheduler.plan import ServicePlan
+from manager.scheduler.slots import NewTask, Slot
+from manager.store import View
+from swarm.model import NodeState, Task, TaskState
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Starter:
+    """Assigns and starts the tasks of one service.
+
+    Attributes:
+        chooser: returns the service's node chooser, which most plans do not need.
+        start_first: a task does not wait for the earlier ones in its slot.
+        may_prepare: a task that must wait may go to its node already, which then pulls the image.
+    """
+
+    view: View
+    plan: ServicePlan
+    now: int
+    chooser: Callable[[], NodeChooser]
+    start_first: bool
+    may_prepare: bool
+
+    def run(self, slots: Sequence[Slot]) -> None:
+        """Complete the plans of the slots."""
+        unassigned: list[tuple[Slot, NewTask]] = []
+        for slot in slots:
+            head = slot.head
+            if slot.new is None and head is not None and slot.is_occupied:
+                if not is_assigned(head):
+                    slot.new = NewTask(task_id=head.id, desired_state=head.desired_state)
+                elif head.desired_state < TaskState.RUNNING and self._may_start(slot, head):
+                    slot.change(head, desired_state=TaskState.RUNNING)
+                    slot.remember(start_at=self.now)
+            if slot.new is not None:
+                unassigned.append((slot, slot.new))
+        if not unassigned:
+            return
+        for slot in slots:
+            for task in slot.tasks if slot.changes or slot.new else ():
+                stops = not is_active(slot.planned(task))
+                if is_active(task) and is_live(task) and (stops or slot.new):
+                    self.chooser().discount(task, stops=stops)
+        # Room that an update has freed goes to the slot that it was taken from.
+        unassigned.sort(key=lambda entry: not entry[0].state.paced)
+        for slot, new in unassigned:
+            self._assign(slot, new)
+
+    def _may_start(self, slot: Slot, own: Task | None) -> bool:
+        start_at = slot.state.start_at or 0
+        if start_at > self.now:
+            self.plan.wake(start_at, slot.key[0])
+            return False
+        return self.start_first or not any(
+            task is not own and self._may_be_running(task) for task in slot.tasks
+        )
+
+    def _may_be_running(self, task: Task) -> bool:
+        node = self.view.nodes.get(task.node_id)
+        return is_live(task) and node is not None and node.status.state is not NodeState.DOWN
+
+    def _assign(self, slot: Slot, new: NewTask) -> None:
+        pending = slot.head if new.task_id else None
+        may_start = self._may_start(slot, pending)
+        if may_start:
+            new.desired_state = TaskState.RUNNING
+        # A desired state never goes back, so a pending task that is to run stays pending while it must wait.
+        if may_start or (self.may_prepare and new.desired_state is TaskState.READY):
+            choice = self._choose(slot)
+            if choice is not None:
+                new.node_id, new.resources = choice
+                if may_start:
+                    slot.state = replace(slot.state, start_at=self.now)
+                return
+            new.error = self.chooser().explain(self.view.nodes.get(slot.key[1]))
+        self.plan.is_waiting = True
+        if pending and (pending.desired_state, pending.status.err) == (
+            new.desired_state,
+            new.error,
+        ):
+            slot.new = None
+
+    def _choose(self, slot: Slot) -> Choice | None:
+        chooser, nodes = self.chooser(), self.view.nodes
+        only = nodes.get(slot.key[1])
+        choice = chooser.choose() if only is None else chooser.choose_only(only)
+        if choice is not None:
+            return choice
+        earlier = [task for task in slot.tasks if self._may_be_running(task)]
+        if not earlier:
+            return None
+        node = nodes.require(earlier[0].node_id)
+        ids = [task.id for task in earlier if task.node_id == node.id]
+        if not self.start_first:
+            return chooser.choose_in_place(node, stopping=ids, kept=())
+        kept = [task.id for task in earlier if task.id in ids and is_active(slot.planned(task))]
+        return chooser.choose_in_place(node, stopping=(), kept=kept)

@@ -1,0 +1,134 @@
+"""Nodes that prepare, start and stop their tasks, and report it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from swarm.model import Task, TaskState, TaskStatus
+
+
+@dataclass(slots=True)
+class Container:
+    """What a node really does with a task."""
+
+    task: Task
+    state: TaskState = TaskState.PREPARING
+    is_stopping: bool = False
+    given_up: bool = False
+    """Its node has been declared down, so a replacement may run already."""
+
+    @property
+    def runs(self):
+        return TaskState.STARTING <= self.state <= TaskState.RUNNING
+
+
+class Agents:
+    """All nodes of a world.
+
+    Attributes:
+        containers: by task id, until they have ended.
+        cut_off: ids of the nodes that the managers cannot reach. Their containers go on running.
+        is_calm: all tasks work, whatever their revision says.
+    """
+
+    def __init__(self, world):
+        self._world = world
+        self._rng = world.rng
+        self._seen = set()
+        self._unreported = {}
+        self.containers = {}
+        self.cut_off = set()
+        self.is_calm = False
+
+    def task_changed(self, task, *, deleted):
+        if task.node_id in self.cut_off or task.status.state < TaskState.ASSIGNED:
+            return
+        if task.id not in self._seen:
+            self._seen.add(task.id)
+            self.containers[task.id] = container = Container(task)
+            self._later(container, 300, self._prepared)
+        container = self.containers.get(task.id)
+        if container is not None:
+            container.task = replace(task, desired_state=TaskState.REMOVE) if deleted else task
+            self._follow(container)
+
+    def reconnect(self, node_id):
+        """Let a node that was cut off exchange news with the managers."""
+        self.cut_off.discard(node_id)
+        tasks = self._world.store.view.tasks
+        for task, state in self._unreported.pop(node_id, {}).values():
+            self._report(task, state)
+        for container in list(self.containers.values()):
+            if container.task.node_id == node_id and container.task.id not in tasks:
+                self.task_changed(container.task, deleted=True)
+        for task in tasks.by_node(node_id):
+            self.task_changed(task, deleted=False)
+
+    def end(self, container, state=TaskState.FAILED):
+        if self.containers.pop(container.task.id, None) is not None:
+            container.state = state
+            self._report(container.task, state)
+
+    def _behaviour(self, container):
+        task = container.task
+        behaviour = self._world.revision_of(task.spec).behaviour
+        if behaviour == "first crashes":
+            behaviour = "crashes" if task.slot == 1 else "good"
+        return "good" if self.is_calm else behaviour
+
+    def _later(self, container, milliseconds, what):
+        factor = 20 if self._behaviour(container) == "slow" else 1
+        delay = self._rng.randrange(milliseconds // 10, milliseconds) * factor
+        self._world.clock.after(delay, lambda: what(container))
+
+    def _follow(self, container):
+        desired = container.task.desired_state
+        if desired > TaskState.RUNNING and not container.is_stopping:
+            container.is_stopping = True
+            grace = 2000 if container.runs else 50
+            self._later(container, grace, lambda it: self.end(it, TaskState.SHUTDOWN))
+        elif desired is TaskState.RUNNING and container.state is TaskState.READY:
+            container.state = TaskState.STARTING
+            self._later(container, 500, self._started)
+
+    def _prepared(self, container):
+        if container.is_stopping or container.state is not TaskState.PREPARING:
+            return
+        if self._behaviour(container) == "rejected":
+            self.end(container, TaskState.REJECTED)
+            return
+        container.state = TaskState.READY
+        if container.task.desired_state is TaskState.READY and self._rng.random() < 0.2:
+            self._report(container.task, TaskState.READY)
+        self._follow(container)
+
+    def _started(self, container):
+        if container.is_stopping or container.state is not TaskState.STARTING:
+            return
+        behaviour, after = self._behaviour(container), self._world.clock.after
+        if behaviour == "crashes" and self._rng.random() < 0.7:
+            self.end(container)
+            return
+        container.state = TaskState.RUNNING
+        self._report(container.task, TaskState.RUNNING)
+        if behaviour in {"crashes", "crashes later"}:
+            after(500 if behaviour == "crashes" else 15_000, lambda: self._exit(container))
+        elif behaviour == "exits" or container.task.job_iteration is not None:
+            after(3000, lambda: self._exit(container, TaskState.COMPLETE))
+
+    def _exit(self, container, state=TaskState.FAILED):
+        if not container.is_stopping:
+            self.end(container, state)
+
+    def _report(self, task, state):
+        if task.node_id in self.cut_off:
+            self._unreported.setdefault(task.node_id, {})[task.id] = task, state
+            return
+
+        def build(tx):
+            stored = tx.tasks.get(task.id)
+            if stored is not None and stored.status.state < state:
+                status = TaskStatus(state=state, timestamp=tx.now, applied_at=tx.now)
+                tx.update(replace(stored, status=status))
+
+        self._world.write(build)

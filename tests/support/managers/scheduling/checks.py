@@ -1,0 +1,437 @@
+"""The scheduler's rules, checked on what is committed and on what the nodes really run."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+
+from support.managers.scheduling.services import SECOND, constraints_of
+from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
+
+CONSTRAINTS = {
+    "node.labels.ok==yes": lambda node: node.spec.annotations.labels["ok"] == "yes",
+    "node.role!=nothing": lambda _: True,
+    "Node.ID!=n1": lambda node: node.id != "n1",
+    "node.ip!=192.0.2.2": lambda node: node.id != "n2",
+}
+SLACK = 3 * SECOND // 2
+"""How old the state may be on which a commit was planned: a round, or a retry after a lost answer."""
+
+RUNNING, READY = TaskState.RUNNING, TaskState.READY
+OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
+ACTIVE = {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
+PAUSED = {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
+COMPLETED = {UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED}
+
+
+@dataclass(slots=True)
+class SlotRecord:
+    """What has happened in a slot since it got its present revision."""
+
+    revision: object = None
+    created_at: int = 0
+    has_run: bool = False
+    """A task has begun to run, or has ended by itself."""
+    failed_early: bool = False
+    """The first task ended within the monitoring period."""
+    ended: Task | None = None
+    """The latest task, if it has ended by itself."""
+    replaced: str = ""
+    """The id of the last ended task that got a replacement."""
+    ran_for: int = 0
+    spec: object = None
+    spec_changed: int = 0
+    earlier: SlotRecord | None = None
+    restarts: list[int] = field(default_factory=list)
+    taken: bool = False
+    """An update has stopped its running task, and no other has run yet."""
+
+
+def slot_of(service, task):
+    is_global = service.spec.global_ is not None or service.spec.global_job is not None
+    return service.id, task.node_id if is_global else task.slot
+
+
+def revision_of(task):
+    return task.spec.force_update, task.job_iteration
+
+
+def allows(task_spec, node):
+    return all(CONSTRAINTS[text](node) for text in constraints_of(task_spec))
+
+
+def is_active(task):
+    return task.desired_state <= RUNNING >= task.status.state
+
+
+def state_of(service):
+    return service.update_status.state if service.update_status else None
+
+
+class Checker:
+    """Checks a world.
+
+    Attributes:
+        counts: what has happened, for the summary.
+        last_action: when a user or a fault last did something.
+    """
+
+    def __init__(self, world):
+        self._world = world
+        self._slots = defaultdict(SlotRecord)
+        self._running_since = {}
+        self._lifetimes = {}
+        self._spec_changed = {}
+        self._nodes_changed = {}
+        self.counts = Counter()
+        self.last_action = 0
+
+    def require(self, condition, rule, *about):
+        assert condition, f"{rule}, at {self._world.clock.now} ms: {about}"
+
+    @property
+    def _view(self):
+        return self._world.store.view
+
+    def _tasks(self, service, slot):
+        tasks = self._view.tasks.by_service(service.id)
+        return [task for task in tasks if slot_of(service, task) == slot]
+
+    def check(self, changes):
+        """Check one commit."""
+        for change in changes:
+            old, new = change.old, change.new
+            if isinstance(new, Node):
+                self._node_changed(old, new)
+            elif isinstance(new, Service):
+                self._service_changed(old, new)
+            elif isinstance(change.item, Task):
+                service = self._view.services.get(change.item.service_id)
+                if service is not None and (change.item.node_id or service.spec.replicated):
+                    self._task_changed(service, old, new)
+
+    # Nodes
+
+    def _node_changed(self, old, node):
+        self._nodes_changed[node.id] = self._world.now()
+        for container in self._world.agents.containers.values():
+            if container.task.node_id == node.id and node.status.state is NodeState.DOWN:
+                container.given_up = True
+        if old is not None and (old.spec != node.spec or node.status.state is NodeState.DOWN):
+            for (_, place), record in self._slots.items():
+                record.taken &= place != node.id  # it is unavailable for another reason now
+
+    def _is_in_place(self, service, task):
+        """Whether a task's node has given no reason to stop it."""
+        node = self._view.nodes.require(task.node_id)
+        return (
+            node.status.state is not NodeState.DOWN
+            and node.spec.availability is not NodeAvailability.DRAIN
+            and allows(service.spec.task, node)
+            and self._world.now() - self._nodes_changed[node.id] > SLACK
+        )
+
+    # Tasks
+
+    def _task_changed(self, service, old, new):
+        slot = slot_of(service, new or old)
+        if new is None or new.desired_state is TaskState.REMOVE:
+            if old.desired_state < TaskState.REMOVE:
+                self._removed(service, slot, old)
+            return
+        record = self._slots[slot]
+        if (
+            old is not None
+            and is_active(old)
+            and new.spec.force_update == service.spec.task.force_update
+        ):
+            # After a rollback, a task that start-first has kept represents the slot again.
+            earlier = record
+            while earlier is not None and earlier.revision != revision_of(new):
+                earlier = earlier.earlier
+            record = self._slots[slot] = earlier or record
+        if old is None or not old.node_id:
+            self._created(service, record, new, is_new=old is None)
+        is_assigned = new.status.state >= TaskState.ASSIGNED
+        was_assigned = old is not None and old.status.state >= TaskState.ASSIGNED
+        if is_assigned and not was_assigned:
+            self._assigned(service, new)
+        if is_assigned and new.desired_state is RUNNING:
+            if not was_assigned or old.desired_state is READY:
+                self._started(service, slot, record, new)
+        elif old is not None and is_active(old) and new.desired_state > RUNNING:
+            self._stopped(service, slot, record, old)
+        if old is not None and old.status.state < new.status.state:
+            self._reported(record, old, new)
+
+    def _created(self, service, record, task, *, is_new):
+        now, slot = self._world.now(), slot_of(service, task)
+        self.counts["tasks created"] += is_new
+        if record.revision != revision_of(task):
+            self._slots[slot] = SlotRecord(
+                revision_of(task), now, taken=record.taken, earlier=record
+            )
+        elif record.ended is not None and record.replaced != record.ended.id:
+            record.replaced = record.ended.id
+            if record.ended.spec == task.spec:
+                since = max(self._spec_changed[service.id], record.spec_changed)
+                allowed = self._may_restart(record, since, -SLACK)
+                self.require(allowed, "a restart limit is exceeded", task.id, record.restarts)
+            record.restarts.append(task.meta.created_at)
+            self.counts["restarts"] += 1
+        record = self._slots[slot]
+        if record.spec != task.spec:
+            record.spec, record.spec_changed = task.spec, now
+
+    def _may_restart(self, record, since, slack):
+        task = record.ended
+        policy, end = self._world.revision_of(task.spec), task.status.applied_at
+        if task.status.state is TaskState.COMPLETE and (
+            policy.condition != "any" or task.job_iteration is not None
+        ):
+            return False
+        if policy.window:
+            since = max(since, end - policy.window * SECOND - slack)
+        counted = [time for time in record.restarts if since < time <= end]
+        return policy.condition != "none" and not 0 < policy.attempts <= len(counted)
+
+    def _assigned(self, service, task):
+        node = self._view.nodes.require(task.node_id)
+        if self._world.now() - self._nodes_changed[node.id] > SLACK:
+            self.require(allows(task.spec, node), "a task is placed against its constraints", task)
+        if any(manager.role for manager in self._view.nodes):
+            self.require(task.desired_state is RUNNING, "0.1.0 would never start this task", task)
+        if service.spec.replicated_job is not None:
+            active = [it for it in self._view.tasks.by_service(service.id) if is_active(it)]
+            self.require(len(active) <= 2, "a job runs too many tasks at once", service.id)
+
+    def _started(self, service, slot, record, task):
+        """The task may run from now on."""
+        revision = self._world.revision_of(task.spec)
+        for container in self._world.agents.containers.values():
+            other = container.task
+            if other.id == task.id or not container.runs or container.given_up:
+                continue
+            if other.service_id == service.id and slot_of(service, other) == slot:
+                overlaps = self._world.revision_of(service.spec.task).start_first
+                self.require(overlaps and not service.job_status, "a slot runs twice", slot)
+            if other.node_id == task.node_id:
+                theirs = self._world.revision_of(other.spec)
+                self.require(not (revision.gpus and theirs.gpus), "a GPU is used twice", task.id)
+                self.require(
+                    not (revision.host_port and theirs.host_port), "a port is used twice", task.id
+                )
+        ended = record.ended
+        if ended is None or record.revision != revision_of(task):
+            return
+        record.ended, end = None, ended.status.applied_at
+        if ended.status.state is TaskState.REJECTED or self.last_action >= end - SLACK:
+            return
+        late = self._world.now() - end - revision.delay * SECOND
+        self.require(late >= 0, "a restart comes too early", task.id)
+        is_reset = ended.status.state is TaskState.COMPLETE or record.ran_for > 12 * SECOND
+        if is_reset and not (revision.gpus or revision.host_port or service.job_status):
+            self.require(
+                late <= SLACK or self._has_waited(service, slot, task, end),
+                "the restart delay is not reset",
+                task.id,
+            )
+
+    def _has_waited(self, service, slot, task, since):
+        """Whether another task of the slot, or a node, has changed since a time."""
+        times = [
+            it.status.applied_at or 0
+            for it in self._tasks(service, slot)
+            if it.id != task.id and it.status.state is TaskState.SHUTDOWN
+        ]
+        return max([*times, *self._nodes_changed.values()]) > since
+
+    def _stopped(self, service, slot, record, task):
+        """The task is told to shut down."""
+        if task.status.state is not RUNNING or not self._is_in_place(service, task):
+            record.taken &= any(map(is_active, self._tasks(service, slot)))
+            return
+        others = [it for it in self._tasks(service, slot) if is_active(it)]
+        if service.job_status or any(it.status.state is RUNNING for it in others):
+            return
+        revision = self._world.revision_of(service.spec.task)
+        if self._running_since.get(task.id, 0) < self._spec_changed[service.id]:
+            self.require(
+                task.spec.force_update != revision.number, "a task is replaced needlessly", task.id
+            )
+        if not any(node.role for node in self._view.nodes):
+            self.require(others, "nothing is prepared while a task stops", task.id)
+        if record.revision != revision_of(task) and record.has_run:
+            return  # start-first: its replacement has failed
+        record.taken = True
+        self.counts["tasks updated"] += 1
+        taken = [key for key, it in self._slots.items() if key[0] == service.id and it.taken]
+        self.require(not 0 < revision.parallelism < len(taken), "parallelism is exceeded", taken)
+
+    def _removed(self, service, slot, task):
+        if all(it.desired_state is TaskState.REMOVE for it in self._tasks(service, slot)):
+            self._slots.pop(slot, None)
+        if service.spec.replicated is None or task.status.state is not RUNNING:
+            return
+        settled = self._world.now() - SLACK
+        if not self._is_in_place(service, task) or task.desired_state > RUNNING:
+            return
+        kept = defaultdict(list)
+        for other in self._view.tasks.by_service(service.id):
+            if other.desired_state < TaskState.REMOVE and other.node_id:
+                kept[other.slot].append(other)
+        for tasks in kept.values():
+            self.require(
+                any(it.status.state is RUNNING or it.meta.updated_at > settled for it in tasks),
+                "scaling down keeps a broken task",
+                task.id,
+            )
+
+    def _reported(self, record, old, task):
+        state, time = task.status.state, task.status.applied_at
+        if state is RUNNING:
+            self._running_since[task.id] = time
+        elif state not in OWN_ENDS or old.status.state > RUNNING:
+            return
+        ran_for = self._lifetimes[task.id] = time - self._running_since.get(task.id, time)
+        if record.revision != revision_of(task):
+            record.taken &= state is not RUNNING or task.desired_state > RUNNING
+            return
+        if old.desired_state > RUNNING:
+            return
+        record.has_run, record.taken = True, False
+        if state is not RUNNING:
+            record.ended, record.ran_for = task, ran_for
+            monitor = self._world.revision_of(task.spec).monitor * SECOND
+            is_first = task.meta.created_at <= record.created_at
+            record.failed_early |= is_first and ran_for < monitor - SECOND // 5
+
+    # Services
+
+    def _service_changed(self, old, service):
+        if old is None or old.spec.task != service.spec.task:
+            self._spec_changed[service.id] = self._world.now()
+        state, status = state_of(service), service.update_status
+        if old is None or state is None or status == old.update_status:
+            return
+        self.counts[state.name.lower().replace("_", " ")] += 1
+        if "due to failure" in status.message and state != state_of(old):
+            monitor = self._world.revision_of(old.spec.task).monitor * SECOND
+            lifetime = self._lifetimes.get(status.message.split()[-1], 0)
+            self.require(lifetime <= monitor + SLACK, "a late failure ends an update", status)
+            if state is UpdateState.ROLLBACK_STARTED:
+                self.require(
+                    service.previous_spec is None, "a rollback would deploy the failed spec"
+                )
+        if state in COMPLETED and state_of(old) in ACTIVE:
+            self._completed(service)
+
+    def _wanted_slots(self, service):
+        """Return the slots that a service must have, if nodes have room."""
+        if service.spec.replicated is not None or service.spec.replicated_job is not None:
+            tasks = self._view.tasks.by_service(service.id)
+            if service.job_status is not None:
+                tasks = [t for t in tasks if t.job_iteration == service.job_status.job_iteration]
+            return {slot_of(service, t) for t in tasks if t.desired_state < TaskState.REMOVE}
+        return {
+            (service.id, node.id)
+            for node in self._view.nodes
+            if node.status.state is NodeState.READY
+            and node.spec.availability is NodeAvailability.ACTIVE
+            and allows(service.spec.task, node)
+            and self._world.now() - self._nodes_changed[node.id] > SLACK
+        }
+
+    def _completed(self, service):
+        revision = self._world.revision_of(service.spec.task)
+        is_strict = not revision.ratio and revision.action != "continue"
+        for slot in self._wanted_slots(service):
+            record, tasks = self._slots[slot], self._tasks(service, slot)
+            active = [task.spec.force_update for task in tasks if is_active(task)]
+            is_new = record.revision == (revision.number, None)
+            if not is_new:
+                self.require(set(active) <= {revision.number}, "completed with an old task", slot)
+            elif record.created_at > service.update_status.started_at:
+                is_waiting = revision.number in active and not record.has_run
+                self.require(not is_waiting, "completed before a task has run", slot)
+                self.require(
+                    not (is_strict and record.failed_early and self._was_watched(slot, record)),
+                    "completed although a task has failed",
+                    slot,
+                )
+
+    def _was_watched(self, slot, record):
+        return self._nodes_changed.get(slot[1], 0) < record.created_at
+
+    # The end
+
+    def check_converged(self):
+        """Check that all is as specified, some time after the last fault."""
+        for service in self._view.services:
+            slots = self._wanted_slots(service)
+            tasks = self._view.tasks.by_service(service.id)
+            is_stuck = any(t.status.state is TaskState.PENDING for t in tasks) and not all(
+                self._has_room(service, slot) for slot in slots if self._is_pending(service, slot)
+            )
+            is_updating = state_of(service) in ACTIVE
+            self.require(is_stuck or not is_updating, "an update never ends", service.id)
+            size = service.spec.replicated.replicas if service.spec.replicated else None
+            if service.spec.replicated_job is not None and not is_stuck:
+                size = service.spec.replicated_job.total_completions
+            self.require(size in {None, len(slots)}, "the number of slots is wrong", slots)
+            may_be_old = is_updating or state_of(service) in PAUSED
+            for slot in slots:
+                self._check_slot(service, slot, may_be_old=may_be_old or is_stuck)
+            for task in tasks:
+                if task.status.state is RUNNING:
+                    node = self._view.nodes.require(task.node_id)
+                    self.require(task.desired_state is RUNNING, "a task never stops", task.id)
+                    self.require(
+                        self._is_in_place(service, task)
+                        or node.spec.availability is NodeAvailability.PAUSE
+                        or (may_be_old and allows(task.spec, node)),
+                        "a task stays on an excluded node",
+                        task.id,
+                    )
+
+    def _is_pending(self, service, slot):
+        tasks = self._tasks(service, slot)
+        if isinstance(slot[1], str):  # with a 0.1.0 manager, they name no node
+            tasks += self._tasks(service, (service.id, ""))
+        return any(task.status.state is TaskState.PENDING for task in tasks)
+
+    def _has_room(self, service, slot):
+        revision = self._world.revision_of(service.spec.task)
+        for node in self._view.nodes:
+            others = [
+                self._world.revision_of(container.task.spec)
+                for container in self._world.agents.containers.values()
+                if container.task.node_id == node.id
+            ]
+            if (
+                (slot[1] == node.id or isinstance(slot[1], int))
+                and node.spec.availability is NodeAvailability.ACTIVE
+                and allows(service.spec.task, node)
+                and not (revision.gpus and any(other.gpus for other in others))
+                and not (revision.host_port and any(other.host_port for other in others))
+            ):
+                return True
+        return False
+
+    def _check_slot(self, service, slot, *, may_be_old):
+        record, tasks = self._slots[slot], self._tasks(service, slot)
+        running = [task for task in tasks if task.status.state is RUNNING]
+        self.require(len(running) <= 1, "a slot runs twice in the end", slot)
+        if running and (
+            may_be_old or running[0].spec.force_update == service.spec.task.force_update
+        ):
+            return
+        if self._is_pending(service, slot) and not self._has_room(service, slot):
+            return
+        is_over = (record.ended is not None and not self._may_restart(record, 0, SLACK)) or any(
+            self._world.revision_of(task.spec).condition == "none"
+            or (task.job_iteration is not None and task.status.state is TaskState.COMPLETE)
+            for task in tasks
+        )
+        rule = "a slot keeps an old spec" if running else "a slot stays down"
+        self.require(is_over, rule, slot, record)

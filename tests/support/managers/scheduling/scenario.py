@@ -1,0 +1,157 @@
+"""What users and faults do in a simulation of the scheduler."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from manager.cluster.services import roll_back_service
+from support.managers.scheduling.checks import CONSTRAINTS, Checker
+from support.managers.scheduling.services import constrained, constraints_of, scaled, with_token
+from support.managers.scheduling.world import running_world
+from swarm.contract import AGENT_VERSION_LABEL
+from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription
+
+ACTIONS = 7
+MODES = ("replicated",) * 5 + ("global",) * 3 + ("job", "global job")
+FAULTY = ("slow", "rejected", "crashes", "crashes later", "exits", "first crashes")
+PAUSES = (0, 0.03, 0.3, 1, 1, 3, 6, 20)
+"""Seconds between two actions."""
+
+
+def simulate(seed, checker=Checker):
+    """Run a seed, and raise an AssertionError if a rule is broken."""
+    with running_world(
+        seed, nodes=2 + seed % 2, history=(1, 2, 5)[seed % 3], checker=checker
+    ) as world:
+        user = _User(world)
+        world.latency = world.rng.choice((0, 0, 40))
+        if seed % 10 == 9:
+            world.edit_node("n1", _with_first_release)
+        user.create("a")
+        if seed % 4 == 0:
+            user.create("b")
+        world.run(world.rng.choice((0.2, 3, 3)))
+        for _ in range(ACTIONS):
+            user.act()
+            world.run(world.rng.choice(PAUSES))
+        world.agents.is_calm = True
+        for node_id in sorted(world.agents.cut_off):
+            world.reconnect(node_id)
+        world.run(600)
+        world.checker.check_converged()
+        return world
+
+
+def _with_first_release(node):
+    plugins = (
+        PluginDescription(type="Network", name="overlay"),
+        PluginDescription(type="Runtime", name="container"),
+    )
+    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.1.0"}, plugins=plugins)
+    return replace(
+        node, role=NodeRole.MANAGER, description=replace(node.description, engine=engine)
+    )
+
+
+class _User:
+    """Deploys services, and causes faults."""
+
+    def __init__(self, world):
+        self._world = world
+        self._choice = world.rng.choice
+        self._modes = {}
+        self._actions = (
+            *[self._update] * 5,
+            *[self._scale, self._availability, self._crash, self._leader] * 2,
+            *(self._roll_back, self._resume, self._token, self._constrain, self._label),
+            *(self._connection, self._lost_answer),
+        )
+
+    def create(self, name):
+        self._modes[name] = self._choice(MODES)
+        constraints = self._choice(((), (), ("node.labels.ok==yes",)))
+        self._world.create(self._spec(name, self._choice((1, 2, 3)), constraints, faulty=0.2))
+
+    def act(self):
+        action = self._choice(self._actions)
+        self._world.checker.counts[f"fault {action.__name__[1:].replace('_', ' ')}"] += 1
+        self._world.checker.last_action = self._world.now()
+        nodes = [node.id for node in self._world.store.view.nodes]
+        action(self._choice(list(self._modes)), self._choice(nodes))
+
+    def _spec(self, name, replicas, constraints, faulty):
+        choice = self._choice
+        return self._world.spec(
+            name,
+            self._modes[name],
+            replicas,
+            constraints,
+            behaviour=choice(FAULTY) if self._world.rng.random() < faulty else "good",
+            condition=choice(("any", "any", "any", "on_failure", "none")),
+            delay=choice((2, 5, 5)),
+            attempts=choice((0, 0, 1, 3)),
+            window=choice((0, 0, 8)),
+            gpus=choice((0, 0, 0, 1)),
+            host_port=choice((0,) * 7 + (8080,)),
+            parallelism=choice((1, 1, 2, 0)),
+            update_delay=choice((0, 0, 4, 20)),
+            monitor=choice((1, 5)),
+            action=choice(("pause", "rollback", "rollback", "continue")),
+            ratio=choice((0, 0, 0.4)),
+            start_first=choice((False, False, True)),
+        )
+
+    def _update(self, name, _):
+        new = self._spec(name, 3, (), faulty=0.45)
+        self._world.update(
+            name,
+            lambda old: replace(
+                constrained(new, constraints_of(old.task)), replicated=old.replicated
+            ),
+        )
+
+    def _scale(self, name, _):
+        if self._modes[name] == "replicated":
+            replicas = self._choice((0, 1, 1, 2, 3, 4))
+            self._world.update(name, lambda spec: scaled(spec, replicas))
+
+    def _roll_back(self, name, _):
+        self._world.write(lambda tx: roll_back_service(tx, tx.services.require(name)))
+
+    def _resume(self, name, _):
+        self._world.update(name, lambda spec: spec)
+
+    def _token(self, name, _):
+        token = str(self._world.now())
+        self._world.update(name, lambda spec: with_token(spec, token))
+
+    def _constrain(self, name, _):
+        constraint = self._choice(sorted(CONSTRAINTS))
+        self._world.update(name, lambda spec: constrained(spec, [constraint]))
+
+    def _label(self, _, node_id):
+        self._world.set_label(node_id, self._choice(("yes", "no", "no")))
+
+    def _availability(self, _, node_id):
+        current = self._world.store.view.nodes.require(node_id).spec.availability
+        away = self._choice(
+            (NodeAvailability.DRAIN, NodeAvailability.DRAIN, NodeAvailability.PAUSE)
+        )
+        self._world.set_availability(node_id, NodeAvailability.ACTIVE if current else away)
+
+    def _connection(self, _, node_id):
+        if node_id in self._world.agents.cut_off:
+            self._world.reconnect(node_id)
+        else:
+            self._world.cut_off(node_id)
+
+    def _crash(self, *_):
+        running = [it for it in self._world.agents.containers.values() if it.runs]
+        if running:
+            self._world.agents.end(self._choice(running))
+
+    def _leader(self, *_):
+        self._world.change_leader()
+
+    def _lost_answer(self, *_):
+        self._world.loses_answer = True

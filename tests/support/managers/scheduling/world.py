@@ -1,0 +1,208 @@
+"""A store with its scheduler and task reaper. The log is in memory; the other worlds test Raft."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+from dataclasses import replace
+from unittest.mock import patch
+
+from manager.clock import Clock
+from manager.cluster.services import create_service, update_service
+from manager.process import task_reaper
+from manager.scheduler import scheduler
+from manager.store import Store
+from support.managers.clock import VirtualClock
+from support.managers.loop import VirtualLoop
+from support.managers.scheduling.agents import Agents
+from support.managers.scheduling.checks import Checker
+from support.managers.scheduling.services import MS, SECOND, Revision, make_spec
+from swarm import model
+from swarm.errors import PreconditionError, UnavailableError
+from swarm.model import NodeState
+
+EPOCH = 1_700_000_000 * SECOND
+
+
+class _Log:
+    """Fails a seed if the scheduler logs an internal error."""
+
+    def info(self, *_, **__):
+        """Nothing to check."""
+
+    warning = info
+
+    def exception(self, *_, **__):
+        raise  # noqa: PLE0704  # called in an except block
+
+
+@contextlib.contextmanager
+def running_world(seed=0, **options):
+    """Yield a world in which the seed also determines the ids of tasks."""
+    rng, numbers = random.Random(~seed), itertools.count()
+    with (
+        patch.object(scheduler, "new_id", lambda: f"{rng.getrandbits(24):06x}{next(numbers)}"),
+        patch.object(scheduler, "log", _Log()),
+        patch.object(task_reaper, "log", _Log()),
+    ):
+        world = World(seed, **options)
+        try:
+            yield world
+        finally:
+            world.close()
+
+
+class World:
+    """A cluster whose nodes are ``n1``, ``n2`` and so on, each with one GPU and the label ``ok=yes``.
+
+    Attributes:
+        latency: longest time that a commit takes, in milliseconds.
+        loses_answer: the next commit succeeds, but its writers get an error.
+    """
+
+    def __init__(self, seed, *, nodes=3, history=5, checker=Checker):
+        self.rng = random.Random(seed)
+        self.clock = VirtualClock()
+        self.loop = VirtualLoop(self.clock)
+        self.store = Store(clock_ns=self.now)
+        self.agents = Agents(self)
+        self.checker = checker(self)
+        self.revisions = {}
+        self.latency = 0
+        self.loses_answer = False
+        self._watch = self.store.watch()
+        self._writer = self.loop.spawn(self.store.run(self))
+        self._duties = []
+        self._writes = set()
+        orchestration = model.OrchestrationConfig(task_history_retention_limit=history)
+        cluster = model.Cluster(id="c", spec=model.ClusterSpec(orchestration=orchestration))
+        made = [cluster, *map(_node, range(1, nodes + 1))]
+        self.write(lambda tx: [tx.create(item) for item in made])
+        self.restart_duties()
+
+    def now(self):
+        return EPOCH + self.clock.now * MS
+
+    def run(self, seconds):
+        self.clock.run(int(seconds * 1000))
+
+    def close(self):
+        for task in (*self._duties, *self._writes, self._writer):
+            task.cancel()
+        self.loop.turn()
+
+    def restart_duties(self):
+        """Start the scheduler and the reaper with empty memory, as on a new leader."""
+        for task in self._duties:
+            task.cancel()
+        clock = Clock(wall=self.now)
+        duties = scheduler.Scheduler(self.store, clock), task_reaper.TaskReaper(self.store, clock)
+        self._duties = [self.loop.spawn(duty.run()) for duty in duties]
+
+    # The log
+
+    async def settled(self):
+        """Proposals are committed one at a time."""
+
+    async def read_barrier(self):
+        return self.store.index
+
+    async def propose(self, data):
+        if self.latency:
+            await asyncio.sleep(self.rng.randrange(self.latency) / 1000)
+        results = self.store.apply(self.store.index + 1, data)
+        while (commit := self._watch.next_nowait()) is not None:
+            self.checker.check(commit.changes)
+            for change in commit.changes:
+                if isinstance(change.item, model.Task):
+                    self.agents.task_changed(change.item, deleted=change.new is None)
+        if self.loses_answer:
+            self.loses_answer = False
+            raise UnavailableError("the answer was lost")
+        return results
+
+    # What users and the dispatcher do
+
+    def write(self, build):
+        async def transact():
+            with contextlib.suppress(UnavailableError, PreconditionError):
+                await self.store.transact(build)
+
+        task = self.loop.spawn(transact())
+        self._writes.add(task)
+        task.add_done_callback(self._writes.discard)
+
+    def revision_of(self, task_spec):
+        return self.revisions[task_spec.force_update]
+
+    def spec(self, name, mode="replicated", replicas=1, constraints=(), **settings):
+        """Return a spec with a new revision."""
+        revision = Revision(number=len(self.revisions), **settings)
+        self.revisions[revision.number] = revision
+        return make_spec(name, mode, replicas, revision, constraints)
+
+    def create(self, spec):
+        self.write(lambda tx: create_service(tx, spec, service_id=spec.annotations.name))
+
+    def update(self, name, change):
+        def build(tx):
+            service = tx.services.require(name)
+            update_service(tx, service, change(service.spec))
+
+        self.write(build)
+
+    def edit_node(self, node_id, change):
+        self.write(lambda tx: tx.update(change(tx.nodes.require(node_id))))
+
+    def set_availability(self, node_id, availability):
+        self.edit_node(
+            node_id, lambda n: replace(n, spec=replace(n.spec, availability=availability))
+        )
+
+    def set_label(self, node_id, value):
+        labels = model.Annotations(labels={"ok": value})
+        self.edit_node(node_id, lambda n: replace(n, spec=replace(n.spec, annotations=labels)))
+
+    def set_state(self, node_id, state):
+        self.edit_node(node_id, lambda n: replace(n, status=replace(n.status, state=state)))
+
+    def cut_off(self, node_id):
+        """Disconnect a node; the dispatcher notices it after a while."""
+
+        def expire():
+            if node_id in self.agents.cut_off:
+                self.set_state(node_id, NodeState.DOWN)
+
+        self.agents.cut_off.add(node_id)
+        self.clock.after(5000, expire)
+
+    def reconnect(self, node_id):
+        self.set_state(node_id, NodeState.READY)
+        self.agents.reconnect(node_id)
+
+    def change_leader(self):
+        """Lose what the leader had in memory; nodes are unknown until they have found the new one."""
+
+        def register(node_id):
+            if node_id not in self.agents.cut_off:
+                self.set_state(node_id, NodeState.READY)
+
+        self.restart_duties()
+        for node in self.store.view.nodes:
+            if node.status.state is NodeState.READY and node.id not in self.agents.cut_off:
+                self.set_state(node.id, NodeState.UNKNOWN)
+                self.clock.after(self.rng.randrange(100, 1500), lambda n=node.id: register(n))
+
+
+def _node(number):
+    gpu = model.NamedGenericResource(kind="gpu", value=f"gpu-{number}")
+    return model.Node(
+        id=f"n{number}",
+        spec=model.NodeSpec(annotations=model.Annotations(labels={"ok": "yes"})),
+        status=model.NodeStatus(state=NodeState.READY, addr=f"192.0.2.{number % 256}"),
+        description=model.NodeDescription(
+            resources=model.Resources(generic=(model.GenericResource(named_resource_spec=gpu),))
+        ),
+    )
