@@ -7,5 +7,6 @@
 - ``cluster``, ``scenario``: worlds of complete managers. ``clients`` use them with ``requests``, and
   ``administrator`` changes the members.
 - ``ledger``, ``histories``: check what was committed and what clients saw.
+- ``scheduling``: worlds of the built-in scheduler, with nodes and users.
 - ``soak``: runs many seeds from the shell.
 """

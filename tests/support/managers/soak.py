@@ -1,6 +1,7 @@
 """Runs many seeds from the shell: ``make soak SEEDS=1000 FIRST=0``.
 
-With ``--cores``, only Raft cores are simulated, which is faster. All processors are used. If a seed fails,
+Each seed runs whole managers and then the scheduler; ``--cores`` runs only Raft cores, ``--scheduler`` only the
+scheduler. All processors are used. If a seed fails,
 the error and the command to repeat it are printed, and the exit status is 1.
 """
 
@@ -15,10 +16,12 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 
 import click
 
 from support.managers import register, scenario
+from support.managers.scheduling import scenario as scheduling
 
 SHOWN_EVERY = 10.0
 """Seconds between two lines of progress."""
@@ -35,21 +38,27 @@ class SeedOutcome:
     failure: str = ""
 
 
-def run_seed(seed: int, *, cores: bool) -> SeedOutcome:
+def run_seed(seed: int, *, only: str = "") -> SeedOutcome:
     start = time.process_time()
     try:
-        if cores:
+        counts: Counter[str] = Counter()
+        steps = 0
+        if only == "cores":
             lone = register.simulate(seed)
             counts = Counter(lone.checker.counts)
             counts["calls"] = len(lone.operations)
             steps = lone.clock.steps
-        else:
+        elif not only:
             world = scenario.simulate(seed)
             counts = Counter(world.checker.counts)
             counts["commands committed"] = len(world.ledger.indexes)
             counts["calls"] = len(world.clients.writes) + len(world.clients.reads)
             counts["snapshots compared"] = world.ledger.snapshots
             steps = world.clock.steps
+        if only != "cores":
+            scheduled = scheduling.simulate(seed)
+            counts.update(scheduled.checker.counts)
+            steps += scheduled.clock.steps
     except Exception:  # noqa: BLE001  # whatever breaks, breaks the seed
         return SeedOutcome(
             seed=seed, seconds=time.process_time() - start, failure=traceback.format_exc()
@@ -57,17 +66,9 @@ def run_seed(seed: int, *, cores: bool) -> SeedOutcome:
     return SeedOutcome(seed=seed, steps=steps, counts=counts, seconds=time.process_time() - start)
 
 
-def _run_whole(seed: int) -> SeedOutcome:
-    return run_seed(seed, cores=False)
-
-
-def _run_cores(seed: int) -> SeedOutcome:
-    return run_seed(seed, cores=True)
-
-
-def outcomes(first: int, seeds: int, *, cores: bool, jobs: int) -> Iterator[SeedOutcome]:
+def outcomes(first: int, seeds: int, *, only: str, jobs: int) -> Iterator[SeedOutcome]:
     """Run seeds on several processors. The results are in no particular order."""
-    work = _run_cores if cores else _run_whole
+    work = partial(run_seed, only=only)
     numbers = range(first, first + seeds)
     if jobs == 1:
         yield from map(work, numbers)
@@ -95,13 +96,16 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first one")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processors")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="stop after so long")
-    parser.add_argument("--cores", action="store_true", help="raft cores alone")
+    for part, text in (("cores", "Raft cores alone"), ("scheduler", "the scheduler alone")):
+        parser.add_argument(
+            f"--{part}", dest="only", action="store_const", const=part, default="", help=text
+        )
     chosen = parser.parse_args()
     total: Counter[str] = Counter()
     seeds = steps = failed = 0
     seconds = 0.0
     begun = shown = time.monotonic()
-    results = outcomes(chosen.first, chosen.seeds, cores=chosen.cores, jobs=chosen.jobs)
+    results = outcomes(chosen.first, chosen.seeds, only=chosen.only, jobs=chosen.jobs)
     for outcome in results:
         seeds += 1
         steps += outcome.steps
@@ -109,7 +113,7 @@ def main() -> int:
         total.update(outcome.counts)
         if outcome.failure:
             failed += 1
-            click.echo(f"seed {outcome.seed} broke; again: {_again(outcome, cores=chosen.cores)}")
+            click.echo(f"seed {outcome.seed} broke; again: {_again(outcome, only=chosen.only)}")
             click.echo(outcome.failure)
         if time.monotonic() - shown >= SHOWN_EVERY:
             shown = time.monotonic()
@@ -120,8 +124,8 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def _again(outcome: SeedOutcome, *, cores: bool) -> str:
-    return f"make soak SEEDS=1 FIRST={outcome.seed}" + (" CORES=1" if cores else "")
+def _again(outcome: SeedOutcome, *, only: str) -> str:
+    return f"make soak SEEDS=1 FIRST={outcome.seed}" + (f" {only.upper()}=1" if only else "")
 
 
 if __name__ == "__main__":

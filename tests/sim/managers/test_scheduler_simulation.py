@@ -1,0 +1,47 @@
+"""The scheduler under random updates and faults; ``make soak SCHEDULER=1`` runs more seeds."""
+
+from unittest.mock import patch
+
+import pytest
+from support.managers.scheduling import scenario
+
+from manager.scheduler import planner
+from manager.scheduler.starts import Starter
+from manager.scheduler.updates import Update
+
+BLOCK = 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "first",
+    [pytest.param(n, marks=[pytest.mark.long] if n else []) for n in range(0, 400, BLOCK)],
+)
+def test_the_scheduler_keeps_its_rules(first):
+    for seed in range(first, first + BLOCK):
+        try:
+            scenario.simulate(seed)
+        except Exception as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "rule"),
+    [
+        (Starter, "_may_be_running", lambda *_: False, "a slot runs twice"),
+        (Update, "room", lambda *_: 99, "parallelism is exceeded"),
+        (Update, "failure", lambda *_: None, "completed although a task has failed"),
+        (Update, "completion", lambda *_: None, "an update never ends"),
+        (planner, "after_restart", lambda _, state, now: state, "restart"),
+        (planner._Planner, "_must_leave", lambda *_: False, "a task stays on an excluded node"),
+    ],
+)
+def test_the_checks_find_a_bug(owner, name, bug, rule):
+    def run_seeds():
+        for seed in range(300):
+            scenario.simulate(seed)
+
+    with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):
+        run_seeds()
