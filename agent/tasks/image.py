@@ -203,7 +203,9 @@ class ImageContainer:
             try:
                 query = {"t": str(seconds)}
                 await self._call("POST", "stop", query=query, timeout=seconds + STOP_TIMEOUT)
-                await self.observe()
+                observed = await self.observe()
+                if observed is None or observed.state is State.CREATED:
+                    return
             except UnavailableError:
                 await asyncio.sleep(RETRY_SECONDS)  # the engine restarts; its containers may go on
             except EngineError as error:

@@ -22,6 +22,17 @@ from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskStat
 RETRY_SECONDS: Final = 1.0
 """Between two questions to a container engine that does not answer."""
 
+_MESSAGES: Final = {
+    TaskState.ACCEPTED: "accepted",
+    TaskState.PREPARING: "preparing",
+    TaskState.READY: "prepared",
+    TaskState.STARTING: "starting",
+    TaskState.RUNNING: "started",
+    TaskState.COMPLETE: "finished",
+    TaskState.SHUTDOWN: "shutdown",
+}
+"""SwarmKit's status messages. A task that fails keeps its last one, which shows how far it came."""
+
 log = structlog.get_logger(component="tasks")
 
 
@@ -73,6 +84,7 @@ class ServiceTask:
         self.container = container
         self._timing = timing
         self._changed = asyncio.Event()
+        self._message = task.status.message
 
     def update(self, task: Task | None) -> None:
         """Handle a changed assignment; None if the manager has removed the task."""
@@ -108,13 +120,13 @@ class ServiceTask:
         await self.delete()
 
     async def _abandon(self, reason: str) -> None:
-        """Report a failure that is not the command's, and end the command, because managers replace the task."""
-        self._report(TaskState.FAILED, reason)
+        """End the command after a failure that is not its own. Report that last, because managers then start a replacement."""
         try:
             await self.container.stop(self._grace)
             await self._disconnect()
         except SwarmError as error:
             log.warning("task.leftover", task=self.task.id, reason=str(error))
+        self._report(TaskState.FAILED, reason)
 
     async def delete(self) -> None:
         """Delete the task's container and endpoints, and stop reporting it."""
@@ -161,6 +173,9 @@ class ServiceTask:
             await self._disconnect()
             self._report(TaskState.FAILED, str(error))
             return False
+        self._message = _MESSAGES[
+            TaskState.RUNNING
+        ]  # also if it ends before it is reported as running
         return True
 
     async def _find_container(self) -> Observed | None:
@@ -349,10 +364,11 @@ class ServiceTask:
             for attachment in self._networks.attachments(self._id)
             for text in attachment.published
         )
+        self._message = _MESSAGES.get(state, self._message)
         status = TaskStatus(
             timestamp=time.time_ns(),
             state=state,
-            message=state.name.lower(),
+            message=self._message,
             err=err,
             container=container,
             port_status=PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None,

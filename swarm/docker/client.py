@@ -60,7 +60,14 @@ class Engine:
         limit = aiohttp.ClientTimeout(total=timeout) if timeout is not None else None
         async with self._request(method, path, body, query, headers, limit) as response:
             data = await _read(response)
-            return json.loads(data) if data.strip() else None
+            if data.strip() in {b"", b"OK"}:  # the latter is Podman's
+                return None
+            try:
+                return json.loads(data)
+            except ValueError as error:
+                raise EngineError(
+                    response.status, f"the engine's answer to {path} is not JSON: {data!r:.80}"
+                ) from error
 
     async def ping(self) -> Mapping[str, str]:
         """Return the headers by which clients choose an API version and how to build images."""

@@ -52,9 +52,9 @@ class Fleet:
         wait_until(reached, seconds=seconds, what=lambda: f"{service}: {seen}", pause=0.2)
 
     def containers(self, host: str, service: str) -> list[str]:
-        """The names of a service's containers on a host, without those that hold network namespaces."""
+        """The names of a service's containers on a host."""
         names = self.engines[host].docker("ps", "-a", "--format", "{{.Names}}").split()
-        return [name for name in names if name.startswith(f"{service}.") and "network" not in name]
+        return [name for name in names if name.startswith(f"{service}.")]
 
     def remove(self, service: str) -> None:
         """Remove a service; nothing of it stays on any host."""

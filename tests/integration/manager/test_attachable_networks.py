@@ -34,3 +34,33 @@ async def test_a_worker_follows_the_attachable_networks(swarm: Any) -> None:
     await swarm.control.RemoveNetwork(control_pb2.RemoveNetworkRequest(network_id=blue.id))
     assert await names() == ["green"]
     stream.cancel()
+
+
+async def test_a_worker_learns_the_services_on_its_own_networks(swarm: Any) -> None:
+    blue, secret = await swarm.network("blue"), await swarm.network("secret")
+    engine = await swarm.worker()
+    await engine.register()
+    await engine.attach("blue")
+
+    async def create(name: str, network_id: str) -> Any:
+        request = control_pb2.CreateServiceRequest()
+        request.spec.annotations.name = name
+        request.spec.task.container.image = "nginx"
+        request.spec.task.networks.add(target=network_id, aliases=[f"{name}-alias"])
+        request.spec.replicated.replicas = 0
+        return (await swarm.control.CreateService(request)).service
+
+    async def names() -> list[tuple[str, list[str], list[str]]]:
+        async with asyncio.timeout(10):
+            answer = await stream.read()
+        return [(each.name, list(each.aliases), list(each.virtual_ips)) for each in answer.services]
+
+    db = await create("db", blue.id)
+    await create("hidden", secret.id)
+    request = networks_pb2.WatchServiceNamesRequest(network_ids=[blue.id, secret.id])
+    stream = networks_pb2_grpc.ServiceNamesStub(engine.conn).WatchServiceNames(request)
+    assert await names() == [("db", ["db-alias"], [db.endpoint.virtual_ips[0].addr.split("/")[0]])]
+    await create("also-hidden", secret.id)
+    await swarm.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=db.id))
+    assert await names() == [("", [], [])]
+    stream.cancel()

@@ -101,6 +101,8 @@ class FakeEngine:
         return web.json_response({"StatusCode": 0})
 
     async def stop(self, _: web.Request) -> web.Response:
+        if self.container["State"]["Status"] == "created":
+            return web.Response(status=304)
         self.end(143)
         return web.Response(status=204)
 
@@ -240,6 +242,14 @@ async def test_failures_of_the_command_and_of_users(engine: FakeEngine, images: 
         State.DEAD,
         "the container was removed",
     )
+
+
+async def test_stopping_a_container_that_never_started(engine: FakeEngine, images: Images) -> None:
+    container = images.container(task())
+    await container.create()
+    async with asyncio.timeout(5):
+        await container.stop(1.0)
+    assert engine.container["State"]["Status"] == "created"
 
 
 async def test_without_an_engine(images: Images) -> None:

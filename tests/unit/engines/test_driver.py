@@ -13,9 +13,17 @@ import pytest
 from support.networks import World, network, published, until
 
 from agent.engines import driver as module
+from agent.engines.detect import TASK_OPTION
 from agent.engines.driver import Driver
 from agent.networks import Networks, NetworksGate
-from swarm.errors import InvalidArgumentError, NotFoundError
+from agent.tasks.endpoints import task_endpoints
+from swarm.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    UnavailableError,
+)
+from swarm.model import NetworkAttachment, Task
 
 ENDPOINT, CONTAINER, DOCKER_NETWORK = "e" * 64, "c" * 64, "d" * 64
 NETWORK = network().id
@@ -42,11 +50,12 @@ class Dockerd:
         )
         return str(answer["Address"])
 
-    async def create_endpoint(self, address: str, endpoint_id: str = ENDPOINT) -> Any:
+    async def create_endpoint(self, address: str, **options: str) -> Any:
         return await self.call(
             "NetworkDriver.CreateEndpoint",
             NetworkID=DOCKER_NETWORK,
-            EndpointID=endpoint_id,
+            EndpointID=ENDPOINT,
+            Options=options,
             Interface={"Address": address, "AddressIPv6": "", "MacAddress": MAC},
         )
 
@@ -185,6 +194,47 @@ async def test_an_endpoint_survives_a_restart_of_the_agent(world: World) -> None
         assert (record.name, record.task_aliases) == ("db", ("sql", CONTAINER[:12]))
         await dockerd.remove("10.0.1.2")
         assert not dockerd.networks.attachments()
+
+
+async def test_without_networks_releases_succeed_and_requests_share_one_wait(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with engine(world) as dockerd:
+        await dockerd.run()
+    gate = NetworksGate(lambda: "the swarm is locked")
+    driver = Driver(gate, joining=None, settled=None, group=None)
+    offline = Dockerd(driver, None, [])
+    await offline.remove("10.0.1.2")
+    pool = {"Pool": "10.0.1.0/24", "Options": {"network": NETWORK}}
+    assert (await offline.call("IpamDriver.RequestPool", **pool))["PoolID"] == POOL
+    assert await offline.request_address(RequestAddressType="com.docker.network.gateway")
+    assert not driver.turned_away.is_set()
+    for seconds in (0.01, 3600):
+        monkeypatch.setattr("agent.networks.gate.WAIT_SECONDS", seconds)
+        with pytest.raises(UnavailableError, match="not available: the swarm is locked"):
+            await asyncio.wait_for(offline.request_address(), 60)
+    assert driver.turned_away.is_set()
+    async with world.restarted().start() as networks:
+        assert networks.attachments()
+        await driver.detach_left(networks)
+        assert not networks.attachments()
+
+
+async def test_only_a_tasks_container_gets_the_tasks_address(world: World) -> None:
+    assigned = NetworkAttachment(network=network(), addresses=("10.0.1.77/24",))
+    task = Task(id="t1", networks=(assigned,))
+    async with engine(world) as dockerd:
+        wanted = task_endpoints(task, CONTAINER, hostname="db1")
+        with dockerd.networks.expected.expecting(CONTAINER, wanted):
+            address = await dockerd.request_address("10.0.1.77")
+            with pytest.raises(PermissionDeniedError, match="belongs to task t1"):
+                await dockerd.create_endpoint(address)
+            await dockerd.create_endpoint(address, **{TASK_OPTION: "t1"})
+            await dockerd.join()
+        (attachment,) = dockerd.networks.attachments(CONTAINER)
+        assert (attachment.addresses, attachment.aliases) == (("10.0.1.77/24",), ("db1",))
+        await dockerd.remove("10.0.1.77")
+        assert not {"allocate", "release"} & {entry[0] for entry in world.log}
 
 
 async def test_networks_are_created_on_a_manager_only(world: World) -> None:

@@ -278,6 +278,7 @@ async def test_the_exit_code_of_a_command_is_reported(world: World, code: int, s
         assert status.container is not None
         assert status.container.exit_code == code
         assert bool(status.err) is bool(code)
+        assert status.message == ("started" if code else "finished")
         assert "detach" in world.events
 
 
