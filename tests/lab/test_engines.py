@@ -15,6 +15,7 @@ from support.engines import Engines, both_orders
 from support.mixed import Mixed
 
 from agent.dataplane.firewalld import INTERFACES
+from agent.member.state import RunDirectory, SavedSession
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
 
@@ -201,3 +202,31 @@ def test_a_node_that_leaves_takes_its_networks_from_the_engine(hosts: Engines, b
     lab = hosts.cluster.lab
     lab.join("w1", hosts.address("m1"), lab.tokens("m1")["worker"])
     hosts.await_network("w1", "blue")
+
+
+@pytest.mark.long
+def test_an_engine_starts_without_a_manager_and_its_containers_follow(
+    hosts: Engines, blue: str
+) -> None:
+    lab, engine = hosts.cluster.lab, hosts.engines["w1"]
+    hosts.run("w1", "web", "--restart", "always", network="blue")
+    hosts.run("w1", "stopped", "--restart", "unless-stopped", network="blue")
+    hosts.run("w1", "unrelated", "--restart", "always")
+    hosts.docker("w1", "stop", "stopped")
+    engine.stop()
+    lab.kill("m1")
+    lab.kill("w1")
+    RunDirectory(lab.state.run_dir("w1")).save_session(SavedSession())  # as after a reboot
+    lab.start("w1")
+    engine.start()
+
+    def running() -> set[str]:
+        return set(hosts.docker("w1", "ps", "--format", "{{.Names}}").split())
+
+    assert running() == {"unrelated"}
+    refused = engine.attempt("run", "--rm", "--network", "blue", IMAGE, "ls")
+    assert "the swarm's networks are not available" in refused.stderr
+    lab.start("m1")
+    wait_until(lambda: "web" in running(), seconds=60, what=lambda: str(running()), pause=0.3)
+    assert running() == {"unrelated", "web"}
+    hosts.await_attachments("blue", 1)
