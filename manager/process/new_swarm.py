@@ -6,14 +6,14 @@ import secrets
 
 from manager.ca.certificates import sign_node_certificate
 from manager.cluster.cluster import new_cluster
-from manager.cluster.networks import create_network
+from manager.cluster.ingress import create_first_ingress
 from manager.cluster.nodes import create_node
 from manager.config import ManagerConfig
 from manager.store import Transaction
 from swarm.identity.authority import SigningCA
 from swarm.identity.certs import Identity
 from swarm.identity.ids import new_id
-from swarm.model import Annotations, NetworkSpec, NodeAvailability, NodeRole
+from swarm.model import NodeAvailability, NodeRole
 
 
 def create_swarm(
@@ -27,8 +27,8 @@ def create_swarm(
         config, cluster_id=identity.cluster_id, root=root, entropy=secrets.token_bytes
     )
     tx.create(cluster)
-    ingress = NetworkSpec(annotations=Annotations(name="ingress"), ingress=True)
-    create_network(tx, ingress, network_id=new_id())
+    ipv6 = config.advertise_addr.startswith("[")
+    create_first_ingress(tx, new_id(), routes=config.host_routes, ipv6=ipv6)
     certificate = sign_node_certificate(cluster, identity.node_id, NodeRole.MANAGER, csr, tx.now)
     create_node(tx, certificate, NodeAvailability[config.availability.name])
     return certificate.certificate
