@@ -365,8 +365,7 @@ class _Conversion:
         self._note(code, "service", service.id, name, problem, advice)
 
     def _tasks_to_stop(self, service: Service) -> int:
-        plan: Any = plan_service(self._view, service, self._now)
-        stopped = plan.stopped if hasattr(plan, "stopped") else {*plan.shutdown, *plan.release}
+        stopped = plan_service(self._view, service, self._now).stopped
         tasks = [self._view.tasks.require(task_id) for task_id in stopped]
         return sum(holds_addresses(task) and not _is_stopping(task) for task in tasks)
 

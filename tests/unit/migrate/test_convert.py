@@ -1,0 +1,195 @@
+"""What becomes of Docker's objects in our store, and what the check says about them."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from support import docker_files as files
+from support.docker_files import network, secret, service, state_of, task
+
+from manager.migrate.convert import convert
+from manager.migrate.report import Code, describe
+from manager.scheduler.planner import plan_service
+from manager.store import Store
+from swarm.api.docker.swarmkit import objects_pb2, types_pb2
+from swarm.contract import PREDEFINED_LABEL
+from swarm.errors import WireError
+from swarm.model import NodeState, TaskState
+
+COMPLETE, SHUTDOWN = types_pb2.TASK_STATE_COMPLETE, types_pb2.TASK_STATE_SHUTDOWN
+
+
+def converted(*items):
+    return convert(state_of(*items), time.time_ns())
+
+
+def findings(*items) -> list[tuple[Code, str, str]]:
+    return [(each.code, each.kind, each.name) for each in converted(*items).findings]
+
+
+def restored(*items):
+    result = converted(*items)
+    assert result.findings == []
+    store = Store(clock_ns=lambda: 0)
+    store.restore(result.state.index, result.state.snapshot)
+    return store.view
+
+
+def test_objects_keep_their_ids_versions_and_addresses():
+    blue, web = network("blue", 5), service("web", "blue")
+    view = restored(blue, web, secret("s"), task(web, on=(blue, "10.5.0.9/16")))
+    (kept,) = view.tasks.all()
+    assert (kept.id, kept.meta.version.index) == ("web-1", 9)
+    assert kept.meta.created_at == 1_700_000_000 * 10**9
+    assert kept.networks[0].network == view.networks.require("blue")
+    assert list(view.pools("blue")[0].holders.values()).count("task web-1") == 1
+    assert view.last_vni == 4101
+    assert view.secrets.require("s").spec.data == b"data"
+    assert view.nodes.require("w1").status.state is NodeState.UNKNOWN
+
+
+def test_running_tasks_stay_although_their_slots_have_gaps_and_their_spec_is_older():
+    web = service("web", replicated={"replicas": 2})
+    tasks = [task(web, 2), task(web, 5)]
+    web.spec_version.index += 1
+    web.spec.task.placement.constraints.append("node.role==worker")
+    assert len(restored(web, *tasks).tasks) == 2
+
+
+def test_a_completed_job_does_not_run_again():
+    job = service("job", replicated_job={"max_concurrent": 2, "total_completions": 2})
+    view = restored(job, *(task(job, slot, state=COMPLETE, desired=COMPLETE) for slot in (0, 1)))
+    plan = plan_service(view, view.services.require("job"), time.time_ns())
+    assert not plan.created
+
+
+def test_tasks_that_no_node_has_yet_are_left_to_our_scheduler():
+    web = service("web")
+    assert not restored(web, task(web, node_id="", state=types_pb2.TASK_STATE_PENDING)).tasks.all()
+
+
+@pytest.mark.parametrize(
+    ("state", "code"),
+    [
+        (types_pb2.UPDATE_STATE_UPDATING, Code.UNSETTLED),
+        (types_pb2.UPDATE_STATE_ROLLBACK_STARTED, Code.UNSETTLED),
+        (types_pb2.UPDATE_STATE_PAUSED, Code.DIFFERENT),
+    ],
+)
+def test_unfinished_updates_are_reported(state, code):
+    web = service("web")
+    web.update_status.state = state
+    assert findings(web, task(web)) == [(code, "service", "web")]
+
+
+def test_a_task_that_our_scheduler_would_stop_is_an_error():
+    web = service("web")
+    assert findings(web, task(web, 1), task(web, 2)) == [(Code.UNSETTLED, "service", "web")]
+
+
+def test_tasks_on_this_host_are_reported_and_recorded_as_stopped():
+    web = service("web")
+    attachment = objects_pb2.Task(
+        id="a",
+        node_id="m1",
+        spec={"attachment": {"container_id": "c"}},
+        status={"state": files.RUNNING},
+        desired_state=files.RUNNING,
+    )
+    result = converted(web, task(web, node_id="m1"), attachment)
+    (finding,) = result.findings
+    assert finding.code is Code.LOCAL_TASKS
+    assert finding.problem.endswith("web, containers attached to overlay networks")
+    assert [each.status.state for each in result.view.tasks.all()] == [TaskState.SHUTDOWN]
+
+
+def test_the_managers_own_validation_decides_what_is_unsupported():
+    cluster = files.cluster()
+    cluster.spec.ca_config.external_cas.add(url="https://ca.example")
+    weave = network("weave", driver_config={"name": "weaveworks/net-plugin"})
+    result = converted(cluster, weave, secret("vault", driver={"name": "vault"}))
+    expected = {"default": "external", "weave": "net-plugin", "vault": "secret drivers"}
+    assert [each.name for each in result.findings] == list(expected)
+    for finding in result.findings:
+        assert finding.code is Code.UNSUPPORTED
+        assert expected[finding.name] in finding.problem
+
+
+@pytest.mark.parametrize(
+    ("change", "code"),
+    [
+        (lambda cluster: setattr(cluster, "fips", True), Code.UNSUPPORTED),
+        (lambda cluster: setattr(cluster.root_ca, "ca_key", b""), Code.UNSUPPORTED),
+        (lambda cluster: cluster.root_ca.root_rotation.SetInParent(), Code.UNSETTLED),
+    ],
+)
+def test_a_ca_that_we_cannot_continue_is_an_error(change, code):
+    cluster = files.cluster()
+    change(cluster)
+    assert [each[:2] for each in findings(cluster)] == [(code, "cluster")]
+
+
+@pytest.mark.parametrize("kind", ["volume", "resource", "extension"])
+def test_objects_without_a_table_are_not_dropped_silently(kind):
+    state = state_of()
+    state.objects[kind]["x"] = b""
+    (finding,) = convert(state, 0).findings
+    assert (finding.code, finding.kind) == (Code.UNSUPPORTED, kind)
+
+
+def test_networks_that_only_docker_would_have_created_are_taken_over():
+    host = objects_pb2.Network(
+        id="h", spec={"annotations": {"name": "host", "labels": {PREDEFINED_LABEL: "true"}}}
+    )
+    sloppy = network("sloppy", 2, ipam={"configs": [{"subnet": "10.2.0.1/16"}]})
+    sloppy.ipam.configs[0].subnet = "10.2.0.1/16"
+    old = network("ingress", 3, driver_config={})
+    old.spec.annotations.labels["com.docker.swarm.internal"] = "true"
+    view = restored(host, sloppy, old)
+    assert len(view.networks) == 3
+    assert view.networks.ingress().id == "ingress"
+
+
+def test_an_option_without_effect_is_only_a_warning():
+    blue = network("blue", driver_config={"name": "overlay", "options": {"secure": "yes"}})
+    assert findings(blue) == [(Code.DIFFERENT, "network", "blue")]
+
+
+def test_a_network_that_docker_never_allocated_is_left_out():
+    unusable = objects_pb2.Network(id="u", spec={"annotations": {"name": "u"}})
+    assert findings(unusable) == [(Code.DIFFERENT, "network", "u")]
+    assert findings(unusable, service("web", "u"))[1] == (Code.UNSUPPORTED, "service", "web")
+
+
+@pytest.mark.parametrize(
+    ("desired", "code"), [(files.RUNNING, Code.UNSUPPORTED), (SHUTDOWN, Code.DIFFERENT)]
+)
+def test_an_address_that_docker_has_given_out_twice_is_found(desired, code):
+    blue, web = network("blue"), service("web", "blue", replicated={"replicas": 2})
+    address = blue, "10.1.0.9/16"
+    twins = task(web, 1, on=address, desired=desired), task(web, 2, on=address)
+    loser = "web.1" if desired == SHUTDOWN else "web.2"
+    assert findings(blue, web, *twins) == [(code, "task", loser)]
+
+
+def test_settings_of_a_newer_docker_are_reported():
+    web = service("web")
+    web.spec.task.container.MergeFromString(b"\xf8\x07\x01")  # field 127
+    assert findings(web) == [(Code.DIFFERENT, "service", "web")]
+
+
+def test_a_node_counts_as_a_manager_until_it_has_a_workers_certificate():
+    demoted = files.node("m2")
+    demoted.certificate.role = types_pb2.NODE_ROLE_MANAGER
+    state = state_of(demoted)
+    report = describe(state, convert(state, 0).view, [])
+    roles = {node["Hostname"]: node["Role"] for node in report["Nodes"]}
+    assert roles == {"m1": "manager", "m2": "manager", "w1": "worker"}
+
+
+def test_files_without_a_cluster_are_refused():
+    state = state_of()
+    state.objects["cluster"].clear()
+    with pytest.raises(WireError, match="lack the swarm's settings"):
+        convert(state, 0)
