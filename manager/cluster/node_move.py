@@ -1,18 +1,22 @@
-"""Drains a node that changes between Docker's swarm mode and our agent, and makes it available again.
+"""What the managers do for nodes that change between Docker's swarm mode and our agent.
 
 An ordinary drain stops all tasks of the node at once, and with them every service whose replicas all run there. So the
 node is only paused at first, and drained once each such service has a replica running elsewhere.
 
-The node asks for both steps itself. It gains nothing by that: it only gets back the availability that it had.
+The node asks for the drain and for its end itself. It gains nothing by that: it only gets back the availability that it had.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from manager.cluster.network_keys import KEY_BYTES
 from manager.store import Transaction, View
-from swarm.model import Node, NodeAvailability, Service, Task, TaskState
+from swarm.contract import KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM
+from swarm.errors import InvalidArgumentError
+from swarm.model import EncryptionKey, Node, NodeAvailability, Service, Task, TaskState
 
 AVAILABILITY_LABEL: Final = "overswarm.migrate.availability"
 """Label of a node that is being moved: its availability before."""
@@ -42,6 +46,31 @@ def resume(tx: Transaction, node_id: str) -> None:
     labels = dict(node.spec.annotations.labels)
     before = labels.pop(AVAILABILITY_LABEL, "").upper()
     _update(tx, node, NodeAvailability.__members__.get(before, node.spec.availability), labels)
+
+
+def rewind_keys(tx: Transaction, earlier: Sequence[EncryptionKey]) -> bool:
+    """Undo one rotation of the network keys, unless ``earlier`` is only one away; return whether keys were changed.
+
+    An engine that gets two other keys at once cannot gossip with engines that start later. In each step here, as in a
+    rotation, the key that comes into use is one that all nodes have had before.
+    """
+    cluster = tx.clusters.only()
+    keys = list(cluster.network_bootstrap_keys)
+    for subsystem in KEY_SUBSYSTEMS:
+        wanted = {key for key in earlier if key.subsystem == subsystem}
+        if len(wanted) != KEYS_PER_SUBSYSTEM or any(len(key.key) != KEY_BYTES for key in wanted):
+            raise InvalidArgumentError(
+                f"{subsystem} needs {KEYS_PER_SUBSYSTEM} keys of {KEY_BYTES} bytes"
+            )
+        current = {key for key in keys if key.subsystem == subsystem}
+        if len(current - wanted) > 1:
+            keys.remove(max(current - wanted, key=lambda key: key.lamport_time))
+            keys.append(max(wanted - current, key=lambda key: key.lamport_time))
+    if tuple(keys) == cluster.network_bootstrap_keys:
+        return False
+    # Keys that a removed node knows would be replaced again at once.
+    tx.update(replace(cluster, network_bootstrap_keys=tuple(keys), exposed_key_clock=0))
+    return True
 
 
 def _update(

@@ -1,12 +1,14 @@
-"""Lets a node drain itself for ``swarm migrate``."""
+"""The calls of ``swarm migrate``."""
 
 from __future__ import annotations
 
-from manager.cluster.node_move import drain_step, resume
+from manager.cluster.node_move import drain_step, resume, rewind_keys
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient
 from manager.store import Transaction
+from swarm.api import codec
 from swarm.api.overswarm.v1 import migration_pb2 as pb
+from swarm.model import EncryptionKey
 
 
 class NodeMove:
@@ -29,3 +31,10 @@ class NodeMove:
     ) -> pb.ResumeSelfResponse:
         await self._client.write(caller, lambda tx: resume(tx, caller.node_id))
         return pb.ResumeSelfResponse()
+
+    async def RewindKeys(
+        self, request: pb.RewindKeysRequest, caller: Caller
+    ) -> pb.RewindKeysResponse:
+        keys = [codec.decode(EncryptionKey, key) for key in request.keys]
+        changed = await self._client.transact(caller, lambda tx: rewind_keys(tx, keys))
+        return pb.RewindKeysResponse(changed=changed)

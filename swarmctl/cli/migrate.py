@@ -9,14 +9,15 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import Any, BinaryIO, Final
 
 import click
 
 from swarm.client import connect
-from swarm.daemon_socket import DaemonUnreachableError
+from swarm.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.log import configure
+from swarm.text import first_line
 from swarmctl.cli.groups import Group
 from swarmctl.cli.options import add_options, flag, option
 from swarmctl.cli.output import printable
@@ -41,7 +42,7 @@ _COMMON: Final = (
     option(
         "--unlock-key-file, key_file",
         "File with the unlock key of a swarm with autolock, or '-' (default: ask for it)",
-        type=click.File(errors="replace"),
+        type=click.File("rb"),
         default=None,
         show_default=False,
     ),
@@ -106,7 +107,7 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, **flags: Any) -> in
 def check(
     daemon: str | None,
     engine: str,
-    key_file: TextIO | None,
+    key_file: BinaryIO | None,
     drain: bool,
     docker_dir: Path | None,
     form: str,
@@ -179,7 +180,9 @@ class _Progress:
 
 
 @contextmanager
-def _host(daemon: str | None, engine: str, key_file: TextIO | None, timeout: int) -> Iterator[Host]:
+def _host(
+    daemon: str | None, engine: str, key_file: BinaryIO | None, timeout: int
+) -> Iterator[Host]:
     _require_root()
     configure(level="error")
     with connect(daemon) as client:
@@ -192,6 +195,7 @@ def _host(daemon: str | None, engine: str, key_file: TextIO | None, timeout: int
             yield Host(
                 docker=docker,
                 daemon=client,
+                run_dir=Path(socket_path(daemon)).parent,
                 journal=journal,
                 progress=_Progress(),
                 unlock_key=_key_source(key_file),
@@ -212,7 +216,7 @@ def _engine_of(daemon: str | None) -> str:
         return ""
 
 
-def _key_source(file: TextIO | None) -> Callable[[], str]:
+def _key_source(file: BinaryIO | None) -> Callable[[], str]:
     """Return a function that gets the unlock key from the user.
 
     A migration does not fetch it from Docker: whoever does not have it could not continue after an interruption.
@@ -221,7 +225,7 @@ def _key_source(file: TextIO | None) -> Callable[[], str]:
     @functools.cache
     def unlock_key() -> str:
         if file is not None:
-            return file.readline().strip()
+            return first_line(file, "the unlock key file")
         if not sys.stdin.isatty():
             raise InvalidArgumentError(
                 "this swarm uses autolock: give its key with --unlock-key-file"

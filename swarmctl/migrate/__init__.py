@@ -7,5 +7,6 @@ own directory. ``docs/docker-swarm.md`` describes the procedure.
 - ``forward``: the steps, which are in ``takeover`` for a Docker manager and in ``worker`` for any other node;
 - ``undo``: the way back for both;
 - ``host``: what these share, mainly the step that takes Docker out of swarm mode;
-- ``docker``, ``drain``, ``attached``, ``changes``: the engine, the managers, standalone containers, what an undo loses.
+- ``docker``, ``drain``, ``attached``: calls to the engine and to the managers, and standalone containers;
+- ``changes``, ``network_keys``: what an undo loses, and how it keeps the nodes connected.
 """

@@ -7,7 +7,6 @@ from collections import defaultdict
 from typing import Any, Final, TypeAlias
 
 from swarm.api.docker.swarmkit import ca_pb2, control_pb2
-from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import PREDEFINED_LABEL
 from swarm.model import TaskState
@@ -64,9 +63,6 @@ def inventory(daemon: Client) -> Inventory:
         "tokens": _digest(cluster.root_ca.join_tokens),
         "unlock key": _digest(daemon.ca.GetUnlockKey(ca_pb2.GetUnlockKeyRequest()).unlock_key),
         "root": _digest(cluster.root_ca.ca_cert),
-        "gossip keys": list(
-            daemon.local.GossipStatus(local_pb2.GossipStatusRequest()).key_fingerprints
-        ),
     }
 
 
@@ -90,12 +86,6 @@ def lost_changes(before: Inventory, now: Inventory) -> list[str]:
             name = before["service"][service_id][0]
             lines.append(f"service {name} has new tasks ({count}): they are stopped or replaced")
     lines += [text for key, text in _CLUSTER.items() if before[key] != now[key]]
-    # An engine can follow a change of one key, in either direction.
-    if len(set(before["gossip keys"]) - set(now["gossip keys"])) > 1:
-        lines.append(
-            "the network keys were rotated more than once: restart Docker on every node afterwards,"
-            " one at a time"
-        )
     return lines
 
 

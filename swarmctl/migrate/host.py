@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final, Protocol
 
 from swarm.api.overswarm.v1 import local_pb2
@@ -33,12 +34,14 @@ class Host:
     """This host.
 
     Attributes:
+        run_dir: of our daemon.
         unlock_key: returns the unlock key; called only if it is needed.
         timeout: seconds that each step waits for other nodes.
     """
 
     docker: Docker
     daemon: Client
+    run_dir: Path
     journal: Journal
     progress: Progress
     unlock_key: Callable[[], str]

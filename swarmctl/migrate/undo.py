@@ -20,11 +20,13 @@ from swarm.model import NodeRole
 from swarmctl.migrate import attached
 from swarmctl.migrate.changes import inventory, lost_changes
 from swarmctl.migrate.check import require_active
+from swarmctl.migrate.converter import convert
 from swarmctl.migrate.docker import hostname
 from swarmctl.migrate.drain import drain, resume, worker_credentials
 from swarmctl.migrate.forward import name_of, runs_our_agent
 from swarmctl.migrate.host import ENTER_TIMEOUT, Host
 from swarmctl.migrate.journal import Record
+from swarmctl.migrate.network_keys import rewind_keys
 
 
 def undo(host: Host, confirm: Callable[[list[str]], None], *, force: bool) -> bool:
@@ -46,7 +48,9 @@ def undo(host: Host, confirm: Callable[[list[str]], None], *, force: bool) -> bo
                 if record.manager
                 else _node_losses(host, record)
             )
-            if not record.manager and host.is_member(record):
+            if record.manager:
+                _prepare_swarm(host, record, force=force)
+            elif host.is_member(record):
                 _drain(host, record, force=force)
             record.undoing = True
             host.journal.save(record)
@@ -111,6 +115,23 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
         for node in others
         if runs_our_agent(node) and node.id in record.inventory["node"]
     ]
+
+
+def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:
+    """Make sure that Docker can open its files, and give the nodes the network keys that are in them."""
+    if not host.is_member(record):
+        return
+    host.progress.step("Reading Docker's files")
+    _, state = convert(host.journal.aside, host.unlock_key() if record.autolock else "", state=True)
+    try:
+        rewind_keys(host, state)
+    except SwarmError as error:
+        if not force:
+            raise
+        host.progress.warn(
+            f"the network keys were not changed back ({error}): if the takeover was more than a day"
+            " ago, restart Docker on every node afterwards, one at a time"
+        )
 
 
 def _node_losses(host: Host, record: Record) -> list[str]:

@@ -1,14 +1,19 @@
-"""A node that drains itself for ``swarm migrate``."""
+"""What the managers do for ``swarm migrate``."""
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 
 import pytest
 
-from manager.cluster.node_move import AVAILABILITY_LABEL, drain_step, resume
+from manager.cluster.network_keys import with_first_keys, with_rotated_keys
+from manager.cluster.node_move import AVAILABILITY_LABEL, drain_step, resume, rewind_keys
+from swarm.contract import GOSSIP_KEYS
+from swarm.errors import InvalidArgumentError
 from swarm.model import (
     Annotations,
+    Cluster,
     Node,
     NodeAvailability,
     NodeSpec,
@@ -77,3 +82,25 @@ def test_a_node_gets_back_exactly_what_it_had(replicas, availability):
     for _ in range(2):
         replicas.transact(lambda tx: resume(tx, "w1"))
         assert replicas.view.nodes.require("w1").spec == before
+
+
+@pytest.mark.parametrize("rotations", [0, 1, 2, 3, 40])
+def test_keys_go_back_in_steps_that_an_engine_can_follow(replicas, rotations):
+    def gossip(keys):
+        return sorted(key.lamport_time for key in keys if key.subsystem == GOSSIP_KEYS)
+
+    cluster = with_first_keys(Cluster(id="c"), os.urandom)
+    dockers = cluster.network_bootstrap_keys
+    for _ in range(rotations):
+        cluster = with_rotated_keys(cluster, os.urandom)
+    replicas.transact(lambda tx: tx.create(cluster))
+    seen = [gossip(cluster.network_bootstrap_keys)]
+    while replicas.transact(lambda tx: rewind_keys(tx, dockers)) and len(seen) < 9:
+        seen.append(gossip(replicas.view.clusters.only().network_bootstrap_keys))
+    assert len(seen) == min(max(rotations, 1), 3)
+    for old, new in zip(seen, [*seen[1:], gossip(dockers)], strict=True):
+        assert len(set(new) - set(old)) <= 1
+        assert new[1] in old  # nodes that are ahead and those that lag understand each other
+        assert old[1] in new
+    with pytest.raises(InvalidArgumentError, match="needs 3 keys"):
+        replicas.transact(lambda tx: rewind_keys(tx, dockers[1:]))

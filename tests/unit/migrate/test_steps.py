@@ -24,7 +24,6 @@ BEFORE = {
     "tokens": "1",
     "unlock key": "1",
     "root": "1",
-    "gossip keys": ["a", "b", "c"],
 }
 
 
@@ -59,11 +58,6 @@ def test_each_lost_change_is_listed():
         "service web has new tasks (1)",
         "the join tokens were replaced",
     ]
-
-
-@pytest.mark.parametrize(("keys", "count"), [("abc", 0), ("bcd", 0), ("cde", 1), ("xyz", 1)])
-def test_engines_can_follow_only_one_rotation_of_the_keys_back(keys, count):
-    assert len(lost_changes(BEFORE, BEFORE | {"gossip keys": list(keys)})) == count
 
 
 def test_moving_the_files_aside_can_be_repeated_and_reversed(tmp_path):
