@@ -44,7 +44,7 @@ class EtcdLog:
         addr: ``host:port`` of this manager.
         machine: applies the entries.
         has_ended: see :class:`manager.etcd.group.Group`.
-        snapshot_entries: applied entries after which a snapshot replaces them.
+        snapshot_entries: applied entries after which a snapshot replaces them; a function if that can change.
         force_new_group: disaster recovery: continue without the other managers.
     """
 
@@ -56,14 +56,16 @@ class EtcdLog:
         addr: str,
         machine: StateMachine,
         has_ended: Callable[[str], Awaitable[bool]],
-        snapshot_entries: int,
+        snapshot_entries: int | Callable[[], int],
         force_new_group: bool = False,
     ) -> None:
         self._state = state
         self._directory = directory
         identity = state.identity
         self._member = LogMember(raft_id=identity.raft_id, node_id=identity.node_id, addr=addr)
-        self._snapshot_entries = snapshot_entries
+        self._snapshot_entries = (
+            snapshot_entries if callable(snapshot_entries) else lambda: snapshot_entries
+        )
         self._force_new_group = force_new_group
         self._client = EtcdClient(state.access)
         self._layout = layout_of(state.access, identity)
@@ -151,7 +153,7 @@ class EtcdLog:
 
     def _check_snapshot(self) -> None:
         replica = self._replica
-        if replica.entries >= self._snapshot_entries or replica.bytes >= MAX_SNAPSHOT_BYTES:
+        if replica.entries >= self._snapshot_entries() or replica.bytes >= MAX_SNAPSHOT_BYTES:
             self._snapshot_due.set()
 
     async def _take_snapshots(self) -> None:
