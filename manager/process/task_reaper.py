@@ -49,7 +49,7 @@ class TaskReaper:
         self._store = store
         self._now = clock.wall
         self._remove: dict[str, None] = {}
-        self._slots: set[Slot] = set()  # slots in which a task has ended or was created
+        self._slots: set[Slot] = set()  # slots in which a task has ended
         self._attachments: dict[str, int] = {}  # ended attachment -> when to delete it
         self._networks: set[str] = set()  # removed, but not deleted yet
 
@@ -98,7 +98,7 @@ class TaskReaper:
                 task.service_id and task.service_id not in self._store.view.services
             ):
                 self._remove[task.id] = None
-            elif task.service_id and (ended or task.meta.created_at == task.meta.updated_at):
+            elif ended and task.service_id:
                 self._slots.add(slot_of(task))
 
     async def _reap(self) -> None:

@@ -51,9 +51,10 @@ def write_slots(
     outcome, placer = Outcome(), Placer(tx)
     stored: dict[SlotKey, list[Task]] = {}
     for number in {slot.key[0] for slot in slots}:
-        stored |= group_by_slot(service, tx.tasks.by_slot(service.id, number))
+        if tasks := tx.tasks.by_slot(service.id, number):
+            stored |= group_by_slot(service, tasks)
     for slot in slots:
-        if _active(stored.get(slot.key, ())) - _active(slot.tasks):
+        if slot.key in stored and _active(stored[slot.key]) - _active(slot.tasks):
             outcome.is_complete = False  # an earlier write was committed after all
             continue
         for task in slot.tasks:

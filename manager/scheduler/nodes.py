@@ -94,6 +94,8 @@ class NodeChooser:
         self._by_group: Counter[tuple[str, ...]] = Counter()
         self._best: list[_Rank] | None = None
         """A heap of the nodes that may have room."""
+        self._stale: set[str] = set()
+        """Nodes that got a task after they were ranked."""
         self._explanation = ""
 
     def has_untried_node(self) -> bool:
@@ -120,8 +122,11 @@ class NodeChooser:
             node = self._view.nodes.require(self._best[0][-1])
             if self._is_full(node):
                 heapq.heappop(self._best)
-            elif (rank := self._rank(node)) != self._best[0]:  # it or its group got a task
-                heapq.heapreplace(self._best, rank)
+            elif node.id in self._stale or (
+                self._spread_keys and self._rank(node) != self._best[0]
+            ):
+                self._stale.discard(node.id)
+                heapq.heapreplace(self._best, self._rank(node))
             else:
                 return self._take(node, self._capacity(node))
         return None
@@ -160,7 +165,9 @@ class NodeChooser:
 
     def _take(self, node: Node, capacity: Capacity | None) -> Choice:
         self._added[node.id] += 1
-        self._by_group.update(self._groups(node))
+        self._stale.add(node.id)
+        if self._spread_keys:
+            self._by_group.update(self._groups(node))
         generic = (capacity.select(self._wanted) if capacity else None) or ()
         self._given.setdefault(node.id, []).append(generic)
         if (left := self._capacity(node)) is not None:
@@ -174,9 +181,11 @@ class NodeChooser:
         return self._count(node_id) - self._replaced[node_id]
 
     def _rank(self, node: Node) -> _Rank:
-        groups = tuple(self._by_group[group] for group in self._groups(node))
+        groups = (
+            tuple(map(self._by_group.__getitem__, self._groups(node))) if self._spread_keys else ()
+        )
         total = self._view.tasks.count_active(node.id) + self._added[node.id]
-        return self._failures[node.id], groups, self._share(node.id), total, node.id
+        return self._failures.get(node.id, 0), groups, self._share(node.id), total, node.id
 
     def _groups(self, node: Node) -> list[tuple[str, ...]]:
         """Return the groups of a node, from the largest to the smallest."""

@@ -83,6 +83,10 @@ class _Planner:
         """Whether a 0.1.0 manager could take over. It would never start a task that waits on its node."""
         return any(map(runs_first_release, self._view.nodes.managers()))
 
+    @cached_property
+    def _first_state(self) -> SlotState:
+        return self._update.first_state(paced=False)
+
     def plan_slots(self, numbers: Collection[int]) -> ServicePlan | None:
         """Plan some slots of a steady service; None if their changes concern the others too."""
         by_slot = self._view.tasks.by_slot
@@ -202,6 +206,8 @@ class _Planner:
                 slots[key] = self._slot(key, [])
             self._fill(slots[key])
             added.append(slots[key])
+        if 0 < len(added) < missing:
+            self._plan.wake(self._now)
         return added
 
     def _global_slots(self, slots: dict[SlotKey, Slot]) -> tuple[list[Slot], list[Slot]]:
@@ -254,7 +260,7 @@ class _Planner:
     # One slot
 
     def _fill(self, slot: Slot) -> None:
-        slot.add_task(self._update.first_state(paced=False))
+        slot.add_task(self._first_state)
 
     def _maintain(self, slot: Slot, *, replaces: bool = True) -> None:
         """Replace the head of a slot if it has ended or must move, and stop the tasks that it has replaced."""

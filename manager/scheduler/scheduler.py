@@ -21,7 +21,7 @@ from manager.scheduler.restarts import SECOND
 from manager.store import Change, Store, StoreObject
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.ids import new_id
-from swarm.model import Cluster, Node, Service, Task, TaskState
+from swarm.model import Cluster, Node, Service, SlotState, Task, TaskState
 
 REFUSAL_PAUSE: Final = 5 * SECOND
 """How long a node that could not get a service's task is not asked again."""
@@ -112,6 +112,8 @@ class Scheduler:
             if _essence(change.old) == _essence(change.new):
                 continue
             match change.item:
+                case Task(slot_state=SlotState()) if change.old is None:
+                    pass  # the plan that created it has taken it into account
                 case Task(service_id=service_id, slot=slot):
                     if service_id:
                         self._plan_at(service_id, slot=slot)

@@ -78,7 +78,7 @@ class Starter:
             choice = self._choose(slot)
             if choice is not None:
                 new.node_id, new.resources = choice
-                if may_start:
+                if may_start and (pending or slot.state.start_at is not None):
                     slot.state = replace(slot.state, start_at=self.now)
                 return
             new.error = self.chooser().explain(self.view.nodes.get(slot.key[1]))

@@ -4,9 +4,7 @@ The dataclasses correspond to the messages in ``store.proto``, and ``swarm.api.c
 
 The tasks of a service have the same spec, endpoint and so on, and each task contains complete copies,
 because the agents need them. Here such parts are written once per transaction, read once, and shared in
-memory; the networks of tasks and nodes are written as ids. For 1000 tasks on a network this takes
-150 kB instead of 480 kB, and 25 ms instead of 100 ms to write and read. ``CreateTasks`` then needs
-160 ms for them.
+memory; the networks of tasks and nodes are written as ids.
 
 A change of a node contains only the changed fields. The others are 2 kB, mainly its certificate, and one
 request may give an address to every node.
@@ -40,6 +38,7 @@ from swarm.model import (
     Node,
     Secret,
     Service,
+    SlotState,
     Task,
     TaskSpec,
     TaskStatus,
@@ -257,8 +256,10 @@ _SHARED: Final[dict[str, type[Any]]] = {
     "status": TaskStatus,
     "endpoint": Endpoint,
     "log_driver": Driver,
+    "slot_state": SlotState,
 }
 """Fields that many tasks have in common."""
+_NOT_IN_TASK: Final = frozenset({*_SHARED, "meta", "networks"})
 
 _NODE_FIELDS: Final = {
     name: field.number
@@ -329,8 +330,9 @@ class TransactionWriter:
         parts: tuple[int, ...] = ()
         message: Any
         if isinstance(item, Task):
-            message = codec.encode(item, skip=(*_SHARED, "meta", "networks"))
-            self._encode_attachments(item.networks, message.networks)
+            message = codec.encode(item, skip=_NOT_IN_TASK)
+            if item.networks:
+                self._encode_attachments(item.networks, message.networks)
             shared = [(name, getattr(item, name)) for name in _SHARED]
             parts = tuple([self._part(name, value) for name, value in shared if value is not None])
         elif isinstance(item, Node):

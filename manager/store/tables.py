@@ -27,6 +27,9 @@ T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)
 IndexKey: TypeAlias = tuple[Hashable, ...]
 """What to find objects by: ("node", node id), ("name", name) and so on."""
 
+_ASSIGNED, _RUNNING = TaskState.ASSIGNED, TaskState.RUNNING
+_FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
+
 
 class TableId(IntEnum):
     """The numbers are used in the log."""
@@ -117,14 +120,19 @@ class Table(Generic[T]):
         else:
             self._sorted = self._sorted and old is not None
             self._objects[item.id] = new
+        index, item_id = self._index, item.id
         before = set(self._keys(old)) if old is not None else set()
-        after = set(self._keys(new)) if new is not None else set()
-        for key in before - after:
-            self._index[key].remove(item.id)
-            if not self._index[key]:
-                del self._index[key]
-        for key in after - before:
-            self._index.setdefault(key, set()).add(item.id)
+        for key in self._keys(new) if new is not None else ():
+            if (ids := index.get(key)) is None:
+                index[key] = {item_id}
+            else:
+                ids.add(item_id)
+            before.discard(key)
+        for key in before:
+            ids = index[key]
+            ids.remove(item_id)
+            if not ids:
+                del index[key]
 
     def put_same_keys(self, item: T) -> None:
         """Replace an object by one that is found by the same keys. Only the store calls this."""
@@ -137,7 +145,7 @@ class Table(Generic[T]):
 
     def _select(self, *keys: IndexKey) -> tuple[T, ...]:
         """Return the objects that can be found by any of the keys."""
-        ids = set[str]().union(*[self._index.get(key, ()) for key in keys])
+        ids = {object_id for key in keys for object_id in self._index.get(key, ())}
         return tuple([self._objects[each] for each in sorted(ids)])
 
 
@@ -289,10 +297,10 @@ class TaskTable(Table[Task]):
         yield "service", item.service_id
         yield "slot", item.service_id, item.slot
         state = item.status.state
-        if state is TaskState.FAILED or state is TaskState.REJECTED:
+        if state in _FAILURES:
             yield "failed", item.service_id
-        elif TaskState.ASSIGNED <= state <= TaskState.RUNNING:
-            if item.desired_state <= TaskState.RUNNING:
+        elif _ASSIGNED <= state <= _RUNNING:
+            if item.desired_state <= _RUNNING:
                 yield "active", item.node_id, None
                 yield "active", item.node_id, item.service_id
             if item.spec.resources or (item.endpoint is not None and item.endpoint.ports):

@@ -53,7 +53,7 @@ def fill(message: Message, value: object, skip: Collection[str] = ()) -> None:
     for attribute, absent, write in _table(type(value)).writers:
         if attribute not in skip:
             content = getattr(value, attribute)
-            if content is not None and content != absent:
+            if content is not None and (absent is None or content != absent):
                 write(message, content)
 
 
