@@ -73,8 +73,12 @@ def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
         if key not in before:
             yield problem["severity"], problem["title"]
     for key, problem in before.items():
-        if key not in after:
-            yield _GOOD, f"No longer: {problem['title']}"
+        # What has been removed has not recovered.
+        subjects = [*problem.get("hosts", ()), *filter(None, [problem.get("service")])]
+        if key not in after and all(
+            each in new["hosts"] or each in new["services"] for each in subjects
+        ):
+            yield _GOOD, problem["recovered"]
 
 
 def _host_changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -29,25 +30,31 @@ def _lost_hosts(state: Json) -> Iterator[Json]:
     for host_id, host in state["hosts"].items():
         if host["state"] == "ready":
             continue
-        name, count = host["name"], _count(state, host_id)
-        effect = (
-            f"Its {count} containers are started again on other hosts if they belong to services. "
-        )
+        name, count = host["name"], _containers(state, host_id)
+        effect = f"It had {count}. Those that belong to services are restarted on other hosts."
         if host["role"] != "worker":
-            spare = (len(managers) - 1) // 2 - lost
-            effect += f"{lost} of {len(managers)} managers do not answer. " + (
-                "Without one more, nothing can be changed." if spare <= 0 else ""
-            )
-        yield {
+            effect += f" Managers that are not responding: {lost} of {len(managers)}."
+            if (len(managers) - 1) // 2 <= lost:
+                effect += " If one more fails, the swarm can no longer be changed."
+        problem = {
             "id": f"host {host_id}",
             "severity": "bad",
             "title": f"{name} is {host['state']}",
-            "effect": effect.strip(),
-            "cause": "The managers get no heartbeats from its agent.",
-            "fix": f"Check that {name} runs and that 'swarm daemon' runs on it. To give it up:",
-            "command": f"swarm node rm --force {name}",
+            "recovered": f"{name} is ready again",
+            "effect": effect,
+            "cause": "The managers receive no heartbeats from its agent.",
+            "fix": f"Check that {name} is up and that 'swarm daemon' is running on it. To remove it for good:",
+            "command": f"swarm node rm --force {shlex.quote(name)}",
             "hosts": [host_id],
         }
+        if "message" in host:  # the node is alive, and has reported why it cannot work
+            problem |= {
+                "effect": "It gets no new tasks.",
+                "cause": host["message"],
+                "fix": f"For details, run this on {name}:",
+                "command": "swarm doctor",
+            }
+        yield problem
 
 
 def _cut_paths(state: Json) -> Iterator[Json]:
@@ -67,11 +74,11 @@ def _cut_paths(state: Json) -> Iterator[Json]:
         problem = {
             "id": f"alone {host}",
             "severity": "bad",
-            "title": f"{name} reaches no other host",
-            "effect": f"The {_count(state, host)} containers on {name} exchange no data with those on {total[host]} other "
-            "hosts.",
-            "cause": f"The probe packets between {name} and all others are lost. A firewall of {name} that blocks the "
-            "VXLAN port (UDP 4789) is the likely cause.",
+            "title": f"{name} cannot reach any other host",
+            "recovered": f"{name} can reach other hosts again",
+            "effect": f"{name}, with {_containers(state, host)}, is cut off from {total[host]} other hosts.",
+            "cause": f"Probe packets between {name} and all other hosts are lost. A firewall on {name} is probably blocking "
+            "the VXLAN port (UDP 4789).",
             "fix": "Trace the path between two containers to see where packets are lost.",
             "hosts": [host],
         }
@@ -85,10 +92,9 @@ def _cut_paths(state: Json) -> Iterator[Json]:
             "id": f"path {key}",
             "severity": "bad",
             "title": f"{names[0]} and {names[1]} cannot reach each other",
-            "effect": f"The {_count(state, one)} containers on {names[0]} and the {_count(state, other)} on {names[1]} "
-            "exchange no data.",
-            "cause": "The probe packets of their agents are lost. A firewall that blocks the VXLAN port (UDP 4789) is "
-            "the likely cause.",
+            "recovered": f"{names[0]} and {names[1]} can reach each other again",
+            "effect": f"{_containers(state, one)} on {names[0]} cannot communicate with {_containers(state, other)} on {names[1]}.",
+            "cause": "Probe packets between their agents are lost. A firewall is probably blocking the VXLAN port (UDP 4789).",
             "fix": "Trace the path between two containers to see where packets are lost.",
             "hosts": [one, other],
         }
@@ -99,7 +105,7 @@ def _way_to_trace(state: Json, host: str, others: Iterable[str]) -> Json:
     """Return two containers to trace the path between, and the command that does it; nothing if there are none."""
     for other in others:
         if pair := _connected(state, host, other):
-            names = " ".join(_full_name(state, each) for each in pair)
+            names = shlex.join(_full_name(state, each) for each in pair)
             return {"trace": pair, "command": f"swarm trace {names}"}
     return {}
 
@@ -112,24 +118,30 @@ def _incomplete_services(state: Json) -> Iterator[Json]:
         yield {
             "id": f"service {service_id}",
             "severity": "warn",
-            "title": f"{name} runs {service['running']} of {service['wanted']} containers",
-            "effect": f"The last error: {service['error']}"
+            "title": f"{name} has {service['running']} of {service['wanted']} tasks running",
+            "recovered": f"{name} has recovered",
+            "service": service_id,
+            "effect": f"Last error: {service['error']}"
             if "error" in service
-            else "The others are starting.",
-            "fix": "See what its tasks report:",
+            else "The remaining tasks are starting.",
+            "fix": "Check the status of its tasks:",
             "command": f"swarm service ps --no-trunc {name}",
         }
 
 
-def _count(state: Json, host_id: str) -> int:
-    return sum(each["host"] == host_id for each in state["containers"].values())
+def _containers(state: Json, host_id: str) -> str:
+    count = sum(container["host"] == host_id for container in state["containers"].values())
+    return f"{count} container{'' if count == 1 else 's'}"
 
 
 def _full_name(state: Json, container_id: str) -> str:
     """Return the name by which nodes know a container; those of services include the task's id."""
     container = state["containers"][container_id]
     name = str(container["name"])
-    return f"{name}.{container_id}" if "service" in container else name
+    if "service" not in container:
+        return name
+    is_global = name == state["services"].get(container["service"], {}).get("name")
+    return f"{name}.{container['host']}.{container_id}" if is_global else f"{name}.{container_id}"
 
 
 def _connected(state: Json, one: str, other: str) -> list[str]:

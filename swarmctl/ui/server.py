@@ -94,7 +94,9 @@ class UiServer:
         if not secrets.compare_digest(
             request.cookies.get(COOKIE, "").encode(), self.secret.encode()
         ):
-            text = "Open the address that 'swarm ui' has printed: it contains the secret for this page.\n"
+            text = (
+                "Open the address that 'swarm ui' printed: it contains the secret for this page.\n"
+            )
             return web.Response(status=403, text=text, headers=HEADERS)
         return await handler(request)
 

@@ -17,6 +17,7 @@ from swarm.scheduler import ClusterState, connect_local
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.output import as_json
 from swarmctl.diagnose.trace import trace
+from swarmctl.ui import logs
 from swarmctl.ui.history import History
 from swarmctl.ui.problems import find_problems, with_cause
 from swarmctl.ui.state import Json, NodeReport, PeerReport, describe
@@ -49,6 +50,8 @@ class Source:
         self._state: Json = {"version": 0}
         self._causes: dict[str, Json] = {}
         """The hop that has failed, by the id of the problem; empty if the trace has found none."""
+        self._logs: dict[str, Json] = {}
+        """The log of the task that failed last, by service ID."""
         self._changed = asyncio.Event()  # something was collected
         self._described = asyncio.Condition()  # the state is new
 
@@ -58,6 +61,7 @@ class Source:
             group.create_task(self._watch())
             group.create_task(self._ask_periodically())
             group.create_task(self._find_causes())
+            group.create_task(self._read_logs())
             while True:
                 await self._changed.wait()
                 self._changed.clear()
@@ -96,9 +100,9 @@ class Source:
         containers = self._state.get("containers", {})
         container = containers.get(object_id)
         if container is None:
-            raise NotFoundError("It is gone.")
+            raise NotFoundError("It no longer exists.")
         if not container["addresses"]:
-            raise NotFoundError(f"{container['name']} is on no network.")
+            raise NotFoundError(f"{container['name']} is not connected to a network.")
         shared = container["addresses"].keys() & containers.get(other_id, container)["addresses"]
         return str(container["addresses"][min(shared or container["addresses"])])
 
@@ -125,6 +129,32 @@ class Source:
             failed = (each for each in hops if each["status"] == "failed")
             self._causes[problem["id"]] = next(failed, {})
             self._changed.set()
+
+    async def _read_logs(self) -> None:
+        """Read the log of each service's last failed task, one at a time."""
+
+        def unread() -> list[tuple[str, str]]:
+            return [
+                (key, service["failed"]["task"])
+                for key, service in self._state.get("services", {}).items()
+                if "failed" in service
+                and service["failed"]["task"] != self._logs.get(key, {}).get("task")
+            ]
+
+        def read(task_id: str) -> Json:
+            try:
+                with connect(f"unix://{self._path}") as client:
+                    return {"lines": logs.fetch(client, task_id)}
+            except SwarmError as error:
+                return {"error": str(error)}
+
+        while True:
+            async with self._described:
+                wanted = await self._described.wait_for(unread)
+            for service_id, task_id in wanted:
+                found = await asyncio.to_thread(read, task_id)
+                self._logs[service_id] = {"task": task_id, **found}
+                self._changed.set()
 
     async def _watch(self) -> None:
         async with connect_local(self._path) as client:
@@ -170,6 +200,10 @@ class Source:
             return
         state = describe(self._cluster, self._nodes, self._reports)
         state["server"], state["version"] = self._server, self._state["version"] + 1
+        failing = {key for key, service in state["services"].items() if "failed" in service}
+        self._logs = {key: found for key, found in self._logs.items() if key in failing}
+        for key, found in self._logs.items():
+            state["services"][key]["log"] = found
         state["problems"] = [
             with_cause(each, self._causes.get(each["id"], {})) for each in find_problems(state)
         ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any, Final, TypeAlias
@@ -25,6 +25,7 @@ from swarm.scheduler import ClusterState
 Json: TypeAlias = dict[str, Any]
 
 SHORT_ID: Final = 12
+STACK_LABEL: Final = "com.docker.stack.namespace"
 
 _NODE_STATES: Final = {
     NodeState.READY: "ready",
@@ -97,6 +98,8 @@ def _host(node: Node, report: NodeReport | None) -> Json:
     }
     if status is not None and status.reachability is Reachability.UNREACHABLE:
         host["state"] = "unreachable"
+    if node.status.state is NodeState.DISCONNECTED and node.status.message:
+        host["message"] = node.status.message
     if zone := node.spec.annotations.labels.get("zone"):
         host["zone"] = zone
     if report is not None and report.error:
@@ -112,12 +115,15 @@ def _network(network: Network) -> Json:
         "name": network.spec.annotations.name,
         "subnets": [each.subnet for each in configs],
         "encrypted": ENCRYPTED_OPTION in options,
+        "created": (network.meta.created_at or 0) / 1e9,
     }
 
 
-def _service(service: Service, tasks: Iterable[Task], ingress: Container[str]) -> Json:
+def _service(service: Service, tasks: Sequence[Task], ingress: Container[str]) -> Json:
     current = [each for each in tasks if each.desired_state <= TaskState.RUNNING]
     spec, endpoint = service.spec, service.endpoint
+    if spec.replicated_job is not None or spec.global_job is not None:
+        current = [task for task in current if task.status.state is not TaskState.COMPLETE]
     wanted = len(current) if spec.replicated is None else spec.replicated.replicas
     found: Json = {
         "name": spec.annotations.name,
@@ -134,10 +140,23 @@ def _service(service: Service, tasks: Iterable[Task], ingress: Container[str]) -
             if each.addr and each.network_id not in ingress
         },
     }
-    errors = [each for each in tasks if each.status.err and each.status.timestamp]
-    if found["running"] < wanted and errors:
-        last = max(errors, key=lambda each: each.status.timestamp or 0)
+    if stack := spec.annotations.labels.get(STACK_LABEL):
+        found["stack"] = stack
+    # A service that crashes repeatedly is complete for a moment each time, so its error stays until its spec changes.
+    is_complete = found["running"] >= wanted
+    errors = [
+        task
+        for task in tasks
+        if task.status.err and task.status.timestamp and (not is_complete or task.spec == spec.task)
+    ]
+    if errors:
+        last = max(errors, key=lambda task: task.status.timestamp or 0)
         found["error"] = last.status.err
+        found["failed"] = {
+            "task": last.id,
+            "host": last.node_id,
+            "time": (last.status.timestamp or 0) // 10**9,
+        }
     return found
 
 
@@ -146,10 +165,10 @@ def _containers(tasks: Iterable[Task], reports: Iterable[NodeReport]) -> Json:
     names = {key: name for each in reports for key, name in each.containers.items()}
     found: Json = {}
     for task in tasks:
-        if not task.node_id or task.desired_state > TaskState.RUNNING:
+        is_over = task.desired_state > TaskState.RUNNING or task.status.state is TaskState.COMPLETE
+        if is_over or not task.node_id:
             continue
-        container, attachment = _container(task, names), task.spec.attachment
-        key = task.id if attachment is None else attachment.container_id or task.id
+        container, key = _container(task, names), _attached_container(task) or task.id
         if key in found:
             found[key]["addresses"] |= container["addresses"]
         else:
@@ -157,12 +176,23 @@ def _containers(tasks: Iterable[Task], reports: Iterable[NodeReport]) -> Json:
     return found
 
 
+def _attached_container(task: Task) -> str:
+    """Return the ID of the container that an attachment connects; empty for other tasks.
+
+    Docker asks for addresses before it names the container, so the spec may hold a placeholder.
+    """
+    if task.spec.attachment is None:
+        return ""
+    reported = task.status.container
+    return (reported and reported.container_id) or task.spec.attachment.container_id
+
+
 def _container(task: Task, names: Mapping[str, str]) -> Json:
-    attachment = task.spec.attachment
-    if attachment is not None:
-        name = names.get(attachment.container_id, attachment.container_id[:SHORT_ID])
+    if task.spec.attachment is not None:
+        container_id = _attached_container(task)
+        name = names.get(container_id, container_id[:SHORT_ID])
     else:
-        name = f"{task.service_annotations.name}.{task.slot or task.node_id[:SHORT_ID]}"
+        name = task.service_annotations.name + (f".{task.slot}" if task.slot else "")
     found = {
         "name": name or task.id[:SHORT_ID],
         "host": task.node_id,

@@ -187,3 +187,81 @@ async def test_strangers_get_nothing(browser: Browser) -> None:
     for path in ("", "state", "trace?from=a&to=b", "page.js", "?secret=wrong"):
         response = await other.request.get(browser.address + path)
         assert response.status == 403, path
+
+
+async def test_services_are_grouped_by_stack(browser: Browser) -> None:
+    state = sample_state(3, 21)
+    for name, stack in (("api", "blog"), ("cart", "shop"), ("web", "shop")):  # web is failing
+        state["services"][name] |= {"stack": stack, "name": f"{stack}_{name}"}
+    page = await browser.open(Given(state))
+    await expect(page.locator(".stack th:first-child")).to_have_text(
+        ["shop", "blog", "Other services"]
+    )
+    await expect(page.locator(".services tbody").first.locator("button")).to_have_text(
+        ["web", "cart"]
+    )
+
+
+async def test_a_failing_service_shows_its_error_and_log_as_text(browser: Browser) -> None:
+    state = sample_state(3, 21)
+    lines = ["starting", "<img src=x> " + "long" * 90]
+    failed = {"task": "t", "host": "h2", "time": state["time"] - 120}
+    state["services"]["web"] |= {
+        "error": "task: non-zero exit (1)",
+        "failed": failed,
+        "log": {"lines": lines},
+    }
+    state["problems"] = [
+        {"id": "s", "severity": "warn", "title": "web is failing", "service": "web"}
+    ]
+    page = await browser.open(Given(state))
+    await page.get_by_role("button", name="Show details").click()
+    await expect(page.locator(".failure h3")).to_have_text("Last error 2 minutes ago on h2")
+    await expect(page.locator(".failure .error")).to_have_text("task: non-zero exit (1)")
+    assert await page.locator(".log").text_content() == "\n".join(lines)
+    assert await page.evaluate(
+        "(side => side.scrollWidth <= side.clientWidth)(document.getElementById('side'))"
+    )
+
+
+async def test_lines_cross_no_host_or_zone(browser: Browser) -> None:
+    state = sample_state(4, 21)
+    for host, zone in zip(state["hosts"].values(), ("east", "west", "east", "north"), strict=True):
+        host["zone"] = zone
+    page = await browser.open(Given(state), viewport={"width": 1440, "height": 900})
+    await expect(page.locator(".zone")).to_have_text(["east", "east", "north", "west"])
+    await expect(page.locator("#lines .link, #lines .cut")).to_have_count(6)
+    crossed = await page.evaluate(
+        """() => {
+        const origin = document.getElementById('lines').getBoundingClientRect()
+        const points = [...document.querySelectorAll('#lines .link, #lines .cut')].flatMap(line =>
+          Array.from({ length: line.getTotalLength() }, (_, i) => line.getPointAtLength(i)))
+        return [...document.querySelectorAll('.host, .zone')].filter(element => {
+          const box = element.getBoundingClientRect()
+          return points.some(({ x, y }) => x + origin.left > box.left + 1 && x + origin.left < box.right - 1
+            && y + origin.top > box.top + 1 && y + origin.top < box.bottom - 1)
+        }).map(element => element.textContent) }"""
+    )
+    assert crossed == []
+    clipped = "names => names.filter(name => name.scrollWidth > name.clientWidth).map(name => name.textContent)"
+    assert await page.locator(".head b, .container:not(.broken) .name").evaluate_all(clipped) == []
+
+
+async def test_networks_keep_their_colours(browser: Browser) -> None:
+    async def colours(state: dict[str, Any]) -> dict[str, str]:
+        page = await browser.open(Given(state))
+        dots = "dots => dots.map(dot => [dot.parentElement.dataset.network, dot.className])"
+        return dict(await page.locator("#networks .dot").evaluate_all(dots))
+
+    state = sample_state(3, 21)
+    before = await colours(state)
+    assert len(set(before.values())) == 3
+    state["networks"] = {
+        "new": {"name": "aaa", "created": 1},
+        **dict(reversed(state["networks"].items())),
+    }
+    for container in state["containers"].values():
+        container["addresses"] = {"new": "10.9.0.1", "data": "10.3.0.1"}
+    after = await colours(state)
+    assert after.pop("new") not in before.values()
+    assert after == before

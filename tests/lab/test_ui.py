@@ -66,6 +66,16 @@ async def test_the_page_follows_a_real_cluster() -> None:
             _cut(lab, "w2", "", on=False)
             state = await _until(source, lambda state: not state["problems"])
             assert [each["kind"] for each in state["events"][:2]] == ["good", "bad"]
+
+            stack = ("--label", "com.docker.stack.namespace=shop")
+            command = ("sh", "-c", "seq 30; echo no database >&2; exit 3")
+            cluster.swarm("m1", "service", "create", "--name", "shop_api", *stack, "--", *command)
+            state = await _until(
+                source, lambda state: any("log" in each for each in state["services"].values())
+            )
+            (service,) = state["services"].values()
+            assert (service["stack"], "3" in service["error"]) == ("shop", True)
+            assert {"30", "no database"} < set(service["log"]["lines"])
         finally:
             collecting.cancel()
             await asyncio.gather(collecting, return_exceptions=True)

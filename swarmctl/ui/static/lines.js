@@ -28,8 +28,8 @@ export function drawLines(model, view) {
   svg.innerHTML = drawn.markup.join('')
   $('legend').textContent = {
     rooms: '',
-    shelves: 'Figure: traffic with other hosts. Point at a host to see with which.',
-    tiles: 'Square: a container. Bar: traffic with other hosts. Point at a host to see with which.',
+    shelves: 'Numbers show traffic with other hosts. Hover over a host to see its peers.',
+    tiles: 'Each square is a container, and bars show traffic. Hover over a host to see its peers.',
   }[model.layout]
 }
 
@@ -54,7 +54,7 @@ function cables(model, view, paths, boxes) {
       const r = 10
       y = Math.max(...[...boxes.values()].map(each => each.bottom)) + 32 + 34 * depth
       depth += 1
-      x = (a.x + b.x) / 2
+      x = (a.right + boxes.get(order[i + 1]).left) / 2 // between two hosts, where no other line crosses the label
       line = `M${a.x} ${a.bottom}V${y - r}q0 ${r} ${r} ${r}H${b.x - r}q${r} 0 ${r} ${-r}V${b.bottom}`
     }
     markup.push(html`<path class="${kind}" ${thickness} d="${line}"/>`)

@@ -1,6 +1,6 @@
 // The map: hosts keep their places, whatever fails. The more hosts, the less is shown about each.
 
-import { isBroken } from './model.js'
+import { groupBy, isBroken } from './model.js'
 import { html, icon, plural, put, rate } from './text.js'
 
 const $ = id => document.getElementById(id)
@@ -11,10 +11,12 @@ export function drawMap(model, view) {
   map.className = `map ${layout}${most > 24 ? ' dense' : ''}`
   const matches = view.query && new Set(model.search(view.query).map(each => each.id))
   const context = { model, view, matches, busiest: Math.max(1, ...model.hosts.map(each => each.rate)) }
-  const zones = [...new Set(model.hosts.map(each => each.zone ?? ''))].sort()
+  // Rooms stay in one row whatever their zones, so that the lines between them cross nothing.
+  const zones = [...groupBy(model.hosts, each => layout === 'rooms' ? '' : each.zone ?? '')]
+  map.classList.toggle('zoned', model.hosts.some(each => each.zone))
   // The frame changes only when hosts come or go. Below it, only hosts that changed are written.
-  put($('hosts'), zones.map(zone => html`${zone && html`<h3 class="soft">${zone}</h3>`}<ul class="hosts">${
-    model.hosts.filter(each => (each.zone ?? '') === zone).map(each => html`<li class="host" data-host="${each.id}"></li>`)}</ul>`).join(''))
+  put($('hosts'), zones.map(([zone, hosts]) => html`${zone && html`<h3 class="zone">${zone}</h3>`}<ul class="hosts">${
+    hosts.map(each => html`<li class="host" data-host="${each.id}"></li>`)}</ul>`).join(''))
   for (const element of $('hosts').querySelectorAll('.host')) drawHost(element, model.host.get(element.dataset.host), context)
   drawPaths(model)
   const stops = [...map.querySelectorAll('.go')], current = stops.find(each => each === document.activeElement) ?? stops[0]
@@ -27,14 +29,14 @@ function drawHost(element, host, context) {
   element.classList.toggle('failing', model.failing.has(host.id))
   element.classList.toggle('picked', view.picked.includes(host.id) || holdsPicked)
   const label = `Host ${host.name}, ${plural(host.containers.length, 'container')}${model.failing.has(host.id) ? ', failing' : ''}`
-  const role = { leader: 'leads', manager: 'manager' }[host.role]
+  const role = { leader: 'leader', manager: 'manager' }[host.role]
   const detail = host.state !== 'ready' ? html`<span class="bad">${host.state}</span>`
     : layout !== 'tiles' && html`<span class="soft">${role}</span><span class="soft" data-detail="">${layout === 'rooms' ? host.address : host.rate ? rate(host.rate) : ''}</span>`
   const head = html`<button class="head go" data-id="${host.id}" aria-label="${label}"><b>${host.name}</b>${detail}</button>`
   put(element, layout === 'tiles'
     ? html`${head}<div class="cells">${host.containers.map(each => tile(each, context))}</div>${
       host.rate > 0 && html`<svg class="load" width="${Math.ceil(100 * host.rate / context.busiest)}%" aria-hidden="true"></svg>`}`
-    : html`${head}<ul>${host.containers.map(each => line(each, context))}</ul>`)
+    : html`${layout === 'rooms' && host.zone && html`<span class="zone">${host.zone}</span>`}${head}<ul>${host.containers.map(each => line(each, context))}</ul>`)
 }
 
 function tile(container, context) {

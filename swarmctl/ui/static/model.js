@@ -16,6 +16,25 @@ const natural = new Intl.Collator('en', { numeric: true }).compare
 const byName = (a, b) => natural(a.name, b.name)
 const listed = objects => Object.entries(objects ?? {}).map(([id, object]) => ({ ...object, id }))
 
+// A network's name decides its colour, or the next free one if an older network has it. So neither containers nor new
+// networks change a colour. When all are taken, newer networks are grey.
+function assignColours(networks) {
+  const taken = new Set()
+  return new Map(networks.toSorted((a, b) => (a.created ?? 0) - (b.created ?? 0) || byName(a, b)).map(network => {
+    if (taken.size === COLOURS) return [network.id, 'n0']
+    let colour = [...network.name].reduce((hash, character) => (hash * 31 + character.codePointAt(0)) % 65521, 0) % COLOURS
+    while (taken.has(colour)) colour = (colour + 1) % COLOURS
+    taken.add(colour)
+    return [network.id, `n${colour + 1}`]
+  }))
+}
+
+export function groupBy(objects, key) {
+  const groups = new Map()
+  for (const object of objects) groups.get(key(object))?.push(object) ?? groups.set(key(object), [object])
+  return groups
+}
+
 export const sum = values => values.reduce((total, value) => total + value, 0)
 
 export class Model {
@@ -25,11 +44,11 @@ export class Model {
     this.problems = state.problems ?? []
     this.events = state.events ?? []
     this.traffic = state.traffic ?? []
-    this.hosts = listed(state.hosts).sort(byName)
+    this.hosts = listed(state.hosts).sort((a, b) => natural(a.zone ?? '', b.zone ?? '') || byName(a, b))
     this.services = listed(state.services).sort(byName)
     this.containers = listed(state.containers).sort(byName)
     this.paths = listed(state.paths)
-    this.networks = listed(state.networks)
+    this.networks = listed(state.networks).sort(byName)
     this.host = new Map(this.hosts.map(each => [each.id, Object.assign(each, { containers: [], rate: 0 })]))
     this.service = new Map(this.services.map(each => [each.id, Object.assign(each, { containers: [] })]))
     this.container = new Map(this.containers.map(each => [each.id, each]))
@@ -40,10 +59,8 @@ export class Model {
       this.service.get(container.service)?.containers.push(container)
       for (const id of container.networks) sizes.set(id, sizes.get(id) + 1)
     }
-    // The largest networks get a colour of their own.
-    this.networks.sort((a, b) => sizes.get(b.id) - sizes.get(a.id) || byName(a, b))
-    this.network = new Map(this.networks.map((each, i) =>
-      [each.id, Object.assign(each, { size: sizes.get(each.id), colour: i < COLOURS ? `n${i + 1}` : 'n0' })]))
+    const colours = assignColours(this.networks)
+    this.network = new Map(this.networks.map(each => [each.id, Object.assign(each, { size: sizes.get(each.id), colour: colours.get(each.id) })]))
     for (const path of this.paths) {
       for (const id of path.hosts) if (this.host.has(id)) this.host.get(id).rate += path.rate ?? 0
     }

@@ -65,14 +65,14 @@ function drawVerdict() {
   if (!problem) {
     const silent = model.hosts.filter(each => each.note).length
     put($('verdict'), html`<h1>${icon('good')}All is well</h1>
-      <p class="soft">${silent ? `${plural(silent, 'host')} cannot be asked about paths and containers.` : 'All hosts have answered, and no path or service fails.'}</p>`)
+      <p class="soft">${silent ? `${plural(silent, 'host')} did not report on paths and containers.` : 'All hosts are responding, and no path or service is failing.'}</p>`)
     return
   }
   const others = problems.map((each, i) => each !== problem && html`<button class="link" data-problem="${i}">${each.title}</button> `)
   put($('verdict'), html`<div class="columns">
     <div><h1>${icon(problem.severity)}${problem.title}</h1>
       <p>${problem.since && html`<b>Since ${clock(problem.since, { hour: '2-digit', minute: '2-digit' })}, for ${duration(model.time - problem.since)}.</b> `}${problem.effect}</p>
-      <div class="actions">${problem.trace && html`<button class="button first" data-trace="">Trace it</button>`}${problems.length > 1 && html`<span class="soft">Also:</span> ${others.slice(0, 6)}`}</div></div>
+      <div class="actions">${problem.trace && html`<button class="button first" data-trace="">Trace it</button>`}${problem.service && html`<button class="button first" data-show="${problem.service}">Show details</button>`}${problems.length > 1 && html`<span class="soft">Also:</span> ${others.slice(0, 6)}`}</div></div>
     <div>${problem.fix && html`<p><b>${problem.fix}</b></p>`}${problem.command && command(problem.command)}<p class="soft">${problem.cause}</p></div></div>`)
 }
 
@@ -85,7 +85,7 @@ function drawCounts() {
   const traffic = sum(model.paths.map(each => each.rate ?? 0))
   put($('counts'), [
     count('Hosts', ready, model.hosts.length, 'bad'),
-    count('Managers', managers, managers, '', leader && html`<span class="soft">, ${leader.name} leads</span>`),
+    count('Managers', managers, managers, '', leader && html`<span class="soft">, leader ${leader.name}</span>`),
     model.paths.length > 0 && count('Paths', model.paths.length - cut, model.paths.length, 'bad'),
     count('Services', complete, model.services.length, 'warn'),
     count('Containers', running, model.containers.length, 'warn'),
@@ -121,7 +121,7 @@ async function trace() {
   try {
     const response = await fetch(`trace?${new URLSearchParams({ from, to })}`)
     answer = response.ok ? await response.json() : { error: await response.text() }
-  } catch { answer = { error: 'The manager does not answer.' } }
+  } catch { answer = { error: 'The manager is not responding.' } }
   if (view.picked === picked) { view.trace = answer; draw() }
 }
 
@@ -158,14 +158,15 @@ const actions = {
   problem: number => { view.problem = Number(number); draw() },
   trace: traceProblem,
   again: trace,
+  show: id => pick(id),
   clear,
   swap: () => pick(...view.picked.toReversed()),
   id: id => { closeResults(); select(id) },
   host: id => select(id),
 }
 
-addEventListener('hashchange', () => {
-  const picked = new URLSearchParams(location.hash.slice(1)).getAll('select')
+addEventListener('hashchange', event => { // a redraw may already have replaced location.hash
+  const picked = new URLSearchParams(new URL(event.newURL).hash.slice(1)).getAll('select')
   if (picked.join() !== view.picked.join()) pick(...picked)
 })
 
@@ -194,7 +195,7 @@ $('search').addEventListener('input', event => {
   const found = view.query ? model.search(view.query).slice(0, 8) : []
   put($('results'), found.length ? found.map((each, i) => html`<li role="option" id="result${i}" aria-selected="${i === 0}" data-id="${each.id}">
     <b>${each.name}</b><span class="soft">${model.where(each.id)}</span><span class="soft">${each.address ?? Object.values(each.addresses ?? {})[0]}</span></li>`).join('')
-    : html`<li>Nothing has this name or address</li>`)
+    : html`<li>No matching name or address</li>`)
   $('results').hidden = !view.query
   event.target.setAttribute('aria-expanded', Boolean(view.query))
   draw()

@@ -1,7 +1,7 @@
 // The side: services and events, or what was selected, or the trace between two selected objects.
 
-import { isBroken } from './model.js'
-import { clock, command, html, icon, plural, put, rate } from './text.js'
+import { groupBy, isBroken } from './model.js'
+import { clock, command, duration, html, icon, plural, put, rate } from './text.js'
 
 const $ = id => document.getElementById(id)
 const MARKS = { ok: 'good', warning: 'warn', failed: 'bad', unknown: 'soft' }
@@ -14,17 +14,43 @@ export function drawSide(model, view) {
 
 function overview(model, view) {
   const services = model.services.filter(each => !view.network || each.containers.some(container => container.networks.includes(view.network)))
-  services.sort((a, b) => (a.running >= a.wanted) - (b.running >= b.wanted))
+  const isComplete = service => service.running >= service.wanted
+  services.sort((a, b) => isComplete(a) - isComplete(b))
+  // Stacks with a failing service come first, and services without a stack last.
+  const stacks = [...groupBy(services, each => each.stack ?? '')].sort(([a, ones], [b, others]) =>
+    ones.every(isComplete) - others.every(isComplete) || !a - !b || a.localeCompare(b))
+  const hasStacks = services.some(each => each.stack)
   return html`<section class="services"><h2>Services <span class="right">${model.services.length}</span></h2>
-    ${services.length > 0 && html`<table><thead><tr><th>Name<th>Address<th>Running</tr></thead><tbody>${services.map(each => html`<tr>
-      <td><button data-id="${each.id}">${each.name}</button>${each.ports?.length > 0 && html` <span class="soft">port ${each.ports.join(', ')}</span>`}
-      <td class="soft">${each.addresses?.[view.network] ?? Object.values(each.addresses ?? {})[0]}
-      <td>${each.running < each.wanted ? html`<b class="warn">${each.running} of ${each.wanted}</b>` : each.running}</tr>`)}</tbody></table>`}
+    ${services.length > 0 && html`<table><thead><tr><th>Name<th>Address<th>Running</tr></thead>${stacks.map(([stack, members]) => html`<tbody>
+      ${hasStacks && html`<tr class="stack"><th scope="rowgroup" colspan="2">${stack || 'Other services'}<th>${plural(members.length, 'service')}</tr>`}
+      ${members.map(each => serviceRow(each, view))}</tbody>`)}</table>`}
     ${model.services.length === 0 && html`<p class="soft">There are no services. Create one:</p>${command('swarm service create --name web --image nginx --replicas 3 -p 8080:80')}`}
     </section>
     <section class="recent"><h2>Recent events ${model.traffic.length > 1 && html`<span class="right">traffic between hosts</span>`}</h2>${traffic(model)}
-    ${model.events.length === 0 ? html`<p class="soft">Nothing has happened since this page was started.</p>`
+    ${model.events.length === 0 ? html`<p class="soft">No events yet.</p>`
       : html`<ol class="events">${model.events.map(each => html`<li><time>${clock(each.time)}</time><span class="${each.kind}">${each.text}</span></li>`)}</ol>`}</section>`
+}
+
+function serviceRow(service, view) {
+  const name = service.stack && service.name.startsWith(`${service.stack}_`) ? service.name.slice(service.stack.length + 1) : service.name
+  return html`<tr>
+    <td><button data-id="${service.id}" title="${service.name}">${name}</button>${service.ports?.length > 0 && html` <span class="soft">port ${service.ports.join(', ')}</span>`}
+    <td class="soft">${service.addresses?.[view.network] ?? Object.values(service.addresses ?? {})[0]}
+    <td>${service.running < service.wanted ? html`<b class="warn">${service.running} of ${service.wanted}</b>` : service.running}</tr>`
+}
+
+// A service's last error, and the output of the task that failed.
+function failure(model, { name, error, failed, log, running, wanted }) {
+  if (!error) return ''
+  const host = model.host.get(failed?.host)?.name
+  const output = !host ? '' // the task was never placed
+    : !log ? html`<p class="soft">Reading its log…</p>`
+    : log.error ? html`<p class="soft">Its log is not available: ${log.error}</p>`
+    : log.lines.length === 0 ? html`<p class="soft">The task wrote no output.</p>`
+    : html`<pre class="log" tabindex="0" aria-label="Last log lines" data-log="">${log.lines.join('\n')}</pre>`
+  return html`<div class="failure ${running < wanted && 'current'}">
+    <h3>Last error <span class="soft">${failed && `${duration(model.time - failed.time)} ago`}${host && ` on ${host}`}</span></h3>
+    <p class="error">${error}</p>${output}${host && command(`swarm service logs ${name}`)}</div>`
 }
 
 // The traffic between hosts, as far back as it is known: one sample a minute, for an hour. Red: since the first fault that lasts.
@@ -42,28 +68,28 @@ function traffic(model) {
 
 function selected(model, id) {
   const object = model.find(id)
-  if (!object) return html`<section><h2>It is gone <span class="right"><button class="button" data-clear="">Close</button></span></h2></section>`
+  if (!object) return html`<section><h2>It no longer exists <span class="right"><button class="button" data-clear="">Close</button></span></h2></section>`
   const fact = (name, value) => value && html`<dt>${name}</dt><dd>${value}</dd>`
   const addresses = Object.entries(object.addresses ?? {}).map(([network, address]) => fact(model.network.get(network)?.name ?? 'network', address))
   const facts = {
     container: () => [
       fact('State', isBroken(object) ? html`<b class="warn">${object.state}${object.error && `: ${object.error}`}</b>` : object.state),
       addresses, fact('Service', model.service.get(object.service)?.name)],
-    service: () => [addresses, fact('Ports', object.ports?.join(', ')), fact('Running', `${object.running} of ${object.wanted}`)],
+    service: () => [fact('Stack', object.stack), addresses, fact('Ports', object.ports?.join(', ')), fact('Running', `${object.running} of ${object.wanted}`)],
     host: () => [
       fact('Address', object.address), fact('Role', object.role), fact('State', object.state !== 'ready' ? html`<b class="bad">${object.state}</b>` : object.state),
-      fact('Version', object.version), object.rate > 0 && fact('Traffic', rate(object.rate)), fact('Note', object.note)],
+      fact('Zone', object.zone), fact('Message', object.message), object.rate > 0 && fact('Traffic', rate(object.rate)), fact('Note', object.note)],
   }[model.kind(id)]()
   const containers = object.containers ?? []
   return html`<section><h2>${object.name} <span class="soft">${model.where(id)}</span><span class="right"><button class="button" data-clear="">Close</button></span></h2>
     ${model.kind(id) !== 'host' && html`<p class="hint">Select a second container or service to trace the path to it.</p>`}
-    <dl class="facts">${facts}</dl>
+    <dl class="facts">${facts}</dl>${model.kind(id) === 'service' && failure(model, object)}
     ${containers.length > 0 && html`<table class="list"><thead><tr><th>${plural(containers.length, 'container')}<th>${object.role ? 'Address' : 'Host'}</tr></thead><tbody>${containers.map(each => html`<tr>
       <td><button data-id="${each.id}">${each.name}</button><td class="${isBroken(each) ? 'warn' : 'soft'}">${isBroken(each) ? each.state : object.role ? Object.values(each.addresses ?? {})[0] : model.host.get(each.host)?.name}</tr>`)}</tbody></table>`}</section>`
 }
 
 function traced(model, view) {
-  const [from, to] = view.picked, name = id => model.find(id)?.name ?? 'something that is gone'
+  const [from, to] = view.picked, name = id => model.find(id)?.name ?? 'a removed container'
   return html`<section><div class="ends">
       <span class="soft">From</span><span><b>${name(from)}</b> <span class="soft">${model.where(from)}</span></span><button class="button" data-clear="">Close</button>
       <span class="soft">To</span><span><b>${name(to)}</b> <span class="soft">${model.where(to)}</span></span><button class="button" data-swap="">Swap</button></div></section>
@@ -76,7 +102,7 @@ function result(trace, from, to) {
   const failed = trace.hops.find(each => each.status === 'failed'), unknown = trace.hops.filter(each => each.status === 'unknown').length
   const good = trace.hops.filter(each => each.status === 'ok').length
   return html`<p role="status" class="result ${failed && 'bad'}">${from} ${failed ? 'cannot reach' : 'reaches'} ${to}</p>
-    <p class="soft">${good} of ${plural(trace.hops.length, 'check')} passed${unknown > 0 && `; ${unknown} could not be made`}.</p>
+    <p class="soft">${good} of ${plural(trace.hops.length, 'check')} passed${unknown > 0 && `; ${unknown} could not be run`}.</p>
     <ol class="hops">${trace.hops.map(each => html`<li class="hop ${each.status}">${icon(MARKS[each.status], true)}<b>${each.name}</b><span>${each.text}</span>
       ${each.fix && html`<p class="fix"><b>What to do:</b> ${each.fix}</p>`}</li>`)}</ol>
     <p class="actions"><button class="button" data-again="">Test again</button></p>`

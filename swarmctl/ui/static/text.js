@@ -39,7 +39,7 @@ const shapes = {
   warn: html`<circle cx="8" cy="8" r="7.2" fill="none" stroke="currentColor" stroke-width="1.4"/><path d="M8 4.4v4.4m0 2.4v.2" stroke="currentColor" stroke-width="1.9" stroke-linecap="round"/>`,
   soft: html`<circle cx="8" cy="8" r="7.2" fill="none" stroke="currentColor" stroke-width="1.2" stroke-dasharray="2.5 2.5"/>`,
 }
-const labels = { good: 'in order', bad: 'failed', warn: 'warning', soft: 'not checked' }
+const labels = { good: 'passed', bad: 'failed', warn: 'warning', soft: 'not checked' }
 
 export const icon = (kind, label = false) => html`<svg class="icon ${kind}" viewBox="0 0 16 16" ${label
   ? html`role="img" aria-label="${labels[kind]}"` : html`aria-hidden="true"`}>${shapes[kind]}</svg>`

@@ -8,6 +8,7 @@ from typing import Any
 
 from swarm.model import (
     Annotations,
+    ContainerStatus,
     ManagerStatus,
     Network,
     NetworkAttachment,
@@ -28,6 +29,7 @@ from swarm.model import (
 )
 from swarm.scheduler import ClusterState, WatchChange, WatchUpdate
 from swarmctl.ui.history import History
+from swarmctl.ui.logs import LINES, MAX_LINE, last_lines
 from swarmctl.ui.problems import find_problems, with_cause
 from swarmctl.ui.source import Source
 from swarmctl.ui.state import NodeReport, PeerReport, describe
@@ -145,7 +147,7 @@ def test_services_count_their_running_tasks_and_have_no_ingress_addresses() -> N
     assert state["containers"]["t1"]["addresses"] == {"blue": "10.0.1.1"}
     assert "in" not in state["networks"]
     (problem,) = state["problems"]
-    assert (problem["severity"], problem["title"]) == ("warn", "web runs 1 of 2 containers")
+    assert (problem["severity"], problem["title"]) == ("warn", "web has 1 of 2 tasks running")
     assert "exit code 1" in problem["effect"]
 
 
@@ -167,7 +169,7 @@ def test_a_host_that_reaches_no_other_one_is_one_problem() -> None:
     tasks = _task("t1", W1, 1), _task("t2", W2, 2)
     state = _state(*tasks, reports=_reports(w2_w1=True, w2_m1=True))
     (problem,) = state["problems"]
-    assert problem["title"] == "w2 reaches no other host"
+    assert problem["title"] == "w2 cannot reach any other host"
     assert problem["trace"] == ["t2", "t1"]
 
 
@@ -228,3 +230,60 @@ def test_a_trace_between_containers_uses_a_network_that_they_share() -> None:
     assert source._reference("a", "b") == "10.0.2.1"
     assert source._reference("b", "a") == "10.0.2.2"
     assert source._reference("a", "a service") == "10.0.1.1"
+
+
+def test_a_container_of_docker_run_has_its_name_although_its_attachments_have_placeholders() -> (
+    None
+):
+    reported = TaskStatus(state=TaskState.RUNNING, container=ContainerStatus(container_id="c" * 64))
+    tasks = (
+        _connected("t1", "a" * 64, BLUE, "10.0.1.9/24"),
+        _connected("t2", "b" * 64, GREEN, "10.0.2.9/24"),
+    )
+    state = _state(
+        *(replace(task, status=reported) for task in tasks),
+        reports={"w1": NodeReport(containers={"c" * 64: "db"})},
+    )
+    assert [(each["name"], len(each["addresses"])) for each in state["containers"].values()] == [
+        ("db", 2)
+    ]
+
+
+def test_an_error_stays_while_a_task_restarts_and_goes_with_a_new_spec() -> None:
+    status = TaskStatus(state=TaskState.FAILED, err="exit code 1", timestamp=5 * 10**9)
+    failed = replace(_task("t0", W1, 1), desired_state=TaskState.SHUTDOWN, status=status)
+    running = _task("t1", W1, 1), _task("t2", W1, 2)
+    assert _state(failed, *running)["services"]["web"]["failed"] == {
+        "task": "t0",
+        "host": "w1",
+        "time": 5,
+    }
+    assert (
+        "error"
+        not in _state(replace(failed, spec=TaskSpec(force_update=1)), *running)["services"]["web"]
+    )
+
+
+def test_a_completed_job_is_no_problem() -> None:
+    job = replace(WEB, spec=replace(WEB.spec, replicated=None, global_job=b""))
+    state = _state(job, _task("t1", W1, 0, TaskState.COMPLETE))
+    assert (state["problems"], state["containers"]) == ([], {})
+
+
+def test_tasks_of_a_global_service_are_traced_by_their_full_names() -> None:
+    state = _state(_task("t1", W1, 0), _task("t2", W2, 0), reports=_reports(w2_w1=True))
+    assert state["containers"]["t1"]["name"] == "web"
+    assert state["problems"][0]["command"] == "swarm trace web.w1.t1 web.w2.t2"
+
+
+def test_a_disconnected_host_says_why() -> None:
+    lost = replace(
+        W2, status=replace(W2.status, state=NodeState.DISCONNECTED, message="its address is gone")
+    )
+    problem = _state(nodes=(M1, lost))["problems"][0]
+    assert (problem["cause"], problem["command"]) == ("its address is gone", "swarm doctor")
+
+
+def test_log_lines_are_few_short_and_plain() -> None:
+    lines = last_lines([b"old\n" * 50, b"\x1b[31mred\x1b[0m \xff\r\n", b"x" * 9999])
+    assert (len(lines), lines[-2], len(lines[-1])) == (LINES, "red \ufffd", MAX_LINE)
