@@ -53,7 +53,7 @@ def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool 
             raise PreconditionError(f"service {name} was removed")
         current, spec = progress(services[0], tasks, is_rollback=is_rollback), services[0]["Spec"]
         if current.text != previous.text and not quiet:
-            click.echo(f"{name}: {printable(current.text)}", err=True)
+            click.echo(printable(f"{spec['Name']}: {current.text}"), err=True)
         if current != previous:
             previous, since = current, time.monotonic_ns()
         monitor = spec.get("UpdateConfig", {}).get("Monitor") or MONITOR
@@ -76,7 +76,7 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
     running = frozenset(task["ID"] for task in tasks if task["Status"]["State"] == "running")
     if mode.endswith("Job"):
         done, verb = status["CompletedTasks"], "completed"
-        wanted = spec.get("TotalCompletions", done + status["DesiredTasks"])
+        wanted = spec.get("TotalCompletions", len({task.get("NodeID") for task in tasks}))
     else:
         done, wanted, verb = len(running), status["DesiredTasks"], "running"
     # The tasks of a global service, and thus their number, appear a moment after it is created.

@@ -15,7 +15,10 @@ def service(desired, mode=None, update=None, completed=0):
 
 
 def tasks(*states):
-    return [{"ID": str(number), "Status": {"State": state}} for number, state in enumerate(states)]
+    return [
+        {"ID": str(number), "NodeID": str(number), "Status": {"State": state}}
+        for number, state in enumerate(states)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -30,7 +33,8 @@ def tasks(*states):
         (service(0, {"Global": {}}), [], False),
         (service(1, {"ReplicatedJob": {"TotalCompletions": 2}}, completed=1), ["running"], False),
         (service(0, {"ReplicatedJob": {"TotalCompletions": 2}}, completed=2), [], True),
-        (service(0, {"GlobalJob": {}}, completed=3), [], True),
+        (service(2, {"GlobalJob": {}}, completed=1), ["complete", "running"], False),
+        (service(2, {"GlobalJob": {}}, completed=2), ["complete", "complete"], True),
     ],
 )
 def test_convergence(current, states, is_done):
