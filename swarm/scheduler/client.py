@@ -16,7 +16,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from swarm import errors
+from swarm import errors, text
 from swarm.aliases import renamed_arguments
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
@@ -329,9 +329,10 @@ def load_credentials(directory: Path) -> Credentials:
     """
     try:
         root, cert, key = (
-            (directory / name).read_bytes() for name in ("ca.pem", "cert.pem", "key.pem")
+            text.pem((directory / name).read_bytes(), name)
+            for name in ("ca.pem", "cert.pem", "key.pem")
         )
-    except OSError as error:
+    except (OSError, errors.InvalidArgumentError) as error:
         raise errors.HostError(f"no client certificate in {directory}: {error}") from error
     return Credentials(root_pem=root, cert_pem=cert, key_pem=key)
 
@@ -343,8 +344,8 @@ def load_managers(directory: Path) -> tuple[str, ...]:
         HostError: the file is missing or cannot be read.
     """
     try:
-        lines = (directory / "managers").read_text().split()
-    except (OSError, UnicodeDecodeError) as error:
+        lines = text.decode((directory / "managers").read_bytes(), "managers").split()
+    except (OSError, errors.InvalidArgumentError) as error:
         raise errors.HostError(f"no list of managers in {directory}: {error}") from error
     return tuple(lines)
 

@@ -16,6 +16,7 @@ from swarm.client import Client
 from swarm.errors import StaleError, SwarmError
 from swarm.identity.certs import issuer_id
 from swarm.model import CAConfig, Cluster, Node
+from swarm.text import pem
 from swarmctl.cli.options import DURATION, flag, option, pass_client
 from swarmctl.cli.retry import retry_if_changed
 
@@ -54,7 +55,10 @@ def ca(client: Client, detach: bool, quiet: bool, rotate: bool, **flags: Any) ->
         raise click.UsageError("--ca-cert and --ca-key must be given together")
     changes = {} if expiry is None else {"node_cert_expiry": expiry}
     if cert is not None:
-        changes |= {"signing_ca_cert": cert.read(), "signing_ca_key": key.read()}
+        changes |= {
+            "signing_ca_cert": pem(cert.read(), cert.name),
+            "signing_ca_key": pem(key.read(), key.name),
+        }
     _rotate(client, changes)
     if not detach and _wait_for_rotation(client, quiet=quiet) and not quiet:
         _print_root(client)

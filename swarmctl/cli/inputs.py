@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -10,14 +9,17 @@ from typing import Final
 
 import click
 
+from swarm.errors import InvalidArgumentError
+from swarm.text import decode
+
 MAX_ENV_FILE: Final = 1 << 20
 
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
+_SURPRISES: Final = (
+    (r"""^(["']).*\1$""", "its quotes"),
+    (r"\s$", "the spaces at its end"),
+    (r"\s#", "the text after '#'"),
 )
+"""What Docker keeps in a value, but shells and Compose do not."""
 
 
 def variable(text: str) -> str:
@@ -55,6 +57,11 @@ def env_file(path: str) -> Iterator[str]:
             )
         if "\0" in line:
             raise _invalid(f"{path}:{number}: the value of {name} contains a NUL character")
+        for pattern, what in _SURPRISES:
+            if re.search(pattern, line.partition("=")[2]):
+                click.echo(
+                    f"Warning: {path}:{number}: the value of {name} includes {what}", err=True
+                )
         entry = line if "=" in line else variable(name)
         if "=" in entry:
             yield entry
@@ -68,14 +75,11 @@ def _read(path: str) -> str:
         raise _invalid(f"cannot read {path}: {error.strerror}") from error
     if len(data) > MAX_ENV_FILE:
         raise _invalid(f"{path} is larger than {MAX_ENV_FILE} bytes")
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
     try:
-        return data.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise _invalid(
-            f"{path}:{line}: invalid {encoding.upper()}; save the file as UTF-8"
-        ) from error
+        return decode(data, path)
+    except InvalidArgumentError as error:
+        line = data.count(b"\n", 0, getattr(error.__cause__, "start", 0)) + 1
+        raise _invalid(f"{path}:{line}: invalid UTF-8; save the file as UTF-8") from error
 
 
 def _invalid(message: str) -> click.BadParameter:

@@ -134,7 +134,7 @@ class _Duration(click.ParamType[int]):
     ) -> int:
         if isinstance(value, int):
             return value
-        text = str(value)
+        text = str(value).strip()
         if text == "0":
             return 0
         parts = _DURATION_PART.findall(text)
@@ -153,7 +153,7 @@ class _Size(click.ParamType[int]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
-        found = _SIZE.fullmatch(str(value))
+        found = _SIZE.fullmatch(str(value).strip())
         if found is None:
             self.fail(f"{value!r} is not a size such as 512m or 1.5g", param, ctx)
         return int(float(found[1]) * 1024 ** " kmgtp".index((found[2] or " ").lower()))
@@ -177,7 +177,19 @@ class _Cpus(click.ParamType[int]):
 CPUS: Final = _Cpus()
 """A number of CPUs, such as ``0.5``, in billionths."""
 
-COUNT: Final = click.IntRange(min=0)
+
+class _Count(click.ParamType[int]):
+    name = "number"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        if not re.fullmatch(r"\+?[0-9]{1,18}", str(value).strip()):
+            self.fail(f"{value!r} is not a whole number from 0 up", param, ctx)
+        return int(str(value))
+
+
+COUNT: Final = _Count()
 DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
 AVAILABILITY: Final = click.Choice(["active", "pause", "drain"])
 

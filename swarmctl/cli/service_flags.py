@@ -66,7 +66,7 @@ def _rollout(kind: str, *actions: str) -> tuple[Setting, ...]:
         Setting(f"--{kind}-delay", f"{config}.Delay", DURATION, f"Delay between task {kind}s"),
         Setting(f"--{kind}-monitor", f"{config}.Monitor", DURATION, f"Time to watch each task for failure after its {kind}"),
         Setting(f"--{kind}-failure-action", f"{config}.FailureAction", click.Choice(actions), f"Action on {kind} failure (default pause)"),
-        Setting(f"--{kind}-max-failure-ratio", f"{config}.MaxFailureRatio", ratio, f"Failure rate to tolerate during the {kind}"),
+        Setting(f"--{kind}-max-failure-ratio", f"{config}.MaxFailureRatio", ratio, f"Share of tasks that may fail during the {kind}"),
         Setting(f"--{kind}-order", f"{config}.Order", order, f"{kind.title()} order (default stop-first)"),
     )  # fmt: skip
 

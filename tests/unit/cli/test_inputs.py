@@ -32,3 +32,14 @@ def test_errors_name_the_line_but_not_the_value(tmp_path, data, message):
     with pytest.raises(click.BadParameter, match=message) as refusal:
         environment([str(tmp_path / "env")], [])
     assert "hunter2" not in str(refusal.value)
+
+
+def test_what_a_shell_would_remove_is_kept_with_a_warning(tmp_path, capsys):
+    lines = ['A="x"', "B=x ", "C=x # note", "D=x#y 'z'"]
+    (tmp_path / "env").write_text("\n".join(lines))
+    assert environment([str(tmp_path / "env")], []) == lines
+    assert [line.partition("env:")[2] for line in capsys.readouterr().err.splitlines()] == [
+        "1: the value of A includes its quotes",
+        "2: the value of B includes the spaces at its end",
+        "3: the value of C includes the text after '#'",
+    ]
