@@ -273,7 +273,7 @@ class RaftCore:
             DroppedError: too many reads are pending.
         """
         if len(self._reads) >= MAX_PENDING_READS:
-            raise DroppedError("Too many reads wait for a majority of managers; try again.")
+            raise DroppedError("Too many reads are waiting for a majority of managers; try again.")
         self._last_context += 1
         self._reads[self._last_context] = self.ticks
         self._send_read_requests([self._last_context])

@@ -82,7 +82,7 @@ def load_keys(path: Path, unlock_key: bytes | None) -> DataKeys:
     if document["wrap"] == "clear":
         unlock_key = None
     elif unlock_key is None:
-        raise RaftLockedError("This manager is locked; unlock it with its unlock key.")
+        raise RaftLockedError("This manager is locked; run 'swarm unlock'.")
     try:
         keys = {
             int(number): _unwrap(base64.b64decode(text), unlock_key)
@@ -143,7 +143,7 @@ def _unwrap(wrapped: bytes, unlock_key: bytes | None) -> bytes:
         try:
             wrapped = AESGCM(unlock_key).decrypt(nonce, sealed, _AAD)
         except InvalidTag as cause:
-            raise RaftLockedError("The unlock key does not fit this manager.") from cause
+            raise RaftLockedError("This is not the unlock key of this manager.") from cause
     if len(wrapped) != KEY_BYTES:
         raise ValueError("a data key has the wrong length")
     return wrapped

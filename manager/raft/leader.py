@@ -127,7 +127,9 @@ class RaftLeader:
                 f"A change of {len(data)} bytes exceeds the limit of {MAX_ENTRY_BYTES} bytes."
             )
         if self.uncommitted_bytes + len(data) + ENTRY_OVERHEAD_BYTES > MAX_UNCOMMITTED_BYTES:
-            raise DroppedError("Too many changes wait for a majority of managers; try again.")
+            raise DroppedError(
+                "Too many changes are waiting for a majority of managers; try again."
+            )
         return self.append(EntryKind.COMMAND, data)
 
     def append(self, kind: EntryKind, data: bytes) -> int:

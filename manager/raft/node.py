@@ -514,7 +514,7 @@ class RaftNode:
 
     def _running(self) -> RaftCore:
         if self._core is None or self._stopped is not None:
-            raise UnavailableError("The raft node does not run.") from self._stopped
+            raise UnavailableError("Raft is not running.") from self._stopped
         return self._core
 
     async def _change_membership(self, change: ConfChange) -> None:

@@ -109,7 +109,7 @@ class RaftStorage:
         """
         path = directory / DATABASE
         if path.exists():
-            raise StorageError(f"{path} exists already; it is not overwritten.")
+            raise StorageError(f"{path} already exists; it was not overwritten.")
         scratch = directory / f"{DATABASE}.new"
         keys = DataKeys.generate()
         try:
@@ -302,7 +302,9 @@ class RaftStorage:
 
     def _read_identity(self) -> LogIdentity:
         if self._get("format") != _FORMAT:
-            raise StorageError(f"{self._path} was written by another version of this program.")
+            raise StorageError(
+                f"{self._path} was written by a newer release; upgrade this manager."
+            )
         value = self._get("identity")
         try:
             identity = LogIdentity(**json.loads(value))
@@ -432,7 +434,12 @@ def _translate_errors(path: Path) -> Iterator[None]:
     except sqlite3.OperationalError as cause:
         if "locked" in str(cause):
             raise StorageError(f"Another process uses {path}; stop it first.") from cause
-        raise StorageError(f"Cannot read or write {path}: {cause}.") from cause
+        # A table is missing, as in an empty file; or, without a code, a value cannot be decoded.
+        if getattr(cause, "sqlite_errorcode", None) in {None, sqlite3.SQLITE_ERROR}:
+            raise _corrupt(path, str(cause)) from cause
+        raise StorageError(
+            f"Cannot read or write {path}: {cause}. Check the free space and the health of its disk."
+        ) from cause
     except (sqlite3.DatabaseError, sqlite3.ProgrammingError, struct.error) as cause:
         raise _corrupt(path, str(cause)) from cause
 

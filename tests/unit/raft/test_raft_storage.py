@@ -193,7 +193,14 @@ def test_changed_records_are_detected(tmp_path: Path, edit: tuple[str, ...]) -> 
     _edit(tmp_path, *edit)
     with pytest.raises(StorageError, match=r"raft\.db") as caught:
         _load(tmp_path)
-    assert "this one joins them again" in str(caught.value) or "Cannot read" in str(caught.value)
+    assert "this one joins them again" in str(caught.value)
+
+
+def test_an_empty_database_is_damaged(tmp_path: Path) -> None:
+    _filled(tmp_path)
+    (tmp_path / "raft.db").write_bytes(b"")
+    with pytest.raises(CorruptStateError, match="swarm restore"):
+        _load(tmp_path)
 
 
 def test_an_older_state_record_is_detected(tmp_path: Path) -> None:
@@ -346,7 +353,7 @@ def test_existing_state_is_not_overwritten(tmp_path: Path) -> None:
 def test_other_versions_are_rejected(tmp_path: Path) -> None:
     _filled(tmp_path)
     _edit(tmp_path, "UPDATE meta SET value = x'39' WHERE name = 'format'")
-    with pytest.raises(StorageError, match="another version"):
+    with pytest.raises(StorageError, match="a newer release"):
         _load(tmp_path)
 
 
@@ -362,7 +369,7 @@ def test_autolock_needs_the_unlock_key(tmp_path: Path) -> None:
     assert is_locked(tmp_path / KEY_FILE)
     with pytest.raises(RaftLockedError, match="locked"):
         _load(tmp_path)
-    with pytest.raises(RaftLockedError, match="does not fit"):
+    with pytest.raises(RaftLockedError, match="not the unlock key"):
         _load(tmp_path, b"x" * 32)
     assert _load(tmp_path, UNLOCK).entries == wanted.entries
     with pytest.raises(RaftLockedError):
