@@ -42,6 +42,7 @@ from agent.session.events import (
     SessionEvent,
     SessionLost,
     SessionOpened,
+    SessionPhase,
     TaskAssigned,
     TaskRemoved,
 )
@@ -193,6 +194,7 @@ class RunningMember:
             self._keys_known.set()
         self._assignments_complete = False
         self._members_complete = False
+        self._suggested = ""  # the gossip member that was last taken for a manager that has moved
         self._last_members: tuple[tuple[str, int], ...] = ()
         self._removed: frozenset[str] = frozenset()  # addresses of nodes that were removed lately
 
@@ -516,6 +518,8 @@ class RunningMember:
         while self.dataplane is not None:
             await gossip.members_changed.wait()
             gossip.members_changed.clear()
+            if self.session.phase is not SessionPhase.ACTIVE:
+                self._search_manager()
             try:
                 await self.dataplane.set_members(
                     gossip.addresses(), complete=self._members_complete
@@ -558,11 +562,14 @@ class RunningMember:
             for each in self.gossip.members()
             if each.state is MemberState.ALIVE and each.host != own
         ]
+        are_gone = known.keys().isdisjoint([own, *(each.host for each in living)])
         living.sort(key=lambda member: member.incarnation, reverse=True)
-        self.session.set_candidates(
-            tuple(Peer(addr=join_address(each.host, port)) for each in living[:MAX_CANDIDATES]),
-            likely=known.keys().isdisjoint([own, *(each.host for each in living)]),
-        )
+        living = living[:MAX_CANDIDATES]
+        peers = tuple(Peer(addr=join_address(each.host, port)) for each in living)
+        self.session.set_candidates(peers)
+        if are_gone and living and living[0].name != self._suggested:
+            self._suggested = living[0].name
+            self.session.suggest(peers[0])
 
     # -- events of the session ---------------------------------------------------------------
 
@@ -570,6 +577,7 @@ class RunningMember:
         match event:
             case SessionOpened():
                 self.sessions += 1
+                self._suggested = ""
                 self._nat.session_opened(self.session.source)
                 self._save_session()
                 self._update_seeds()  # the manager may have been away, and Docker engines only wait

@@ -101,7 +101,7 @@ class SessionCore:
         self._is_urgent = False  # a user waits
         self._is_told_to_wait = False  # by a busy manager
         self._candidates: tuple[Peer, ...] = ()
-        self._are_candidates_likely = False
+        self._suggested: Peer | None = None
         self._deadline: float | None = None  # end of a pause, or of the time to register
         self._heartbeat_at: float | None = None
         self.managers = ManagerList(managers)
@@ -156,12 +156,18 @@ class SessionCore:
         self.phase = SessionPhase.CLOSED
         self._deadline = self._heartbeat_at = None
 
-    def set_candidates(self, peers: tuple[Peer, ...], *, likely: bool = False) -> None:
-        """Set nodes that may be managers, to be tried when the known managers do not answer.
+    def set_candidates(self, peers: tuple[Peer, ...]) -> None:
+        """Set nodes that may be managers, to be tried when the known managers do not answer."""
+        self._candidates = peers
 
-        If it is ``likely`` that the managers have moved, the candidates are tried from the first failure on, in order.
-        """
-        self._candidates, self._are_candidates_likely = peers, likely
+    def suggest(self, peer: Peer, now: float) -> None:
+        """Try a node next, and soon, because it is likely a manager at a new address."""
+        if self.phase is SessionPhase.ACTIVE:
+            return
+        self._suggested, self._backoff = peer, 0.0
+        if self.phase is SessionPhase.WAITING and not self._is_told_to_wait:
+            soon = now + self._rng.random() * self._config.urgent_backoff
+            self._deadline = min(self._deadline or now, soon)
 
     def set_urgent(self, urgent: bool, now: float) -> None:
         """Set whether a user waits for a session. Then pauses are short, except those that a busy manager asks for."""
@@ -288,15 +294,11 @@ class SessionCore:
 
     def _choose(self) -> Peer | None:
         """Return the next manager to try; after several failures, every second time a candidate."""
-        if self._candidates and self._failures % 2:
-            if self._are_candidates_likely:
-                # The first one is tried again after each of the others: it may not have been ready.
-                attempt = self._failures // 2
-                return self._candidates[
-                    (attempt + 1) // 2 % len(self._candidates) if attempt % 2 else 0
-                ]
-            if self._failures >= CANDIDATES_AFTER:
-                return self._rng.choice(self._candidates)
+        suggested, self._suggested = self._suggested, None
+        if suggested is not None:
+            return suggested
+        if self._candidates and self._failures >= CANDIDATES_AFTER and self._failures % 2:
+            return self._rng.choice(self._candidates)
         return self.managers.choose(self._rng)
 
     def _pause(self, reason: str, now: float, retry_after: float | None = None) -> None:
@@ -327,7 +329,7 @@ class SessionCore:
         self.last_error = ""
         self._backoff = 0.0
         self._failures = 0
-        self._deadline = None
+        self._deadline = self._suggested = None
         self.managers.observe(self.peer, SUCCESS)
         self._outputs += [
             SessionOpened(peer=self.peer, session_id=self.session_id),

@@ -183,9 +183,13 @@ class Session:
         """Send a task's status, now or as soon as there is a session."""
         self._inputs.put_nowait(lambda _: self._core.report(task_id, status))
 
-    def set_candidates(self, peers: tuple[Peer, ...], *, likely: bool = False) -> None:
-        """Set nodes that may be managers; see :meth:`SessionCore.set_candidates`."""
-        self._inputs.put_nowait(lambda _: self._core.set_candidates(peers, likely=likely))
+    def set_candidates(self, peers: tuple[Peer, ...]) -> None:
+        """Set nodes that may be managers, to be tried when the known managers do not answer."""
+        self._inputs.put_nowait(lambda _: self._core.set_candidates(peers))
+
+    def suggest(self, peer: Peer) -> None:
+        """Try a node next, and soon, unless there is a session."""
+        self._inputs.put_nowait(partial(self._core.suggest, peer))
 
     def forget(self, task_id: str) -> None:
         """Stop reporting a task."""

@@ -226,6 +226,20 @@ def test_other_nodes_are_tried_when_the_known_managers_do_not_answer() -> None:
     assert core.peer == M1
 
 
+def test_a_suggested_node_is_tried_next_and_soon() -> None:
+    core = make()
+    core.start(0.0)
+    for _ in range(8):
+        core.tick(100.0)
+        core.on_lost(core.epoch, "refused", 0.0)
+    core.suggest(M2, 0.0)
+    core.tick(SessionConfig().urgent_backoff)
+    assert (core.phase, core.peer) == (SessionPhase.REGISTERING, M2)
+    core.on_lost(core.epoch, "refused", 0.0)
+    core.tick(100.0)
+    assert core.peer == M1
+
+
 def test_success_resets_the_backoff() -> None:
     core = make()
     core.start(0.0)
