@@ -48,7 +48,7 @@ async def load_credentials(settings: MemberSettings, unlock_key: bytes = b"") ->
         credentials = await asyncio.to_thread(store.load, key)
     if credentials is None or credentials.cert_pem is None:
         raise PreconditionError(
-            f"the certificates of this node are gone from {store.directory}: "
+            f"the certificates of this node are missing from {store.directory}: "
             "leave the swarm with --force and join again"
         )
     return credentials

@@ -17,6 +17,7 @@ from agent.engines.plugins import Plugins
 from agent.member import backup, follow
 from agent.member.address import Addresses, host_addresses, resolve, source_address
 from agent.member.certificate import is_manager, load_credentials
+from agent.member.cleanup import remove_dataplane
 from agent.member.join import continue_as_worker, join, manager_addresses
 from agent.member.manager import (
     ManagerProcess,
@@ -149,9 +150,7 @@ class Member:
         self._address_problem = ""
         self._check_addresses = asyncio.Event()
         self._unlock_key = b""
-        self._credentials: Credentials | None = (
-            None  # for the next run, because the files may be locked
-        )
+        self._credentials: Credentials | None = None  # for the next run: the files may be locked
 
     async def run(self) -> None:
         """Continue in the cluster this node was in, if any, and serve until cancelled."""
@@ -376,10 +375,7 @@ class Member:
                     )
                 await self._save_credentials(joined.credentials)
                 if joined.identity.role is Role.MANAGER:
-                    others = [each for each in managers if each != joined.manager]
-                    self._state_dir.save_manager_config(
-                        join_config(addresses, [joined.manager, *others])
-                    )
+                    self._state_dir.save_manager_config(join_config(addresses, [joined.manager]))
                 return await self._enter(joined.credentials, addresses, joined.manager)
 
     async def _enter(
@@ -474,12 +470,14 @@ class Member:
 
     async def _reset(self) -> None:
         """Stop everything and delete its files and kernel objects."""
-        if self.running is not None and self.running.dataplane is not None:
+        await self._stop()
+        if self._run_dir.has_routers:
             try:
-                await self.running.dataplane.destroy()
+                # Any address will do if this node's is unknown.
+                vtep = self.info.addresses.local_data_path if self.info else "127.0.0.1"
+                await remove_dataplane(self.settings.run_dir, vtep)
             except SwarmError as error:
                 log.warning("dataplane.destroy.failed", reason=str(error))
-        await self._stop()
         await self._plugins.withdraw()
         self.info = None
         self._failure = self._damage = self._address_problem = ""
@@ -560,9 +558,8 @@ class Member:
 
     async def _move(self, info: MemberInfo) -> None:
         """Use new addresses. Everything starts again as after a restart of the daemon, and containers keep running."""
-        if self.info is not None and follow.in_use(self.info.addresses) == follow.in_use(
-            info.addresses
-        ):
+        old = self.info
+        if old is not None and follow.in_use(old.addresses) == follow.in_use(info.addresses):
             self._state_dir.save(info)
             self.info = info
             return
@@ -617,9 +614,13 @@ class Member:
         """Wait a while for a session and gossip; they may also need managers that are down or locked."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not (  # noqa: ASYNC110  # several things start one after the other
+                while not (
                     self.lifecycle is Lifecycle.ACTIVE and self.running and self.running.gossip
                 ):
+                    if self.running is not None:
+                        with contextlib.suppress(TimeoutError):  # it may be replaced meanwhile
+                            async with asyncio.timeout(NETWORKS_POLL):
+                                await self.running.session.active(urgent=True)
                     await asyncio.sleep(NETWORKS_POLL / 4)
 
     def _configure_manager(self) -> None:

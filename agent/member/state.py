@@ -222,6 +222,11 @@ class RunDirectory:
         """Create the directory. Raises HostError."""
         private_directory(self.path)
 
+    @property
+    def has_routers(self) -> bool:
+        """Whether a data plane has run since the host booted, and was not removed."""
+        return (self.path / "netns").exists()
+
     def load_session(self) -> SavedSession:
         try:
             content = read_json(self.path / "session.json")

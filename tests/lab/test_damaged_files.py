@@ -93,6 +93,17 @@ def test_unlocked_node_is_active_at_once(cluster):
     cluster.swarm("m1", "update", "--autolock=false")
 
 
+def test_damaged_node_leaves_with_nothing_left_behind(cluster):
+    lab = cluster.lab
+    await_active(cluster, "m1", "w1")
+    assert "overswarm" in lab.run("w1", "nft", "list", "tables").stdout
+    boot_with_empty(cluster, "w1", "node.json")
+    cluster.swarm("w1", "leave", "--force")
+    assert "overswarm" not in lab.run("w1", "nft", "list", "tables").stdout
+    assert not (lab.state.run_dir("w1") / "netns").exists()
+    lab.join("w1", lab.state.hosts["m1"].address, lab.tokens("m1")["worker"])
+
+
 def test_first_manager_joins_the_others_again_without_its_damaged_log():
     with clean_lab("dmgl") as lab:
         lab.up(managers=3, workers=0)

@@ -1,0 +1,28 @@
+"""Removes the kernel objects of a node whose data plane does not run: it has failed, or the node is locked or damaged."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+from pathlib import Path
+
+from agent.balancer import Balancer
+from agent.balancer.mesh import RoutingMesh
+from agent.dataplane import Dataplane, DataplaneSettings
+from swarm.errors import first_error
+
+
+async def remove_dataplane(run_dir: Path, address: str) -> None:
+    """Remove routers, interfaces and rules; ``address`` is one of this host's. Raises SwarmError."""
+    vtep = ipaddress.ip_address(address)
+    dataplane = Dataplane(DataplaneSettings(vtep=vtep, run_dir=run_dir))
+    mesh = RoutingMesh(dataplane, Balancer(dataplane), routers=run_dir / "netns", vtep=vtep)
+    try:
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(dataplane.run())
+            await dataplane.ready()
+            await mesh.destroy()
+            await dataplane.destroy()
+            task.cancel()
+    except BaseExceptionGroup as failed:
+        raise (first_error(failed) or failed) from None
