@@ -299,7 +299,9 @@ class LocalService:
     ) -> local_pb2.GossipStatusResponse:
         running = self._member.running
         if running is None or running.gossip is None:
-            raise PreconditionError("gossip is not running: this node is in no swarm, or starting")
+            raise PreconditionError(
+                "gossip is not running: this node is not part of a swarm, or is still starting"
+            )
         return convert.gossip(running.gossip)
 
     async def Diagnose(

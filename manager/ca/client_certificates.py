@@ -52,12 +52,10 @@ def issue_client_certificate(
         raise InvalidArgumentError("the certificate request is empty")
     if not MIN_VALIDITY <= validity <= MAX_VALIDITY:
         raise InvalidArgumentError(
-            "a client certificate is valid for at least one hour and at most one year"
+            "a client certificate must be valid for at least one hour and at most one year"
         )
     if docker and (deploy or docker not in _DOCKER_ROLES):
-        raise InvalidArgumentError(
-            "access to Docker's API is 'read-only' or 'full', and nothing else"
-        )
+        raise InvalidArgumentError("access to the Docker API must be 'read-only' or 'full'")
     role = _DOCKER_ROLES.get(docker, Role.DEPLOYER if deploy else Role.SCHEDULER)
     cluster = tx.clusters.only()
     valid = tuple(each for each in cluster.client_certificates if (each.expiry or 0) > tx.now)
@@ -111,7 +109,7 @@ def issue_server_certificate(
     It cannot serve as that of a manager: its role has no rights, and names of managers are refused.
     """
     if not 0 < len(names) <= MAX_NAMES:
-        raise InvalidArgumentError(f"a server certificate has 1 to {MAX_NAMES} names")
+        raise InvalidArgumentError(f"a server certificate must have 1 to {MAX_NAMES} names")
     if reserved := {ROOT_NAME, *Role} & set(names):
         raise InvalidArgumentError(f"a server cannot be called {min(reserved)}")
     return signing_ca(cluster).issue(

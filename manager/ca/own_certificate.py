@@ -86,7 +86,7 @@ class OwnCertificate:
             if stored is None or stored.cert_pem is None:
                 raise PreconditionError(
                     f"this manager's certificate is missing from {self._keystore.directory}: "
-                    "leave the swarm and join it again"
+                    "run 'swarm leave --force' and join the swarm again"
                 )
             return stored
         if stored is not None and self._is_valid(stored, cluster):

@@ -5,5 +5,5 @@ its session, with the managers, keys and root CA, and its assignments, with its 
 leadership ends, all streams end and the nodes find the new leader.
 
 ``sessions`` (heartbeats and deadlines) and ``assignments`` (what to send a node, in which order)
-have no I/O and no clock.
+have no I/O and no clock. ``admission`` limits how many sessions are opened at once.
 """

@@ -102,7 +102,7 @@ class KeyStore:
         root, cert, key = credentials.root_pem, credentials.cert_pem, credentials.key_pem
         if cert is None or key is None:
             if any((self.directory / name).exists() for name in (CERT_FILE, KEY_FILE)):
-                raise PreconditionError(f"{self.directory} holds a node's certificate already")
+                raise PreconditionError(f"{self.directory} already holds a node's certificate")
         elif not key_matches(cert, key):
             raise PreconditionError("the private key does not belong to the certificate")
         with self._errors("write certificates to"):
@@ -199,7 +199,7 @@ def _decrypted(key_pem: bytes, unlock_key: bytes | None) -> bytes:
     if b"ENCRYPTED PRIVATE KEY" not in key_pem:
         return key_pem
     if unlock_key is None:
-        raise LockedError("this manager is locked: give its unlock key")
+        raise LockedError("this manager is locked: run 'swarm unlock'")
     try:
         key = serialization.load_pem_private_key(key_pem, base64.b64encode(unlock_key))
     except ValueError as error:

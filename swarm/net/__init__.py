@@ -8,12 +8,12 @@
 
 A manager serves gRPC like this::
 
-    listener = TlsListener(upstream=run_dir / "grpc" / "manager.sock", credentials=credentials)
+    listener = TlsListener(directory=directory, credentials=credentials, listen=[("", 2377)])
     listener.bind()
-    server.add_insecure_port(listener.upstream_target)
+    server.add_insecure_port(f"unix:{server_socket(directory, Server.MEMBERS)}")
     group.create_task(listener.run())
     ...
-    caller = listener.peer(context.peer())        # in an RPC handler
+    caller = peer_of(context.peer())              # in an RPC handler
 
 and an agent calls it like this::
 

@@ -68,7 +68,9 @@ async def test_failed_start_reports_the_status_of_the_process(tmp_path: Path) ->
 async def test_process_that_never_gets_ready(tmp_path: Path) -> None:
     manager = _make(tmp_path, "say('STATUS=replaying the log')\ntime.sleep(60)\n")
     async with _running(manager):
-        with pytest.raises(DeadlineError):
+        while not manager.status:  # noqa: ASYNC110  # nothing announces a status
+            await asyncio.sleep(0.01)
+        with pytest.raises(DeadlineError, match="replaying the log"):
             await manager.ready(0.01)
 
 

@@ -183,7 +183,7 @@ def test_credentials_that_do_not_match_are_not_saved(
 def test_unlock_key_encrypts_the_private_key(store: KeyStore, old: Credentials) -> None:
     store.save(old, bytes(range(32)))
     assert b"BEGIN ENCRYPTED PRIVATE KEY" in (store.directory / KEY_FILE).read_bytes()
-    with pytest.raises(LockedError, match="give its unlock key"):
+    with pytest.raises(LockedError, match="swarm unlock"):
         store.load()
     with pytest.raises(LockedError, match="does not open"):
         store.load(bytes(32))
