@@ -170,7 +170,7 @@ class LogOpener:
             addr=self._config.advertise_addr,
             machine=self._machine,
             has_ended=partial(has_ended, self._dialer),
-            snapshot_entries=self._config.snapshot_interval,
+            snapshot_entries=lambda: self.snapshot_interval,
             force_new_group=self._config.force_new_cluster,
         )
         return OpenedLog(log=log, identity=state.identity)
