@@ -104,7 +104,7 @@ def route_to(ip: IPAddress) -> IPAddress | None:
 
 def follow(old: Addresses, host: HostView) -> Addresses:
     """Return the addresses that a node has on a host as it is now; one that has no successor stays."""
-    detected = old.detected and not old.listen_host
+    detected = old.detected and not (old.listen_host or old.advertise_nat)
     interface = old.advertise_interface
     if detected and not interface:  # saved by 0.1.0
         interface = interface_of(ipaddress.ip_address(old.advertise), host.addresses)

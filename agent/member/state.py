@@ -2,6 +2,7 @@
 
 =============================  ==========================================================================
 ``<state>/node.json``          identity and addresses; exists only while the node is in a cluster
+``<state>/origin.json``        where the addresses come from; apart, so that release 0.1.0 can read ``node.json``
 ``<state>/state.json``         the known managers, in dockerd's format
 ``<state>/certificates/``      see ``swarm.identity.keystore``
 ``<state>/manager.json``       configuration of the manager process, on manager nodes
@@ -44,9 +45,11 @@ from swarm.model import EncryptionKey, Node, NodeDescription, Peer
 
 NODE_FILE: Final = "node.json"
 MANAGERS_FILE: Final = "state.json"
+ORIGIN_FILE: Final = "origin.json"
 ENGINE_FILE: Final = "engine"
 NAT_FILE: Final = "unreachable"
 
+_ORIGIN: Final = ("detected", "listen_interface", "advertise_interface", "data_path_interface")
 _GOSSIP_NAME: Final = re.compile(r"(?=.*[a-f])[0-9a-f]{12}")
 
 log = structlog.get_logger(component="state")
@@ -104,7 +107,7 @@ class StateDirectory:
             return None
         content = read_json(self.path / NODE_FILE)
         try:
-            addresses = from_json(Addresses, content["addresses"])
+            addresses = from_json(Addresses, {**self._load_origin(), **content["addresses"]})
             for address in (
                 addresses.advertise,
                 addresses.data_path,
@@ -126,7 +129,20 @@ class StateDirectory:
         )
 
     def save(self, info: MemberInfo) -> None:
-        write_json(self.path / NODE_FILE, dataclasses.asdict(info), durable=True)
+        content = dataclasses.asdict(info)
+        origin = {key: content["addresses"].pop(key) for key in _ORIGIN}
+        content["addresses"] = {key: value for key, value in content["addresses"].items() if value}
+        write_json(self.path / ORIGIN_FILE, origin, durable=True)
+        write_json(self.path / NODE_FILE, content, durable=True)
+
+    def _load_origin(self) -> dict[str, Any]:
+        """Return where the addresses come from. If the file is damaged, they count as chosen, and stay as they are."""
+        try:
+            content = read_json(self.path / ORIGIN_FILE)
+            return {} if content is None else {key: content[key] for key in _ORIGIN}
+        except (HostError, KeyError, TypeError) as error:
+            log.warning("state.origin.damaged", detail=str(error))
+            return {"detected": False}
 
     def load_managers(self) -> tuple[Peer, ...]:
         """Return the known managers; none if the file is damaged, because the next session replaces it."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import stat
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,18 @@ def test_saved_membership_is_loaded(tmp_path: Path) -> None:
     assert state.load() == STATE
     assert state.load_managers() == (Peer(node_id="m", addr="192.0.2.1:2377"),)
     assert '"node_id": "m"' in (tmp_path / "state.json").read_text()
+
+
+def test_membership_stays_readable_for_the_previous_release(tmp_path: Path) -> None:
+    """It rejects unknown keys, and users go back to it if an upgrade fails."""
+    state = StateDirectory(tmp_path)
+    info = replace(STATE, addresses=replace(STATE.addresses, advertise_interface="eth0"))
+    state.save(info)
+    assert state.load() == info
+    saved = json.loads((tmp_path / "node.json").read_text())
+    assert saved["addresses"].keys() == {"listen", "advertise", "advertise_port", "data_path"}
+    (tmp_path / "origin.json").write_text("")
+    assert state.load() == replace(STATE, addresses=replace(STATE.addresses, detected=False))
 
 
 def test_error_for_a_damaged_membership_has_the_file_name(tmp_path: Path) -> None:
