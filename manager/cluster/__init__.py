@@ -5,10 +5,11 @@ and changes the objects; nothing takes effect until the transaction is committed
 
     await store.transact(lambda tx: create_network(tx, spec, network_id=new_id()))
 
-- ``networks``, ``services``, ``tasks``, ``nodes``, ``cluster``: create, update and remove objects;
+- ``networks``, ``services``, ``tasks``, ``nodes``, ``secrets``, ``cluster``: create, update and remove objects;
 - ``placement``: tasks that a scheduler places on nodes;
-- ``addresses``, ``endpoints``: allocation of IP addresses, virtual IPs and published ports;
-- ``network_spec``, ``service_spec``, ``runtime_spec``, ``annotations``: validation;
+- ``subnets``, ``addresses``, ``endpoints``: allocation of subnets, VNIs, IP addresses, virtual IPs and published ports;
+- ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``: validation;
+- ``service_status``: which tasks of a service are running and up to date;
 - ``network_keys``: the keys of gossip and IPsec;
 - ``changes``: for loops that follow the store.
 

@@ -17,13 +17,14 @@ from manager.cluster.cluster import check_cluster_spec, redacted, update_cluster
 from manager.cluster.networks import create_network, prepare_networks, remove_network
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
 from manager.cluster.service_spec import MAX_SPEC, check_service_spec
+from manager.cluster.service_status import count_tasks, is_up_to_date
 from manager.cluster.services import (
     create_service,
     remove_service,
     roll_back_service,
     update_service,
 )
-from manager.cluster.tasks import delete_task, is_current, runtime_of
+from manager.cluster.tasks import delete_task, runtime_of
 from manager.rpc.access import Caller
 from manager.rpc.filters import bounded, has_labels, one_of, select
 from manager.rpc.passwords import hide_passwords
@@ -47,11 +48,9 @@ from swarm.model import (
     NetworkSpec,
     Node,
     NodeSpec,
-    NodeState,
     Service,
     ServiceSpec,
     Task,
-    TaskState,
 )
 
 _PREVIOUS: Final = pb.UpdateServiceRequest.PREVIOUS
@@ -209,7 +208,7 @@ class Control(FileCalls):
                 and one_of(task.node_id, filters.node_ids)
                 and one_of(int(task.desired_state), filters.desired_states)
                 and one_of(runtime_of(task.spec), filters.runtimes)
-                and (not filters.up_to_date or _is_up_to_date(view, task))
+                and (not filters.up_to_date or is_up_to_date(view, task))
             )
 
         tasks = filter(matches, select(view.tasks.all(), filters))
@@ -322,11 +321,6 @@ class Control(FileCalls):
         return pb.UpdateClusterResponse(cluster=codec.encode(cluster))
 
 
-def _is_up_to_date(view: View, task: Task) -> bool:
-    service = view.services.get(task.service_id)
-    return service is not None and is_current(service, task)
-
-
 def _service_spec_untrusted(
     request: pb.CreateServiceRequest | pb.UpdateServiceRequest,
 ) -> ServiceSpec:
@@ -339,32 +333,10 @@ def _service_spec_untrusted(
 
 
 def _service_status(view: View, service_id: str) -> pb.ListServiceStatusesResponse.ServiceStatus:
-    """Count the tasks of a service; an unknown service has none."""
-    service: Service | None = view.services.get(service_id)
-    tasks = view.tasks.by_service(service_id)
-    wanted = [task for task in tasks if task.desired_state <= TaskState.RUNNING]
-    if service is not None and service.spec.replicated is not None:
-        desired = service.spec.replicated.replicas
-    elif service is not None and service.spec.replicated_job is not None:
-        desired = service.spec.replicated_job.max_concurrent
-    else:
-        desired = len(wanted)
-    running = [
-        task
-        for task in wanted
-        if task.status.state is TaskState.RUNNING
-        and (node := view.nodes.get(task.node_id)) is not None
-        and node.status.state is not NodeState.DOWN
-    ]
-    completed = sum(
-        task.status.state is TaskState.COMPLETE
-        and service is not None
-        and is_current(service, task)
-        for task in tasks
-    )
+    counts = count_tasks(view, service_id)
     return pb.ListServiceStatusesResponse.ServiceStatus(
         service_id=service_id,
-        desired_tasks=desired,
-        running_tasks=len(running),
-        completed_tasks=completed,
+        desired_tasks=counts.desired,
+        running_tasks=counts.running,
+        completed_tasks=counts.completed,
     )
