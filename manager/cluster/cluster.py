@@ -52,9 +52,6 @@ TELL_REMOVED: Final = 3600 * 1_000_000_000
 """How long nodes are told of a removal, in nanoseconds. They forget a dead member after half of that anyway."""
 
 MIN_CERTIFICATE_EXPIRY: Final = 3600 * 1_000_000_000
-DEFAULT_CERTIFICATE_EXPIRY: Final = 90 * 86400 * 1_000_000_000
-"""Applies if an update of the cluster's spec leaves the expiry out."""
-
 LOG_ENTRIES_FOR_SLOW_FOLLOWERS: Final = 500
 
 Entropy: TypeAlias = Callable[[int], bytes]
@@ -164,13 +161,12 @@ def _with_unlock_key(cluster: Cluster, entropy: Entropy) -> Cluster:
 
 def certificate_validity(cluster: Cluster) -> timedelta:
     """Return how long node certificates are valid."""
-    expiry = cluster.spec.ca_config.node_cert_expiry or DEFAULT_CERTIFICATE_EXPIRY
-    return timedelta(microseconds=expiry / 1000)
+    return timedelta(microseconds=(cluster.spec.ca_config.node_cert_expiry or 0) / 1000)
 
 
 def refuse_certificate(cluster: Cluster, node: Node, now: int) -> Cluster:
     """Refuse a removed node's certificate until a week after it expires."""
-    expiry = now + (cluster.spec.ca_config.node_cert_expiry or DEFAULT_CERTIFICATE_EXPIRY)
+    expiry = now + (cluster.spec.ca_config.node_cert_expiry or 0)
     if node.certificate.certificate:
         expiry = expiry_of(node.certificate.certificate)
     entry = BlacklistedCertificate(

@@ -80,13 +80,6 @@ def remove_network(tx: Transaction, network_id: str) -> None:
         raise PreconditionError(
             f"{network.spec.annotations.name} is a pre-defined network and cannot be removed"
         )
-    for service in tx.services.by_network(network):
-        raise PreconditionError(f"network {network_id} is in use by service {service.id}")
-    tasks = [task for task in tx.tasks.by_network(network_id) if holds_addresses(task)]
-    for task in tasks:
-        is_ending = task.service_id and task.service_id not in tx.services
-        if task.desired_state <= TaskState.RUNNING and not is_ending:
-            raise PreconditionError(f"network {network_id} is in use by task {task.id}")
     if network.spec.ingress:
         for service in tx.services.all():
             if needs_ingress(service.spec):
@@ -94,6 +87,13 @@ def remove_network(tx: Transaction, network_id: str) -> None:
                     "ingress network cannot be removed because service"
                     f" {service.spec.annotations.name} depends on it"
                 )
+    for service in tx.services.by_network(network):
+        raise PreconditionError(f"network {network_id} is in use by service {service.id}")
+    tasks = [task for task in tx.tasks.by_network(network_id) if holds_addresses(task)]
+    for task in tasks:
+        is_ending = task.service_id and task.service_id not in tx.services
+        if task.desired_state <= TaskState.RUNNING and not is_ending:
+            raise PreconditionError(f"network {network_id} is in use by task {task.id}")
     if tasks:
         tx.update(replace(network, pending_delete=True))
     else:

@@ -65,7 +65,7 @@ def update_file(tx: Transaction, item: File, spec: FileSpec) -> None:
     changed = replace(
         spec, annotations=replace(spec.annotations, labels=current.annotations.labels)
     )
-    if isinstance(spec, SecretSpec) and not spec.data:  # clients do not know it
+    if not spec.data:  # clients may leave it out, and do not know that of a secret
         changed = replace(changed, data=current.data)
     if changed != current:
         raise InvalidArgumentError("only updates to Labels are allowed")
@@ -98,7 +98,10 @@ def check_files_exist(tx: Transaction, task: TaskSpec) -> None:
     tables: dict[str, Table[Any]] = {"secret": tx.secrets, "config": tx.configs}
     for kind, table in tables.items():
         missing = [
-            each.name for each in files_of(task) if each.kind == kind and each.id not in table
+            each.name
+            for each in files_of(task)
+            if each.kind == kind
+            and (each.id not in table or table.require(each.id).spec.annotations.name != each.name)
         ]
         if missing:
             raise InvalidArgumentError(
