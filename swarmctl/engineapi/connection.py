@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import unquote
 
+from swarm.net.relay import RelayConnection
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.host import NO_ENGINE, HostEngine, split
 from swarmctl.engineapi.request import COMMON_HEADERS
@@ -100,7 +101,8 @@ class Connection(asyncio.Protocol):
         headers = b"\r\n" + headers
         if b"upgrade" not in b"".join(_CONNECTION.findall(headers)).lower():
             headers = _CONNECTION.sub(b"", headers) + b"\r\nConnection: close"
-        client, engine = Side(self._transport, half_open=True), Side(None, half_open=False)
+        client, engine = RelayConnection(), RelayConnection()
+        client.half_open = True  # as after: echo text | docker run -i
         if socket is None:
             self._refuse(RefusedError(503, NO_ENGINE))
             return
@@ -109,13 +111,10 @@ class Connection(asyncio.Protocol):
         except OSError as error:
             self._refuse(RefusedError(503, f"cannot connect to {socket}: {error.strerror}"))
             return
-        client.other, engine.other = engine, client
         engine.write(b" ".join((method, target, protocol)) + headers + body)
-        self._transport.set_protocol(client)
-        if self._transport.is_closing():
-            engine.close()
-        else:
-            self._transport.resume_reading()
+        client.take_over(self._transport)
+        client.connect_to(engine)
+        engine.connect_to(client)
 
     def _refuse(self, error: RefusedError) -> None:
         self._transport.write(response_to(error))
@@ -137,61 +136,3 @@ def response_to(error: RefusedError) -> bytes:
     }
     lines = [f"HTTP/1.1 {error.code} Refused", *(f"{k}: {v}" for k, v in headers.items())]
     return "\r\n".join(lines).encode() + b"\r\n\r\n" + body
-
-
-class Side(asyncio.Protocol):
-    """One of two joined connections: it sends to the other what it receives.
-
-    Args:
-        transport: None until the connection is made.
-        half_open: whether the other direction stays open when this side has sent everything.
-    """
-
-    def __init__(self, transport: Any, *, half_open: bool) -> None:
-        self.other: Side | None = None
-        self._transport = transport
-        self._half_open = half_open
-
-    def write(self, data: bytes) -> None:
-        self._transport.write(data)
-
-    def close(self) -> None:
-        if self._transport is not None:
-            self._transport.close()  # after everything is written
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-
-    def data_received(self, data: bytes) -> None:
-        if self.other is not None:
-            self.other.write(data)
-
-    def eof_received(self) -> bool:
-        if self._half_open and self.other is not None:
-            self.other.end()
-        return self._half_open
-
-    def end(self) -> None:
-        """Tell the peer that nothing more will come."""
-        if not self._transport.is_closing() and self._transport.can_write_eof():
-            self._transport.write_eof()
-
-    def connection_lost(self, _: Exception | None) -> None:
-        if self.other is not None:
-            self.other.close()
-
-    def pause_writing(self) -> None:
-        if self.other is not None:
-            self.other.pause_reading()
-
-    def resume_writing(self) -> None:
-        if self.other is not None:
-            self.other.resume_reading()
-
-    def pause_reading(self) -> None:
-        if not self._transport.is_closing():
-            self._transport.pause_reading()
-
-    def resume_reading(self) -> None:
-        if not self._transport.is_closing():
-            self._transport.resume_reading()
