@@ -3,7 +3,7 @@
 - ``server`` passes every call through ``access`` (who may call what) and ``forwarding`` (to the leader,
   which ``leader`` tracks) to its handler, and turns errors into gRPC statuses;
 - ``services`` lists all services and their handlers: ``control``, ``scheduler`` and ``watch``,
-  ``attachments``, ``dispatcher``, ``ca``, ``raft``, ``health``;
+  ``attachments``, ``dispatcher``, ``ca``, ``events``, ``logs``, ``health`` and others, one module each;
 - ``passwords`` hides them from schedulers, ``quota`` limits what a worker may ask for;
 - ``requests`` and ``filters`` are shared by the handlers.
 

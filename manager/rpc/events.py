@@ -50,23 +50,27 @@ def events_of(commit: Commit) -> Iterator[pb.ObjectEvent]:
         old, new = _visible(change.old), _visible(change.new)
         if old is None and new is None:
             continue
-        attributes = {"name": item.spec.annotations.name}
-        if isinstance(item, Node) and item.description and not attributes["name"]:
-            attributes["name"] = item.description.hostname
-        if old is not None and new is not None:
-            before = _watched(old)
-            for key, value in _watched(new).items():
-                if before.get(key) != value:
-                    attributes[f"{key}.new"] = value
-                    if key in before:
-                        attributes[f"{key}.old"] = before[key]
-        yield pb.ObjectEvent(
-            type=type(item).__name__.lower(),
-            action="create" if old is None else "remove" if new is None else "update",
-            id=item.id,
-            attributes=attributes,
-            time_ns=commit.time,
-        )
+        name = item.spec.annotations.name
+        if isinstance(item, Node) and item.description and not name:
+            name = item.description.hostname
+        changes = {} if old is None or new is None else _changes(_watched(old), _watched(new))
+        # Docker's managers change a service's spec first, and the state of its update afterwards.
+        state = {key: changes.pop(key) for key in list(changes) if key.startswith("updatestate")}
+        for attributes in [part for part in (changes, state) if part] or [{}]:
+            yield pb.ObjectEvent(
+                type=type(item).__name__.lower(),
+                action="create" if old is None else "remove" if new is None else "update",
+                id=item.id,
+                attributes={"name": name, **attributes},
+                time_ns=commit.time,
+            )
+
+
+def _changes(old: dict[str, str], new: dict[str, str]) -> dict[str, str]:
+    changed = [key for key, value in new.items() if old.get(key) != value]
+    return {f"{key}.new": new[key] for key in changed} | {
+        f"{key}.old": old[key] for key in changed if key in old
+    }
 
 
 def _visible(item: StoreObject | None) -> StoreObject | None:

@@ -1,12 +1,13 @@
-"""Docker's Engine API for the swarm, and for the host's own container engine.
+"""Docker's Engine API for the swarm and for the host's own container engine.
 
-A process of its own (``python -m swarmctl.engineapi``) serves ``docker.sock``. It answers what concerns the swarm, and passes
-everything else on to the engine of the host.
+A separate process (``python -m swarmctl.engineapi``, see ``process``) serves ``docker.sock``. It handles requests about the
+swarm, and proxies all others to the host's engine.
 
-- ``routes``: which requests are answered here. Their handlers are in ``system``, ``swarm``, ``nodes``, ``networks`` and
-  ``services``; ``request`` has what they share.
-- ``convert``, ``forms``, ``objects``: SwarmKit's messages as Docker's JSON, and back.
-- ``daemon``: calls of our daemon, and through it of the managers; ``errors`` has dockerd's texts for refusals.
-- ``host``, ``client``: the host's engine.
-- ``server``, ``connection``: a connection carries one request, which goes to a handler or, byte for byte, to the engine.
+- ``server``, ``connection``: each connection carries one request, which goes to a handler or, byte for byte, to the engine.
+- ``remote``, ``access``, ``page``: the same over TLS, the rights of read-only certificates, and the web page.
+- ``routes`` lists the requests that are handled here. The handlers are in ``system``, ``swarm``, ``nodes``, ``networks``,
+  ``containers``, ``services``, ``logs``, ``secrets_configs`` and ``events``; ``request`` has what they share.
+- ``objects``, ``network_filters``, ``names``: the JSON of clusters and networks, filters, and generated service names.
+  All other JSON comes from :mod:`swarm.docker.convert`.
+- ``daemon`` calls our daemon, and through it the managers; ``host`` calls the host's engine; ``errors`` has dockerd's errors.
 """

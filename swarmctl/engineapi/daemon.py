@@ -15,8 +15,9 @@ from swarm.api.docker.swarmkit.ca_pb2_grpc import CAStub
 from swarm.api.docker.swarmkit.control_pb2_grpc import ControlStub
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogsStub
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.api.overswarm.v1.events_pb2_grpc import EventsStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
-from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
+from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.lookup import lookup
 from swarm.net import grpc_options
 from swarmctl.engineapi.errors import (
@@ -39,8 +40,8 @@ class Daemon:
         self._control: Any = ControlStub(self._channel)
         self._ca: Any = CAStub(self._channel)
         self._certificates: Any = ClientCertificatesStub(self._channel)
+        self._events: Any = EventsStub(self._channel)
         self._logs: Any = LogsStub(self._channel)
-        self._scheduler: Any = SchedulerStub(self._channel)
 
     async def close(self) -> None:
         await self._channel.close()
@@ -66,9 +67,9 @@ class Daemon:
             text = error.details() or ""
             raise manager_refusal(error.code().name, text, await self.info()) from error
 
-    def watch(self, request: Any) -> AsyncIterator[Any]:
-        """Follow changes of the cluster's objects until the connection ends."""
-        return self._stream(self._scheduler.Watch(request))
+    def events(self, request: Any, *, limit: float | None) -> AsyncIterator[Any]:
+        """Follow the events of this node's manager for at most ``limit`` seconds."""
+        return self._stream(self._events.WatchEvents(request, timeout=limit))
 
     def logs(self, request: Any) -> AsyncIterator[Any]:
         """Yield what the containers of services write."""

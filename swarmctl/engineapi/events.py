@@ -1,171 +1,124 @@
-"""``/events``: those of the host's engine and, on a manager, changes of nodes, services and networks."""
+"""``/events``: those of the host's engine and, on a manager, changes of the swarm's objects."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import json
+import math
 import time
-from collections.abc import AsyncIterator, Callable
-from typing import Any, Final
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Final
 
 from aiohttp import web
 
-from swarm.api.docker.swarmkit import types_pb2
-from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.docker.convert import Json
+from swarm.api.overswarm.v1 import events_pb2
+from swarm.backoff import Backoff
 from swarm.errors import SwarmError
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.network_filters import has_labels
 from swarmctl.engineapi.request import Call
 
-_KINDS: Final = {
-    "node": scheduler_pb2.WATCH_KIND_NODES,
-    "service": scheduler_pb2.WATCH_KIND_SERVICES,
-    "network": scheduler_pb2.WATCH_KIND_NETWORKS,
-}
-
 HISTORY_SECONDS: Final = 10.0
-"""How long the managers may take to tell what there is, if a client only asks for the past."""
+"""How long the manager may take to send the past events, if a client asks only for those."""
+
+_OBJECT_FILTERS: Final = (
+    "config", "container", "daemon", "image", "network", "node", "plugin", "secret", "service", "volume",
+)  # fmt: skip
 
 
 async def follow(call: Call) -> web.StreamResponse:
-    filters, since, until = _Filters(call), _time(call, "since"), _time(call, "until")
+    filters, since, until = call.filters(None), _time(call, "since"), _time(call, "until")
+    if since is not None and until is not None and until < since:
+        raise RefusedError(400, "`since` time cannot be after `until` time")
     response = web.StreamResponse()
     response.content_type = "application/json"
     await call.start(response)
 
-    async def copy(lines: AsyncIterator[bytes]) -> None:
-        try:
-            async for line in lines:
+    async def copy_from_engine() -> None:
+        with contextlib.suppress(RefusedError, SwarmError):  # the swarm's events go on
+            async for line in call.engine.events(dict(call.query)):  # ends at ``until``
                 await response.write(line)
-        except (RefusedError, SwarmError):
-            return  # a worker, or a host without an engine: the other source goes on
 
     async def copy_from_swarm() -> None:
-        limit = None if until is None else max(until - time.time(), HISTORY_SECONDS)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit):
-                await copy(_of_swarm(call, filters, since, until))
+        async for event in _of_swarm(call, since, until):
+            if matches(event, filters):
+                await response.write(_line(event))
 
-    sources = [
-        asyncio.create_task(copy(call.engine.events(dict(call.query)))),  # ends by itself
-        asyncio.create_task(copy_from_swarm()),
-    ]
+    sources = [asyncio.create_task(copy_from_engine()), asyncio.create_task(copy_from_swarm())]
     try:
         await asyncio.gather(*sources)
-        if until is None:
-            await asyncio.Event().wait()
         await response.write_eof()
     except (ConnectionError, asyncio.CancelledError):
-        pass  # the client has enough
+        pass  # the client has disconnected
     finally:
         for source in sources:
             source.cancel()
     return response
 
 
-def _time(call: Call, name: str) -> float | None:
-    """Return a time in the query, in seconds since the epoch."""
-    text = call.query.get(name)
-    try:
-        return float(text) if text else None
-    except ValueError as error:
-        raise RefusedError(400, f"invalid value for {name!r}: {text}") from error
-
-
-class _Filters:
-    """Which events of the swarm a client wants. The engine applies the filters to its own."""
-
-    def __init__(self, call: Call) -> None:
-        self._values = call.filters(None)
-
-    def match(self, event: Json) -> bool:
-        actor = event["Actor"]
-        names = {actor["ID"], actor["Attributes"]["name"]}
-        tests: dict[str, Callable[[str], bool]] = {
-            "type": lambda text: text == event["Type"],
-            "event": lambda text: text == event["Action"],
-            "scope": lambda text: text == "swarm",
-            event["Type"]: lambda text: text in names,
-        }
-        return all(
-            name in tests and any(map(tests[name], values)) for name, values in self._values.items()
+def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]]) -> bool:
+    """Return whether an event of the swarm passes a client's filters. The engine applies them to its own."""
+    exact = {"type": event.type, "event": event.action, "scope": "swarm"}
+    names = (event.id, event.attributes["name"])
+    return (
+        all(value in filters[name] for name, value in exact.items() if filters.get(name))
+        and all(
+            any(each.startswith(tuple(filters[name])) for each in names)
+            for name in _OBJECT_FILTERS
+            if filters.get(name)
         )
+        and has_labels(event.attributes, filters.get("label", ()))
+    )
 
 
 async def _of_swarm(
-    call: Call, filters: _Filters, since: float | None, until: float | None
-) -> AsyncIterator[bytes]:
-    """Yield the swarm's events.
+    call: Call, since: int | None, until: int | None
+) -> AsyncIterator[events_pb2.ObjectEvent]:
+    """Yield the swarm's events, also across restarts of the manager and after this node has become one."""
+    resume = time.time_ns() if since is None else since
+    end = math.inf if until is None else until
+    backoff = Backoff(0.5, 5.0)
 
-    Managers keep no events. Of the time before the request, clients learn which of today's objects were created.
-    """
-    request = scheduler_pb2.WatchRequest(kinds=_KINDS.values())
-    known: dict[str, Any] = {}
-    complete = False
-    async for message in call.daemon.watch(request):
-        complete = complete and not message.reset
-        past = []
-        for change in message.changes:
-            kind = change.WhichOneof("object")
-            item = getattr(change, kind)
-            old = known.get(item.id)
-            if change.action == scheduler_pb2.WATCH_ACTION_REMOVE:
-                action = "remove"
-                known.pop(item.id, None)
-            else:
-                action = "create" if old is None else "update"
-                known[item.id] = item
-            event = _event(kind, action, item, old)
-            at = event["timeNano"] / 1e9
-            if not filters.match(event) or (until is not None and at > until):
-                continue
-            if complete:
-                yield json.dumps(event).encode() + b"\n"
-            elif since is not None and at >= since and action == "create":
-                past.append(event)
-        for event in sorted(past, key=lambda each: int(each["timeNano"])):
-            yield json.dumps(event).encode() + b"\n"
-        complete = complete or bool(message.version)
-        if complete and until is not None and until <= time.time():
+    def remaining() -> float:
+        return (end - time.time_ns()) / 1e9
+
+    while True:
+        request = events_pb2.WatchEventsRequest(since_ns=resume)
+        is_last = remaining() <= 0
+        limit = None if until is None else HISTORY_SECONDS if is_last else remaining()
+        with contextlib.suppress(RefusedError):  # no manager runs here, or the time is up
+            async for message in call.daemon.events(request, limit=limit):
+                backoff.reset()
+                for event in message.events:
+                    resume = max(resume, event.time_ns + 1)
+                    if event.time_ns <= end:
+                        yield event
+                if is_last:
+                    break
+        if is_last:
             return
+        await asyncio.sleep(min(backoff.failed(), remaining()))
 
 
-def _event(kind: str, action: str, item: Any, old: Any) -> Json:
-    attributes = {"name": item.spec.annotations.name}
-    if kind == "node":
-        attributes["name"] = attributes["name"] or item.description.hostname
-    if action == "update":
-        for name, read in _CHANGES.get(kind, {}).items():
-            before, after = read(old), read(item)
-            if before != after:
-                attributes |= {f"{name}.old": before, f"{name}.new": after}
-    now = {"create": item.meta.created_at, "update": item.meta.updated_at}.get(action)
-    nanoseconds = time.time_ns() if now is None else now.ToNanoseconds()
-    return {
-        "Type": kind,
-        "Action": action,
-        "Actor": {"ID": item.id, "Attributes": attributes},
+def _line(event: events_pb2.ObjectEvent) -> bytes:
+    shown = {
+        "Type": event.type,
+        "Action": event.action,
+        "Actor": {"ID": event.id, "Attributes": dict(sorted(event.attributes.items()))},
         "scope": "swarm",
-        "time": nanoseconds // 10**9,
-        "timeNano": nanoseconds,
+        "time": event.time_ns // 10**9,
+        "timeNano": event.time_ns,
     }
+    return json.dumps(shown).encode() + b"\n"
 
 
-def _name(kind: Any, number: int) -> str:
-    return str(kind.Name(number)).rpartition("_")[2].lower()
-
-
-_CHANGES: Final[dict[str, dict[str, Callable[[Any], str]]]] = {
-    "node": {
-        "availability": lambda node: _name(types_pb2.NodeAvailability, node.spec.availability),
-        "role": lambda node: _name(types_pb2.NodeRole, node.role),
-        "state": lambda node: _name(types_pb2.NodeState, node.status.state),
-    },
-    "service": {
-        "image": lambda service: service.spec.task.container.image,
-        "replicas": lambda service: str(service.spec.replicated.replicas),
-        "updatestate": lambda service: _name(types_pb2.UpdateState, service.update_status.state),
-    },
-}
-"""What an update event tells about an object, before and after."""
+def _time(call: Call, name: str) -> int | None:
+    """Return a time in the query, in nanoseconds since the epoch."""
+    text = call.query.get(name)
+    if not text:
+        return None
+    try:
+        return min(max(int(float(text) * 1e9), 0), (1 << 63) - 1)
+    except (ValueError, OverflowError) as error:
+        raise RefusedError(400, f"invalid value for {name!r}: {text}") from error

@@ -33,8 +33,8 @@ def matches(network: Json, filters: Filters) -> bool:
     labels, excluded = network["Labels"] or {}, filters.get("label!")
     return (
         all(any(map(test, filters[name])) for name, test in tests.items() if filters.get(name))
-        and _has_labels(labels, filters.get("label", ()))
-        and not (excluded and _has_labels(labels, excluded))
+        and has_labels(labels, filters.get("label", ()))
+        and not (excluded and has_labels(labels, excluded))
     )
 
 
@@ -70,7 +70,8 @@ def created(network: Json) -> float:
     return datetime.fromisoformat(network["Created"]).astimezone(UTC).timestamp()
 
 
-def _has_labels(labels: Mapping[str, str], texts: Sequence[str]) -> bool:
+def has_labels(labels: Mapping[str, str], texts: Sequence[str]) -> bool:
+    """Return whether all of ``texts``, which are ``key`` or ``key=value``, are among the labels."""
     return all(
         key in labels and (not equals or labels[key] == value)
         for key, equals, value in (text.partition("=") for text in texts)

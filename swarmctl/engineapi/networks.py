@@ -83,8 +83,12 @@ async def inspect(call: Call) -> web.Response:
         if error.code != 404:  # no container of this host is on it
             raise
     result = network_json(network, endpoints, verbose=call.flag("verbose"))
+    info = await call.daemon.info()
+    if endpoints.local:
+        gossip = await call.daemon.local("GossipStatus", local_pb2.GossipStatusRequest())
+        own = {"Name": gossip.self_name, "IP": info.advertise_addr}
+        result["Peers"] = [own, *result.get("Peers", ())]
     if call.flag("verbose"):
-        info = await call.daemon.info()
         services = await call.daemon.list("service") if info.manager else ()
         if shown := services_json(network.id, endpoints, services, info.advertise_addr):
             result["Services"] = shown
@@ -117,8 +121,6 @@ async def create(call: Call) -> web.Response:
         raise RefusedError(403, _WORKER)
     request = control_pb2.CreateNetworkRequest(spec=network_spec(values))
     name = request.spec.annotations.name
-    if name in {"host", "bridge", "none", "default"}:
-        raise RefusedError(403, f"{name} is a pre-defined network and cannot be created")
     taken = await call.daemon.list("network", names=[name])
     # The engine could not attach containers to a second network with the name of one of its own.
     other = await _engine_network(call, name) if name else None
