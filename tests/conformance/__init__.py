@@ -15,9 +15,15 @@ write only the commands, and review what was recorded::
       [exit 1]                its exit code, unless that is 0
     ! Topic                   Overswarm differs on purpose: "Topic" is a row of the table in docs/docker-swarm.md
       ...                     Overswarm's output; "RECORD=overswarm" fills it in
+    ! Error messages          this topic has no output: only the words of the error may differ
 
     @client 25                the next command needs this version of the docker command
+    @covers Mount.target      the next command shows that this field of a spec takes effect, or is refused
+
+``test_coverage`` requires a command for every flag in the docker command's help, every key of a stack file and every field
+of a spec.
 
 Every scenario gets a new swarm. ``shell.sh`` has the variables and functions that commands can use, and ``normal`` removes
 what differs from run to run. The output must be the same with every client from 20.10 on; ``DOCKER_CLIENT=/path`` selects one.
+The recorded swarm, and the engines beside our daemons, are Debian's Docker 20.10.
 """

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
 FOLDER = Path(__file__).parent / "scenarios"
 MAX_HOSTS = 3
+WORDING = "Error messages"
+"""The topic of commands that fail as on Docker, but with other words."""
 
 
 @dataclass(slots=True)
@@ -25,8 +28,19 @@ class Step:
         return int(_directives(self.above).get("client", 0))
 
     @property
+    def covers(self) -> list[str]:
+        """The fields of specs whose effect or refusal the output shows."""
+        lines = [line for line in self.above if line.startswith("@covers ")]
+        return [word for line in lines for word in line.split()[1:]]
+
+    @property
     def expected(self) -> list[str]:
-        return self.overswarm if self.topic else self.docker
+        return self.overswarm if self.topic not in {"", WORDING} else self.docker
+
+    def matches(self, output: list[str]) -> bool:
+        if self.topic == WORDING:
+            return _without_wording(output) == _without_wording(self.docker)
+        return output == self.expected
 
     def text(self, output: list[str] | None = None) -> list[str]:
         """Return the step as it is written, or only its command with ``output``."""
@@ -84,9 +98,13 @@ def load_all() -> list[Scenario]:
 
 def _directives(lines: list[str]) -> dict[str, str]:
     found = dict(line[1:].partition(" ")[::2] for line in lines if line.startswith("@"))
-    if unknown := found.keys() - {"fast", "hosts", "outside", "client"}:
+    if unknown := found.keys() - {"fast", "hosts", "outside", "client", "covers"}:
         raise ValueError(f"unknown directives: {unknown}")
     return found
+
+
+def _without_wording(lines: list[str]) -> list[str]:
+    return [re.sub(r"(Error:|^\d{3}) .*", r"\1", line) for line in lines]
 
 
 def _indent(lines: list[str]) -> list[str]:

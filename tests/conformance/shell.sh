@@ -49,6 +49,15 @@ count_running() { docker service ps --filter desired-state=running --format '{{.
 container() { docker ps --quiet --filter "label=com.docker.swarm.service.name=$1" --filter ancestor=busybox | head -1; }
 inside() { docker exec "$(container "$1")" "${@:2}"; }
 
+# inspect SERVICE PATH...: parts of the engine's description of that container.
+inspect() { api GET "/containers/$(container "$1")/json" | pick "${@:2}"; }
+
+# tasks SERVICE [FORMAT]: its tasks, sorted; the default shows their states without times.
+tasks() {
+  docker service ps --no-trunc --format "${2:-"{{.Name}} {{.DesiredState}} {{index (split .CurrentState \" \") 0}}"}" "$1" |
+    sed 's/^ *\\_ //' | sort
+}
+
 # api METHOD PATH [JSON]: call the Engine API; print the body, or the status and message of an error.
 api() { "$PYTHON" -IS "$SUITE/tools.py" api "$@"; }
 

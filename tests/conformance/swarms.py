@@ -23,7 +23,7 @@ from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
 
 SUITE = Path(__file__).parent
 ROLES = ("MANAGER", "WORKER1", "WORKER2")
-PATIENCE = 60
+PATIENCE = int(os.environ.get("PATIENCE", "60"))
 """Seconds after which ``eventually`` and ``await`` give up."""
 SCENARIO_SECONDS = 600
 

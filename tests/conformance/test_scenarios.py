@@ -8,7 +8,7 @@ from difflib import unified_diff
 import pytest
 
 from conformance import swarms
-from conformance.scenario import load_all
+from conformance.scenario import WORDING, load_all
 
 RECORD = os.environ.get("RECORD", "")
 
@@ -41,7 +41,7 @@ def test_scenario(hosts, scenario, tmp_path):
         for step, output in results:
             if RECORD != "overswarm":
                 step.docker = output
-            elif step.topic:
+            elif step.topic not in {"", WORDING}:
                 step.overswarm = output
         scenario.save()
     if RECORD not in {"", "overswarm"}:
@@ -57,7 +57,7 @@ def test_scenario(hosts, scenario, tmp_path):
             [*step.text([]), *list(unified_diff(step.expected, output, lineterm="", n=1))[3:]]
         )
         for step, output in results
-        if output != step.expected
+        if not step.matches(output)
     ]
     if differences:
         pytest.fail("\n\n".join(["- expected, + Overswarm", *differences]), pytrace=False)

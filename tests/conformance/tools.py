@@ -1,4 +1,4 @@
-"""The programs behind ``api`` and ``pick`` in ``shell.sh``, because curl and jq may be missing."""
+"""The programs behind ``shell.sh``, because curl, jq and openssl may be missing."""
 
 from __future__ import annotations
 
@@ -19,6 +19,18 @@ def api(method, path, body=""):
     if status >= 400:
         sys.exit(f"{status} {json.loads(content)['message']}")
     sys.stdout.write(content)
+
+
+def authority():
+    """Write a new root certificate and its key."""
+    from datetime import UTC, datetime
+    from pathlib import Path
+
+    from swarm.identity.authority import new_root
+
+    root = new_root(now=datetime.now(UTC))
+    Path("ca.pem").write_bytes(root.cert_pem)
+    Path("key.pem").write_bytes(root.key_pem)
 
 
 def pick(*paths):
@@ -52,4 +64,4 @@ def _without_empty(value):
 
 
 if __name__ == "__main__":
-    {"api": api, "pick": pick}[sys.argv[1]](*sys.argv[2:])
+    {"api": api, "authority": authority, "pick": pick}[sys.argv[1]](*sys.argv[2:])
