@@ -142,7 +142,9 @@ def _read_text(path: Path) -> str:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise InvalidArgumentError(f"{path}, line {line}: save the file as UTF-8") from error
-    return re.sub(r"\r\n?", "\n", text)
+    text = re.sub(r"\r\n?", "\n", text)
+    # Text that is copied from a web page has no-break spaces; only those in strings are meant.
+    return re.sub(r"""("(?:\\.|[^"\\\n])*"|'[^'\n]*')|\xa0""", lambda found: found[1] or " ", text)
 
 
 def _check(key: str, value: object) -> None:
@@ -159,7 +161,7 @@ def _check(key: str, value: object) -> None:
         return
     is_list = _DEFAULTS[key] == ()
     for text in value if is_list and isinstance(value, list) else [value]:
-        if not isinstance(text, str) or not text.isprintable():
+        if not isinstance(text, str) or re.search(r"[\x00-\x1f]", text):
             raise InvalidArgumentError(
                 f"{key} must be {'a list of strings' if is_list else 'a string'} on one line"
             )

@@ -109,7 +109,7 @@ def _set_switch(path: Path, key: str, *, value: bool) -> None:
     if checked.returncode:
         raise HostError(checked.stderr.strip().removeprefix("swarm daemon: "))
     text = re.sub(r"\r\n?", "\n", data.decode(json.detect_encoding(data)))
-    pattern = rf"""(?m)^([ \t]*["']?{key}["']?[ \t]*=[ \t]*)(true|false)"""
+    pattern = rf"""(?m)^(\s*["']?{key}["']?\s*=\s*)(true|false)"""
     text, found = re.subn(pattern, rf"\g<1>{json.dumps(value)}", text)
     if not found:
         text = f"{text.rstrip()}\n{key} = {json.dumps(value)}\n".lstrip("\n")

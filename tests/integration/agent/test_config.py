@@ -75,6 +75,11 @@ def test_a_file_is_read_however_it_was_saved(file, load, encoding, newline):
     assert load() == OPTIONS
 
 
+def test_no_break_spaces_count_only_in_strings(file, load):
+    file.write_text('\xa0hostname\xa0=\xa0"a\xa0b"')
+    assert load().hostname == "a\xa0b"
+
+
 def test_flags_win_even_if_they_name_the_default(file, load):
     file.write_text(f'{TEXT}log-level = "debug"')
     flags = ("--log-level=info", "--api-name=c", "--no-replace-docker-socket", "--metrics-addr=")
