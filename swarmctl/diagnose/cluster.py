@@ -112,10 +112,11 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def judge_problem(check: str, node: str, problem: str) -> Check:
-    """Return the failure of a node that has found out why it cannot work; the remedy follows the last colon."""
-    cause, colon, remedy = problem.rpartition(": ")
-    text = f"{node} gets no tasks, because {cause if colon else problem}"
-    return failed(check, text, remedy if colon else "see 'swarm info' on that node", "cut-off")
+    """Return the failure of a node that knows why it cannot work; its last sentence or clause is the remedy."""
+    cause, separator, remedy = problem.rpartition(". " if ". " in problem else ": ")
+    if not separator:
+        cause, remedy = problem, "see 'journalctl -u swarm' on that node"
+    return failed(check, f"{node} gets no tasks: {cause}", remedy, "cut-off")
 
 
 def _problem(node: Node) -> str:

@@ -66,6 +66,21 @@ def test_a_worker_does_not_speak_for_all_tunnels() -> None:
         assert check.text == f"full-size packets pass between {words}"
 
 
+def test_a_node_behind_nat_is_not_told_to_open_ports() -> None:
+    message = "this node is behind NAT: nobody reaches it. If the NAT is 1:1, do this"
+    cut_off = replace(node(), status=NodeStatus(state=NodeState.DISCONNECTED, message=message))
+    facts = replace(
+        HEALTHY,
+        nodes={**HEALTHY.nodes, "w1": cut_off},
+        answers={"m1": answer(1, gossip_missing=("192.0.2.2",)), "w1": answer(2, error=message)},
+        connections=[Connection(source="m1", target="w1", port=7946, error="timed out")],
+        probes={("m1", "w1"): ProbeFacts(), ("w1", "m1"): ProbeFacts()},
+    )
+    (check,) = problems(facts)
+    assert check.text == "w1 gets no tasks: this node is behind NAT: nobody reaches it"
+    assert check.fix == "If the NAT is 1:1, do this"
+
+
 def with_answer(**more: Any) -> dict[str, Any]:
     return {"answers": {"m1": answer(1), "w1": answer(2, **more)}}
 
