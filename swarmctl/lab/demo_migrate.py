@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -76,8 +77,10 @@ class MigrateDemo(Demo):
 
     def take_over(self) -> None:
         before = self.containers()
-        with self.pings():
+        self.await_ping()
+        with lossless_ping(self._engines["m2"], "on-m2", "on-m3") as answers:
             self.migrate("m1")
+        self.say(f"meanwhile on-m2 has pinged on-m3 {len(answers)} times, without a lost packet")
         self.check(self.containers() == before, "the same containers", str(self.containers()))
         self.say(f"none of the {len(before)} containers has restarted")
         self.swarm("m1", "node", "ls")
@@ -138,25 +141,29 @@ class MigrateDemo(Demo):
             pause=0.2,
         )
 
-    @contextmanager
-    def pings(self) -> Iterator[None]:
-        """Ping from m2 to m3 while the block runs, and check that every answer arrives."""
-        self.await_ping()
-        engine = self._engines["m2"]
-        ping = ("exec", "on-m2", "sh", "-c", "echo $$; exec ping -i 0.1 on-m3")
-        with subprocess.Popen(
-            ["docker", "-H", f"unix://{engine.socket}", *ping], stdout=subprocess.PIPE, text=True
-        ) as process:
-            assert process.stdout is not None  # noqa: S101  # it is a pipe
-            try:
-                pid = int(process.stdout.readline())
-                yield
-                engine.docker("exec", "on-m2", "sh", "-c", f"kill -INT {pid}")
-                output = process.stdout.read()
-            finally:
-                process.kill()
-        summary = next((line for line in output.splitlines() if "transmitted" in line), "0 0 0 0")
-        sent, received = int(summary.split()[0]), int(summary.split()[3])
-        # The last one may be under way when ping ends.
-        self.check(0 < sent <= received + 1, "no lost packets", summary)
-        self.say(f"result of ping: {summary}")
+
+@contextmanager
+def lossless_ping(engine: DockerEngine, container: str, target: str) -> Iterator[list[int]]:
+    """Ping ten times a second while the block runs; afterwards the list has the numbers of the answers.
+
+    Raises:
+        DemoFailedError: a packet was lost.
+    """
+    ping = ("exec", container, "sh", "-c", 'echo $$; exec ping -i 0.1 "$0"', target)
+    answers: list[int] = []
+    with subprocess.Popen(
+        ["docker", "-H", f"unix://{engine.socket}", *ping], stdout=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdout is not None  # noqa: S101  # it is a pipe
+        try:
+            pid = int(process.stdout.readline())
+            yield answers
+            engine.docker("exec", container, "sh", "-c", f"kill -INT {pid}")
+            output = process.stdout.read()
+        finally:
+            process.kill()
+    answers += map(int, re.findall(r"seq=(\d+)", output))
+    sent = re.search(r"(\d+) packets transmitted", output)
+    # The very last one, sent after the block, may still be under way.
+    if not sent or not answers or set(range(int(sent[1]) - 1)) - set(answers):
+        raise DemoFailedError(f"packets were lost: {output[-200:].strip()}")

@@ -1,0 +1,137 @@
+"""A stock Docker swarm to migrate, on lab hosts of which some have an idle daemon of ours.
+
+``SWARM_TEST_DOCKERD`` names another ``dockerd`` than the installed one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from support.cluster import Cluster
+from support.mixed import Mixed, engine_lab
+from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
+from swarmctl.lab.processes import wait_until
+
+SECONDS = 120
+SERVER = ("httpd", "-f", "-p", "8080", "-h", "/www")
+
+
+@dataclass(slots=True)
+class DockerSwarm:
+    """The first host is the manager that takes over; it is drained."""
+
+    mixed: Mixed
+    unlock_key: str = ""
+
+    def __getitem__(self, host: str) -> DockerEngine:
+        return self.mixed[host]
+
+    def swarm(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
+        return self.mixed.cluster.lab.run(
+            host, "swarm", *words, stdin=self.unlock_key, timeout=2 * SECONDS
+        )
+
+    def migrate(self, host: str, *words: str, status: int = 0) -> str:
+        """Run ``swarm migrate`` with the unlock key; return all that it has printed."""
+        result = self.swarm(host, "migrate", *words, "--unlock-key-file", "-")
+        assert result.returncode == status, result.stdout + result.stderr
+        return result.stderr + result.stdout
+
+    def ours(self, *words: str) -> str:
+        """Run ``docker`` against our daemon on m1."""
+        result = self.mixed.cluster.lab.run("m1", "docker", *words, timeout=SECONDS)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
+    def service(self, name: str, *flags: str, command: Sequence[str] = SERVER) -> None:
+        """Create a service in Docker's swarm. Virtual addresses would need IPVS."""
+        self["m1"].docker(
+            "service", "create", "--detach", "--no-resolve-image", "--name", name,
+            "--stop-grace-period", "1s", "--endpoint-mode", "dnsrr", *flags, IMAGE, *command,
+        )  # fmt: skip
+
+    def containers(self) -> dict[str, tuple[str, ...]]:
+        """Return host, name, state and start time of all containers by id."""
+        found = {}
+        for host, engine in self.mixed.engines.items():
+            if ids := engine.docker("ps", "-aq").split():
+                for each in json.loads(engine.attempt("inspect", *ids).stdout):
+                    state = each["State"]
+                    found[each["Id"]] = host, each["Name"][1:], state["Status"], state["StartedAt"]
+        return found
+
+    def running(self, prefix: str) -> list[tuple[str, str]]:
+        """Return host and name of the running containers whose name begins with a prefix."""
+        containers = self.containers().values()
+        return sorted(
+            (host, name)
+            for host, name, state, _ in containers
+            if name.startswith(prefix) and state == "running"
+        )
+
+    def await_running(self, **counts: int) -> None:
+        seen = {}
+
+        def reached() -> bool:
+            names = [name for _, name in self.running("")]
+            seen.update({each: sum(n.startswith(f"{each}.") for n in names) for each in counts})
+            return seen == counts
+
+        wait_until(reached, seconds=SECONDS, what=lambda: f"running: {seen}", pause=0.5)
+
+    def await_ready_to_migrate(self) -> None:
+        results = []
+
+        def passes() -> bool:
+            results.append(self.swarm("m1", "migrate", "check"))
+            return results[-1].returncode == 0
+
+        wait_until(passes, seconds=SECONDS, what=lambda: str(results[-1]), pause=0.5)
+
+    def digests(self, directory: str) -> dict[Path, str]:
+        """Return a digest of each file in a directory below m1's data directory."""
+        root = self["m1"].folder / "data" / directory
+        return {
+            path.relative_to(root): hashlib.sha256(path.read_bytes()).hexdigest()
+            for path in root.rglob("*")
+            if path.is_file()
+        }
+
+
+@contextmanager
+def docker_swarm(
+    purpose: str,
+    *,
+    managers: Sequence[str],
+    workers: Sequence[str] = (),
+    daemons: Sequence[str] = ("m1",),
+    init: Sequence[str] = (),
+) -> Iterator[DockerSwarm]:
+    """Provide a swarm; ``init`` are flags of ``docker swarm init``."""
+    with engine_lab(purpose) as lab:
+        lab.build(daemons)
+        hosts = [*managers, *workers]
+        for host in hosts:
+            if host not in daemons:
+                lab.add_bare(host)
+        engines = start_engines(lab, hosts, program=os.environ.get("SWARM_TEST_DOCKERD", "dockerd"))
+        try:
+            first = engines[hosts[0]]
+            first.docker(
+                "swarm", "init", "--advertise-addr", first.address, "--availability", "drain", *init
+            )
+            for host in hosts[1:]:
+                role = "manager" if host in managers else "worker"
+                token = first.docker("swarm", "join-token", "-q", role).strip()
+                engines[host].docker("swarm", "join", "--token", token, f"{first.address}:2377")
+            key = first.docker("swarm", "unlock-key", "-q") if "--autolock" in init else ""
+            yield DockerSwarm(Mixed(Cluster(lab), engines), key)
+        finally:
+            destroy_engines(engines.values())
