@@ -284,6 +284,9 @@ class FakeDataplane:
         found = self.endpoints.get(endpoint_id)
         return (ipaddress.IPv4Address("172.30.0.2"),) if found and found.default_route else ()
 
+    def watch(self, callback: Callable[[str], None]) -> None:
+        """Nothing changes this kernel."""
+
     async def run_in_router(self, network_id: str, step: Callable[[Nftables], Any]) -> Any:
         if network_id != HOST:
             raise NotFoundError(network_id)
