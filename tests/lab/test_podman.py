@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from support.cluster import PROGRAM, Cluster
@@ -143,3 +145,71 @@ def test_leaving_removes_everything_of_ours(run: Podman) -> None:
     token = run.cluster.lab.tokens("m1")["worker"]
     run.cluster.lab.join("w1", run.cluster.lab.state.require("m1").address, token)
     wait_until(lambda: "blue" in run("network", "ls"), seconds=20, what="the network is missing")
+
+
+@pytest.fixture
+def api(run: Podman) -> Iterator[None]:
+    """Podman as the engine of w1, in a time zone that is not UTC."""
+    lab = run.cluster.lab
+    socket = lab.state.engine_socket("w1")
+    argv, environment = lab.argv(
+        "w1", ["podman", "system", "service", "-t", "0", f"unix://{socket}"]
+    )
+    with subprocess.Popen(argv, env={**environment, "TZ": "Asia/Kolkata"}) as service:
+        try:
+            yield
+            run.cluster.swarm("m1", "service", "rm", "db")
+            wait_until(lambda: "db.1" not in run("ps", "-a"), seconds=60, what="the task stays")
+        finally:
+            service.terminate()
+            socket.unlink(missing_ok=True)
+
+
+@pytest.mark.usefixtures("api")
+@pytest.mark.parametrize("name", ["closed", "podman"])
+def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None:
+    """Podman has a network named podman itself, so that one cannot go through the plugin."""
+    cluster, lab = run.cluster, run.cluster.lab
+
+    def docker(*words: str) -> str:
+        result = lab.run("m1", "docker", *words)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    (tmp_path / "file").write_text("precious")
+    docker("network", "create", "-d", "overlay", name)
+    options = f"volume-opt=type=none,volume-opt=o=bind,volume-opt=device={tmp_path}"
+    docker(
+        "service", "create", "-d", "--name", "db", "--no-resolve-image", "--stop-signal", "KILL",
+        "--network", name, "--network", "blue", "--hostname", "db{{.Task.Slot}}",
+        "-p", "8180:8080", "-p", "mode=host,published=8181,target=8080",
+        "--mount", f"type=volume,src={name},dst=/data,volume-nocopy,volume-driver=local,{options}",
+        "sha256:" + run("image", "inspect", "--format", "{{.Id}}", IMAGE),
+        "sh", "-c", "echo started; exec httpd -f -p 8080 -h /www",
+    )  # fmt: skip
+
+    def state() -> str:
+        return docker(
+            "service", "ps", "--no-trunc", "--format", "{{.CurrentState}} {{.Error}}", "db"
+        )
+
+    wait_until(lambda: state().startswith("Running"), seconds=45, what=state, pause=0.3)
+    (container,) = run("ps", "-q", "--filter", "name=^db").split()
+    if name == "closed":
+        networks = json.loads(run("inspect", container))[0]["NetworkSettings"]["Networks"]
+        assert networks.keys() == {"closed", "blue"}
+        refused = run.attempt("run", "--rm", "--network", "closed", IMAGE, "ls")
+        assert "not manually attachable" in refused.stderr
+    ingress = docker("network", "inspect", "-f", "{{(index .IPAM.Config 0).Gateway}}", "ingress")
+    assert not run("exec", container, "hostname", "-i").startswith(ingress.rpartition(".")[0] + ".")
+    assert cluster.eventually_fetches("m1", "blue", "http://db1:8080/") == "hello from podman\n"
+    assert run.eventually_fetches(container, "http://ours:8080/").startswith("hello from")
+    for host, port in (("m1", 8180), ("w1", 8181)):
+        url = f"http://{lab.state.require(host).address}:{port}/"
+        wait_until(
+            lambda url=url: lab.run("m1", *PROGRAM, "fetch", url).returncode == 0,
+            seconds=20,
+            what=f"{url} does not answer",
+        )
+    assert run("exec", container, "cat", "/data/file") == "precious"
+    assert docker("service", "logs", "--raw", "db") == "started\n"

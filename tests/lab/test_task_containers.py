@@ -1,0 +1,333 @@
+"""Tasks as containers of Docker: what users and tools see of them, and what they see."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.docker_clients import DockerLab, docker_lab
+from support.releases import LAST, Release, upgrade
+
+from swarmctl.lab.image import IMAGE, busybox_image
+from swarmctl.lab.processes import wait_until
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+
+WEB = (IMAGE, "httpd", "-f", "-p", "80", "-h", "/www")
+HOSTS = ("m1", "w1")
+
+
+@dataclass(frozen=True, slots=True)
+class Swarm:
+    hosts: DockerLab
+
+    def docker(self, *words: str, host: str = "m1", stdin: str | None = None) -> str:
+        return self.hosts.docker(host, *words, stdin=stdin)
+
+    def create(self, name: str, *words: str, host: str = "m1") -> str:
+        """Create a service with one task on a host; return its container once the task runs."""
+        self.docker(
+            "service", "create", "-d", "--name", name, "--no-resolve-image", "--stop-signal", "KILL",
+            "--constraint", f"node.hostname=={host}", *words,
+        )  # fmt: skip
+        self.eventually(
+            r"^Running", "service", "ps", "--format", "{{.CurrentState}}{{.Error}}", name
+        )
+        (container,) = self.docker("ps", "-q", "-f", f"name=^{name}\\.", host=host).split()
+        return container
+
+    def eventually(self, pattern: str, *words: str, host: str = "m1", seconds: float = 60) -> str:
+        """Repeat a command until its output matches; return that."""
+        seen = [""]
+
+        def matches() -> bool:
+            result = self.hosts.lab.run(host, "docker", *words)
+            seen[0] = result.stdout + result.stderr
+            return re.search(pattern, seen[0]) is not None
+
+        wait_until(matches, seconds=seconds, what=lambda: f"{words}: {seen[0]}", pause=0.3)
+        return seen[0]
+
+    def inspect(self, container: str) -> Any:
+        return json.loads(self.docker("inspect", container))[0]
+
+    def engine(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run a command on the engine's own socket."""
+        socket = self.hosts.lab.state.engine_socket(host)
+        return self.hosts.lab.run(host, "docker", "-H", f"unix://{socket}", *words)
+
+    def address(self, host: str) -> str:
+        return self.hosts.lab.state.require(host).address
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Swarm]:
+    with docker_lab("task", *HOSTS) as hosts:
+        hosts.form(*HOSTS)
+        swarm = Swarm(hosts)
+        swarm.docker("network", "create", "-d", "overlay", "--subnet", "10.66.0.0/24", "front")
+        swarm.docker("network", "create", "-d", "overlay", "--internal", "back")
+        yield swarm
+
+
+@pytest.fixture
+def swarm(shared: Swarm) -> Iterator[Swarm]:
+    """After a test, its tasks must take their containers and the engines' copies of their networks with them."""
+    yield shared
+    if services := shared.docker("service", "ls", "-q").split():
+        shared.docker("service", "rm", *services)
+    for host in HOSTS:
+        shared.eventually(r"\A\Z", "ps", "-aq", "-f", "label=com.docker.swarm.task", host=host)
+        wait_until(
+            lambda host=host: not {"front", "back", "ingress", "lan"} & set(names(shared, host)),
+            seconds=30,
+            what=lambda host=host: f"{host} keeps {names(shared, host)}",
+            pause=0.3,
+        )
+
+
+def names(swarm: Swarm, host: str) -> list[str]:
+    return swarm.engine(host, "network", "ls", "--format", "{{.Name}}").stdout.split()
+
+
+def test_a_task_is_one_container_with_its_networks_ports_and_names(swarm: Swarm) -> None:
+    db = swarm.create(
+        "db", "--network", "front", "--network", "back", "--hostname", "db{{.Task.Slot}}",
+        "-p", "8080:80", "-p", "mode=host,published=8099,target=80", *WEB,
+    )  # fmt: skip
+    client = swarm.create("client", "--network", "front", *WEB, host="w1")
+    networks = swarm.inspect(db)["NetworkSettings"]["Networks"]
+    assert networks.keys() == {"front", "back"}
+    addresses = {network["IPAddress"] for network in networks.values()}
+    task = json.loads(swarm.docker("inspect", swarm.docker("service", "ps", "-q", "db")))[0]
+    assert addresses < {each["Addresses"][0].split("/")[0] for each in task["NetworksAttachments"]}
+    assert set(swarm.docker("exec", db, "hostname", "-i").split()) <= addresses
+    assert "8099" in swarm.docker("port", db)
+    for name in ("db", "db1", "tasks.db", db):
+        swarm.eventually("^hello", "exec", client, "wget", "-qO-", f"http://{name}/", host="w1")
+    for host, port in (("m1", 8099), ("m1", 8080), ("w1", 8080)):
+        url = f"http://{swarm.address(host)}:{port}/"
+        swarm.hosts.until_served("w1", url, "hello from docker\n")
+    assert swarm.docker("exec", client, "hostname", host="w1") == client
+    for fixed in ((), ("--ip", "10.66.0.200"), ("--ip", networks["front"]["IPAddress"])):
+        refused = swarm.engine("m1", "run", "--rm", "--network", "front", *fixed, IMAGE, "ls")
+        assert "not manually attachable" in refused.stderr
+
+
+def test_a_service_without_tasks_keeps_its_name(swarm: Swarm) -> None:
+    swarm.docker(
+        "service", "create", "-d", "--name", "idle", "--no-resolve-image", "--replicas", "0",
+        "--network", "name=front,alias=lazy", *WEB,
+    )  # fmt: skip
+    vip = swarm.docker(
+        "service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "idle"
+    )
+    script = "nslookup -type=a idle.; nslookup -type=a lazy.; exec httpd -f"
+    proxy = swarm.create("proxy", "--network", "front", IMAGE, "sh", "-c", script, host="w1")
+    assert swarm.docker("logs", proxy, host="w1").count(f"Address: {vip.split('/')[0]}") == 2
+    swarm.docker("service", "rm", "idle")
+    swarm.eventually("NXDOMAIN", "exec", proxy, "nslookup", "-type=a", "idle.", host="w1")
+
+
+def test_outbound_access_and_ports_where_the_engine_provides_none(swarm: Swarm) -> None:
+    swarm.docker("network", "create", "-d", "overlay", "--ipv6", "--subnet", "fd00:66::/64", "six")
+    for name, network, port in (("six", "six", 8091), ("hidden", "back", 8092)):
+        ports = ("-p", f"{port}:80", "-p", f"mode=host,published={port + 100},target=80")
+        container = swarm.create(name, "--network", network, *ports, *WEB)
+        swarm.docker("exec", container, "ping", "-c1", "-W5", swarm.address("w1"))
+        for published in (port, port + 100):
+            url = f"http://{swarm.address('m1')}:{published}/"
+            swarm.hosts.until_served("w1", url, "hello from docker\n")
+        assert ("default" in swarm.docker("exec", container, "ip", "-6", "route")) is (
+            name == "six"
+        )
+
+
+def test_networks_of_the_node(swarm: Swarm) -> None:
+    swarm.create("outside", "--network", "host", IMAGE, "httpd", "-f", "-p", "8093", "-h", "/www")
+    swarm.hosts.until_served("m1", "http://127.0.0.1:8093/", "hello from docker\n")
+    bridged = swarm.create("bridged", "--network", "bridge", *WEB)
+    assert swarm.inspect(bridged)["NetworkSettings"]["Networks"].keys() == {"bridge"}
+    swarm.docker("network", "create", "--config-only", "--subnet", "10.67.0.0/24", "lan-config")
+    swarm.docker(
+        "network",
+        "create",
+        "-d",
+        "bridge",
+        "--scope",
+        "swarm",
+        "--config-from",
+        "lan-config",
+        "lan",
+    )
+    both = swarm.create("both", "--network", "lan", "--network", "front", *WEB)
+    networks = swarm.inspect(both)["NetworkSettings"]["Networks"]
+    assert {name: each["IPAddress"][:8] for name, each in networks.items()} == {
+        "lan": "10.67.0.",
+        "front": "10.66.0.",
+    }
+
+
+def test_a_network_whose_name_is_taken_in_the_engine(swarm: Swarm) -> None:
+    assert swarm.engine("w1", "network", "create", "taken").returncode == 0
+    swarm.docker("network", "create", "-d", "overlay", "--subnet", "10.68.0.0/24", "taken")
+    container = swarm.create("guest", "--network", "taken", *WEB, host="w1")
+    assert swarm.docker("exec", container, "hostname", "-i", host="w1").startswith("10.68.0.")
+
+
+def test_the_engines_socket_templates_and_logs(swarm: Swarm) -> None:
+    swarm.docker("secret", "create", "word", "-", stdin="sesame")
+    template = '{{.Service.Name}} {{env "OS"}} {{secret "word"}}'
+    swarm.docker("config", "create", "--template-driver", "golang", "greeting", "-", stdin=template)
+    container = swarm.create(
+        "tool", "--secret", "word", "--config", "greeting", "-e", "OS=linux",
+        "--log-driver", "json-file", "--log-opt", "max-size=10m", "--log-opt", "env=OS",
+        "--mount", "type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock",
+        IMAGE, "sh", "-c", "busybox seq 5000; exec httpd -f",
+    )  # fmt: skip
+    assert swarm.docker("exec", container, "cat", "/greeting") == "tool linux sesame"
+    host = swarm.inspect(container)["HostConfig"]
+    assert host["LogConfig"]["Config"]["max-size"] == "10m"
+    ours = (swarm.hosts.lab.state.run_dir("m1") / "docker.sock").stat().st_ino
+    assert swarm.docker("exec", container, "ls", "-i", "/var/run/docker.sock").split()[0] == str(
+        ours
+    )
+    lines = swarm.docker("service", "logs", "--raw", "tool").splitlines()
+    assert lines == [str(number) for number in range(1, 5001)]
+    assert "OS=linux 5000" in swarm.docker("service", "logs", "--details", "--tail", "1", "tool")
+
+
+def test_a_stopped_container_starts_after_its_network_was_pruned(swarm: Swarm) -> None:
+    swarm.docker(
+        "network", "create", "-d", "overlay", "--attachable", "--subnet", "10.69.0.0/24", "open"
+    )
+    wait_until(lambda: "open" in names(swarm, "w1"), seconds=20, what="w1 lacks the network")
+    fixed = ("--network", "open", "--ip", "10.69.0.9")
+    assert swarm.engine("w1", "run", "--name", "box", *fixed, IMAGE, "ls").returncode == 0
+    assert "open" in swarm.engine("w1", "network", "prune", "-f").stdout
+    swarm.eventually("bin", "start", "-a", "box", host="w1")
+    assert "10.69.0.9" in swarm.docker("inspect", "box", host="w1")
+    swarm.docker("rm", "box", host="w1")
+
+
+def etcd_image() -> bytes:
+    """Return the lab's image with this machine's etcd and its libraries."""
+    programs = [shutil.which(name) or name for name in ("etcd", "etcdctl")]
+    linked = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
+    content = io.BytesIO(busybox_image(""))
+    with tarfile.open(fileobj=content, mode="a", dereference=True) as archive:
+        for program in programs:
+            archive.add(program, f"bin/{Path(program).name}")
+        for library in set(re.findall(r"(/\S+) \(0x", linked)):
+            archive.add(library)
+    return content.getvalue()
+
+
+ETCD_STACK = """
+version: "3.8"
+services:
+  etcd:
+    image: etcd
+    hostname: "etcd{{.Task.Slot}}"
+    stop_signal: KILL
+    command: etcd
+    environment:
+      ETCD_NAME: "etcd{{.Task.Slot}}"
+      ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
+      ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: "http://etcd{{.Task.Slot}}:2380"
+      ETCD_ADVERTISE_CLIENT_URLS: "http://etcd{{.Task.Slot}}:2379"
+      ETCD_INITIAL_CLUSTER: etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
+    deploy: {replicas: 3}
+"""
+
+
+def test_etcd_finds_its_peers_by_hostname(swarm: Swarm) -> None:
+    image = etcd_image()
+    for host in HOSTS:
+        socket = swarm.hosts.lab.state.engine_socket(host)
+        command = ["docker", "-H", f"unix://{socket}", "import", "-", "etcd"]
+        subprocess.run(command, input=image, capture_output=True, check=True, timeout=120)
+    swarm.docker("stack", "deploy", "--resolve-image", "never", "-c", "-", "kv", stdin=ETCD_STACK)
+    swarm.eventually("3/3", "service", "ls", seconds=120)
+    first, second = (swarm.docker("ps", "-qf", "name=kv_etcd", host=h).split()[0] for h in HOSTS)
+    swarm.eventually("OK", "exec", first, "etcdctl", "put", "answer", "42")
+    for slot in (1, 2, 3):
+        endpoint = f"--endpoints=http://etcd{slot}:2379"
+        swarm.eventually(
+            "answer\n42", "exec", second, "etcdctl", endpoint, "get", "answer", host="w1"
+        )
+
+
+NAME_SERVER = """
+import socket, dns.message, dns.rrset
+zone = {"ldap.corp.test.": "198.51.100.7", "nas.": "198.51.100.8"}
+server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+server.bind(("", 53))
+while True:
+    data, client = server.recvfrom(512)
+    reply = dns.message.make_response(dns.message.from_wire(data))
+    if (name := str(reply.question[0].name)) in zone:
+        reply.answer.append(dns.rrset.from_text(name, 5, "IN", "A", zone[name]))
+    server.sendto(reply.to_wire(), client)
+"""
+
+
+def test_a_name_server_on_the_overlay(swarm: Swarm) -> None:
+    create = ("swarm", "service", "create", "-d", "--name", "ns", "--network", "front")
+    swarm.hosts.lab.run("m1", *create, "--", sys.executable, "-c", NAME_SERVER).check_returncode()
+    vip = swarm.docker("service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "ns")
+    dns = ("--dns", vip.partition("/")[0], "--dns-search", "corp.test")
+    client = swarm.create("client", "--network", "front", *dns, *WEB, host="w1")
+    for name, answer in (
+        ("ldap", r"198\.51\.100\.7"),
+        ("nas.", r"198\.51\.100\.8"),
+        ("ns.", r"10\.66\."),
+    ):
+        swarm.eventually(answer, "exec", client, "nslookup", "-type=a", name, host="w1")
+
+
+def test_tasks_use_a_subnet_that_was_added_later(swarm: Swarm) -> None:
+    swarm.docker("network", "create", "-d", "overlay", "--subnet", "10.70.0.0/29", "small")
+    first = swarm.create("many", "--network", "small", *WEB)
+    grow = ("swarm", "network", "update", "--subnet", "10.70.1.0/24", "small")
+    swarm.hosts.lab.run("m1", *grow).check_returncode()
+    swarm.docker("service", "scale", "-d", "many=5")
+    swarm.eventually("5/5", "service", "ls")
+    containers = swarm.docker("ps", "-q", "-f", "name=many").split()
+    newest = max(swarm.docker("exec", container, "hostname", "-i") for container in containers)
+    assert newest.startswith("10.70.1.")
+    swarm.eventually("^hello", "exec", first, "wget", "-qO-", f"http://{newest}/")
+
+
+def test_tasks_of_the_last_release_keep_running(swarm: Swarm, tmp_path: Path) -> None:
+    lab = swarm.hosts.lab
+    swarm.docker("swarm", "leave", host="w1")
+    swarm.docker("node", "rm", "-f", "w1")
+    lab.kill("w1", number=signal.SIGTERM)
+    with Release.extract(LAST, tmp_path / "old").daemons():
+        lab.start("w1")
+    lab.join("w1", swarm.address("m1"), lab.tokens("m1")["worker"])
+    swarm.docker(
+        "service", "create", "-d", "--name", "old", "--no-resolve-image", "--stop-signal", "KILL",
+        "--constraint", "node.hostname==w1", "--network", "front", "-p", "8094:80", *WEB,
+    )  # fmt: skip
+    swarm.eventually("^Running", "service", "ps", "--format", "{{.CurrentState}}", "old")
+    before = swarm.engine("w1", "ps", "-q").stdout.split()
+    assert len(before) == 2
+    upgrade(lab, "w1")
+    client = swarm.create("client", "--network", "front", *WEB, host="w1")
+    swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://old/", host="w1")
+    swarm.hosts.until_served("m1", f"http://{swarm.address('m1')}:8094/", "hello from docker\n")
+    assert set(swarm.docker("ps", "-q", host="w1").split()) == {*before, client}
