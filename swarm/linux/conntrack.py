@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import ipaddress
 import struct
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from swarm.errors import WireError
 from swarm.ip import IPAddress
 from swarm.linux.netlink import (
     NETLINK_NETFILTER,
@@ -25,8 +26,11 @@ from swarm.linux.netlink import (
 )
 
 _GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
-_TUPLE_ORIG, _TUPLE_REPLY, _PROTOINFO, _MARK, _ID, _ZONE = 1, 2, 4, 8, 12, 18
+_TUPLE_ORIG, _TUPLE_REPLY, _STATUS, _PROTOINFO, _MARK, _ID, _ZONE = 1, 2, 3, 4, 8, 12, 18
 _TUPLE_IP, _TUPLE_PROTO, _PROTO_NUM, _IP_V4_SRC, _IP_V6_SRC = 1, 2, 1, 1, 3
+_IP_V4_DST, _IP_V6_DST, _SRC_PORT, _DST_PORT = 2, 4, 2, 3
+_SEEN_REPLY, _SRC_NAT, _DST_NAT = 1 << 1, 1 << 4, 1 << 5
+_MAX_HINTS: Final = 32
 _PROTOINFO_TCP, _TCP_STATE = 1, 1
 _NFGENMSG = struct.Struct("=BBH")
 _FAMILIES: Final = {4: 2, 6: 10}
@@ -40,14 +44,21 @@ class Connection:
     """A tracked connection.
 
     Attributes:
-        backend: where it leads: the source address of its replies.
+        source, destination, port: of its first packet; packed addresses.
+        backend, backend_port: where it leads: the source of its replies.
+        status: IPS_* bits.
         protocol: number in the IP header.
         tcp_state: TCP_CONNTRACK_*; 0 for other protocols.
         mark: connection mark.
         identity: the attributes by which the kernel finds it.
     """
 
+    source: bytes
+    destination: bytes
+    port: int
     backend: IPAddress
+    backend_port: int
+    status: int
     protocol: int
     tcp_state: int
     mark: int
@@ -57,6 +68,19 @@ class Connection:
     def open(self) -> bool:
         """Whether it is a TCP connection that has not ended; other protocols have no end."""
         return self.protocol == _TCP and self.tcp_state not in _TCP_CLOSED
+
+    @property
+    def answered(self) -> bool:
+        return bool(self.status & _SEEN_REPLY)
+
+    @property
+    def redirected(self) -> bool:
+        """Whether its destination is translated."""
+        return bool(self.status & _DST_NAT)
+
+    @property
+    def translated(self) -> bool:
+        return bool(self.status & (_SRC_NAT | _DST_NAT))
 
 
 def count_open(backends: Collection[IPAddress]) -> int:
@@ -73,9 +97,19 @@ def delete_to(backends: Collection[IPAddress]) -> int:
 
 def delete_marked(marks: Collection[int]) -> int:
     """Delete the entries of all connections with one of these marks; return how many there were."""
+    return delete_if(lambda found: found.mark in marks, {mark.to_bytes(4, "big") for mark in marks})
+
+
+def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) -> int:
+    """Delete some entries; return how many there were.
+
+    Each of them contains one of the ``hints``, such as a packed address. Other entries need not be decoded.
+    """
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
-        every = (found for version in _FAMILIES for found in _connections(netlink, version))
-        return _delete(netlink, (found for found in every if found.mark in marks))
+        bodies = netlink.dump(Message(_GET, 0, _NFGENMSG.pack(0, 0, 0)))
+        if len(hints) <= _MAX_HINTS:
+            bodies = [body for body in bodies if any(hint in body for hint in hints)]
+        return _delete(netlink, filter(is_stale, filter(None, map(parse, bodies))))
 
 
 def _to(netlink: NetlinkSocket, backends: Collection[IPAddress]) -> Iterator[Connection]:
@@ -119,14 +153,25 @@ def parse(body: bytes, backends: Collection[bytes] | None = None) -> Connection 
     source = address.get(_IP_V4_SRC) or address.get(_IP_V6_SRC)
     if not source or (backends is not None and source not in backends):
         return None
-    protocol = attributes(reply.get(_TUPLE_PROTO, b"")).get(_PROTO_NUM, b"\0")[0]
+    if len(source) not in {4, 16}:
+        raise WireError("a tracked connection has a malformed address")
+    ports = attributes(reply.get(_TUPLE_PROTO, b""))
+    protocol = int.from_bytes(ports.get(_PROTO_NUM, b""), "big")
+    original = attributes(found.get(_TUPLE_ORIG, b""))
+    ends = attributes(original.get(_TUPLE_IP, b""))
+    port = attributes(original.get(_TUPLE_PROTO, b"")).get(_DST_PORT, b"")
     tcp = attributes(attributes(found.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
     identity = nested(_TUPLE_ORIG, found.get(_TUPLE_ORIG, b""))
     identity += b"".join(attribute(kind, found[kind]) for kind in (_ID, _ZONE) if kind in found)
     return Connection(
+        source=ends.get(_IP_V4_SRC) or ends.get(_IP_V6_SRC, b""),
+        destination=ends.get(_IP_V4_DST) or ends.get(_IP_V6_DST, b""),
+        port=int.from_bytes(port, "big"),
         backend=ipaddress.ip_address(source),
+        backend_port=int.from_bytes(ports.get(_SRC_PORT, b""), "big"),
+        status=int.from_bytes(found.get(_STATUS, b""), "big"),
         protocol=protocol,
-        tcp_state=tcp.get(_TCP_STATE, b"\0")[0] if protocol == _TCP else 0,
+        tcp_state=int.from_bytes(tcp.get(_TCP_STATE, b""), "big") if protocol == _TCP else 0,
         mark=int.from_bytes(found.get(_MARK, b""), "big"),
         identity=identity,
     )

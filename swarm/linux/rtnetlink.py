@@ -52,20 +52,12 @@ _NEWNEIGH, _DELNEIGH, _GETNEIGH = 28, 29, 30
 _NEWRULE, _DELRULE, _GETRULE, _SETNEIGHTBL = 32, 33, 34, 67
 
 _IFF_UP: Final = 1
-_IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_LINKINFO = (
-    1,
-    3,
-    4,
-    5,
-    10,
-    18,
-)
+_IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_LINKINFO = 1, 3, 4, 5, 18
 _IFLA_IFALIAS, _IFLA_STATS64, _IFLA_AF_SPEC, _IFLA_GROUP, _IFLA_NET_NS_FD = 20, 23, 26, 27, 28
 _IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS = 29, 8
 _IFLA_INFO_KIND, _IFLA_INFO_DATA, _VETH_INFO_PEER = 1, 2, 1
 _IFLA_VXLAN_ID, _IFLA_VXLAN_LOCAL, _IFLA_VXLAN_LEARNING, _IFLA_VXLAN_UDP_CSUM = 1, 4, 7, 18
 _IFLA_VXLAN_PORT_RANGE, _IFLA_VXLAN_PORT, _IFLA_VXLAN_LOCAL6, _IFLA_VXLAN_DF = 10, 15, 17, 29
-_IFLA_BR_MCAST_SNOOPING: Final = 23
 _IFLA_INET6_CONF, _DEVCONF_DISABLE_IPV6, _IFLA_INET6_ADDR_GEN_MODE = 2, 26, 8
 _NO_ADDRESSES = b"\1"  # IN6_ADDR_GEN_MODE_NONE
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_FLAGS = 1, 2, 8
@@ -150,11 +142,6 @@ def create_vxlan(
     return _create("vxlan", name, *data, mtu=mtu, mac=mac, group=group, netns=netns)
 
 
-def create_bridge(name: str) -> Message:
-    """Create a bridge that sends multicast to all ports."""
-    return _create("bridge", name, attribute(_IFLA_BR_MCAST_SNOOPING, b"\0"))
-
-
 def _create(
     kind: str,
     name: str,
@@ -184,10 +171,9 @@ def set_link(
     mtu: int | None = None,
     mac: str | None = None,
     alias: str | None = None,
-    master: int | None = None,
     link_local: bool = True,
 ) -> Message:
-    """Change a link; ``master`` is the index of a bridge.
+    """Change a link.
 
     Without ``link_local`` it gets no IPv6 link-local address when it comes up.
     """
@@ -198,8 +184,6 @@ def set_link(
         body += attribute(_IFLA_ADDRESS, _mac(mac))
     if alias is not None:
         body += attribute(_IFLA_IFALIAS, alias)
-    if master is not None:
-        body += attribute(_IFLA_MASTER, master)
     if not link_local:
         none = attribute(_IFLA_INET6_ADDR_GEN_MODE, _NO_ADDRESSES)
         body += nested(_IFLA_AF_SPEC, nested(FAMILY[6], none))

@@ -10,13 +10,13 @@ from typing import Final, Self
 from swarm.errors import HostError
 
 ROOT: Final = Path("/proc/sys")
-_IPV4, _IPV6 = "net/ipv4/", "net/ipv6/"
+_IPV6: Final = "net/ipv6/"
 
 
 class IpSysctls:
-    """The sysctls below ``net/ipv4`` and ``net/ipv6``, for several accesses in one namespace.
+    """The sysctls below ``net``, for several accesses in one namespace.
 
-    It keeps both directories open, because the kernel finds them by searching those of all namespaces: with
+    It keeps directories such as ``net/ipv4`` open, because the kernel finds them by searching those of all namespaces: with
     2000 containers that takes up to 2 ms (``proc_sys_compare`` in Linux ``fs/proc/proc_sysctl.c``).
     """
 
@@ -55,7 +55,7 @@ class IpSysctls:
             raise HostError(f"cannot set {path}: {error.strerror}") from error
 
     def _open(self, path: str, flags: int) -> int:
-        directory = path[: len(_IPV4)]
+        directory = path[: path.index("/", len("net/")) + 1]
         if directory not in self._directories:
             access = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
             self._directories[directory] = os.open(ROOT / directory, access)
@@ -64,13 +64,13 @@ class IpSysctls:
 
 
 def read(path: str) -> str | None:
-    """Return a sysctl below ``net/ipv4`` or ``net/ipv6``, None if it does not exist."""
+    """Return a sysctl below ``net``, None if it does not exist."""
     with IpSysctls() as sysctls:
         return sysctls.read(path)
 
 
 def write(path: str, value: str) -> None:
-    """Set a sysctl below ``net/ipv4`` or ``net/ipv6``.
+    """Set a sysctl below ``net``.
 
     Raises:
         HostError: the kernel rejected it.

@@ -19,6 +19,13 @@ def attribute(kind: int, value: bytes) -> bytes:
     return struct.pack("=HH", size, kind) + value + bytes(-size % 4)
 
 
+ORIGINAL = attribute(
+    0x8001,
+    attribute(0x8001, attribute(1, bytes([10, 0, 1, 2])) + attribute(2, bytes([10, 0, 1, 200])))
+    + attribute(0x8002, attribute(3, b"\0\x50")),
+)
+
+
 def entry(
     source: str, *, protocol: int = 6, state: int = 3, zone: int | None = None, mark: int = 0
 ) -> bytes:
@@ -29,7 +36,7 @@ def entry(
         0x8001, attribute(first, packed) + attribute(first + 1, bytes(len(packed)))
     )
     ports = attribute(0x8002, attribute(1, bytes([protocol])) + attribute(2, b"\x1f\x90"))
-    body = attribute(0x8001, attribute(0x8001, b"original"))
+    body = ORIGINAL
     body += attribute(0x8002, addresses + ports)
     body += attribute(0x8004, attribute(0x8001, attribute(1, bytes([state]))))
     body += attribute(12, b"\x01\x02\x03\x04")
@@ -46,9 +53,8 @@ def test_connections_are_found_by_their_backend(source: str) -> None:
     flow = parse(entry(source), wanted)
     assert flow is not None
     assert (str(flow.backend), flow.protocol, flow.open) == (source, 6, True)
-    assert flow.identity == attribute(0x8001, attribute(0x8001, b"original")) + attribute(
-        12, b"\x01\x02\x03\x04"
-    )
+    assert (flow.source[3], flow.destination[3], flow.port, flow.backend_port) == (2, 200, 80, 8080)
+    assert flow.identity == ORIGINAL + attribute(12, b"\x01\x02\x03\x04")
     assert parse(entry(source), {b"\x0a\0\1\x0c"}) is None
 
 
@@ -76,7 +82,19 @@ def test_the_mark_is_parsed() -> None:
         assert flow.mark == mark
 
 
-@given(st.binary(max_size=300))
-def test_malformed_entries_raise_a_wire_error(data: bytes) -> None:
+def test_malformed_entries_raise_a_wire_error() -> None:
+    whole = entry("10.0.1.11")
+    with pytest.raises(WireError, match="longer than its message"):
+        parse(whole[:-1])
+    odd_address = attribute(0x8002, attribute(0x8001, attribute(1, b"12345")))
+    with pytest.raises(WireError, match="malformed address"):
+        parse(bytes(4) + odd_address)
+
+
+@given(st.integers(0, len(entry("10.0.1.11")) - 1), st.integers(0, 255))
+def test_a_damaged_entry_raises_nothing_but_a_wire_error(position: int, value: int) -> None:
+    """Random bytes would rarely get past the first attribute."""
+    damaged = bytearray(entry("10.0.1.11"))
+    damaged[position] = value
     with contextlib.suppress(WireError):
-        parse(data)
+        parse(bytes(damaged))

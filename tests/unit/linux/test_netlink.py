@@ -74,8 +74,15 @@ def test_a_datagram_is_split_into_messages() -> None:
     assert found == list(enumerate(bodies))
 
 
+def test_truncated_datagrams_raise_a_wire_error() -> None:
+    with pytest.raises(WireError, match="longer than its datagram"):
+        list(netlink.split(netlink.pack(Message(16, 0, b"body"), 1)[:-1]))
+    with pytest.raises(WireError, match="longer than its message"):
+        netlink.attributes(netlink.attribute(1, b"body")[:-1])
+
+
 @given(st.binary(max_size=200))
-def test_malformed_datagrams_raise_a_wire_error(data: bytes) -> None:
+def test_any_bytes_raise_nothing_but_a_wire_error(data: bytes) -> None:
     for parse in (lambda: list(netlink.split(data)), lambda: netlink.attributes(data)):
         with contextlib.suppress(WireError):
             parse()
