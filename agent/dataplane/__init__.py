@@ -25,6 +25,9 @@ container. There is no bridge: each container has a host route, so there is no l
 
 - :mod:`~agent.dataplane.outbound`: how containers reach the world outside the overlay.
 - :mod:`~agent.dataplane.encryption`: encrypted networks stay inside IPsec.
+- :mod:`~agent.dataplane.monitor`: notices changes by other programs, which are then repaired.
+- :mod:`~agent.dataplane.host_routes`: what the host reaches, which our addresses must not hide.
+- :mod:`~agent.dataplane.features`: what the kernel has to support.
 - :mod:`~agent.dataplane.firewall`: all nftables tables.
 - :mod:`~agent.dataplane.path_probe`: what the paths to other nodes carry.
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import ipaddress
 from typing import Final
 
-from agent.dataplane.names import ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
-from agent.dataplane.objects import ContainerInterface
+from agent.dataplane import firewall
+from agent.dataplane.names import MESH_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
+from agent.dataplane.objects import ContainerInterface, Table
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
 from swarm.ip import IPAddress, IPNetwork
 from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables, NftablesError
 from swarm.linux.rtnetlink import (
     LOOPBACK,
     RouteSocket,
+    Rule,
+    create_rule,
+    delete_address,
     delete_route,
     put_address,
     put_neighbour,
@@ -20,6 +26,9 @@ from swarm.linux.rtnetlink import (
     set_link,
 )
 from swarm.linux.sysctl import IpSysctls
+
+REPLY_TABLE: Final = 6007
+"""Routing table, and priority of its rule, for replies into the routing mesh: the default route leads elsewhere."""
 
 ARP_INTERVAL: Final = 20
 """Milliseconds between two ARP requests, which go to the router and no further.
@@ -49,6 +58,8 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
                 return None
             addresses = netlink.addresses()
             routes = _routes(netlink, wanted, link.index)
+            reply_routes = _reply_routes(netlink, wanted, link.index)
+            udp_replies = wanted.udp_replies and _has_replies_table(wanted)
     except (NotFoundError, InvalidArgumentError):
         return wanted
     return ContainerInterface(
@@ -60,6 +71,8 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
         addresses=frozenset(address for index, address in addresses if index == link.index),
         routes=routes,
         ipv6=link.ipv6,
+        reply_routes=reply_routes,
+        udp_replies=udp_replies,
     )
 
 
@@ -91,15 +104,65 @@ def configure(wanted: ContainerInterface) -> None:
         if wanted.ipv6:
             requests.append(put_neighbour(index, ROUTER_LINK_LOCAL.ip, wanted.gateway_mac))
         requests += [
-            put_route(target, protocol=ROUTE_PROTOCOL, index=index, via=via)
+            put_route(
+                target, protocol=ROUTE_PROTOCOL, index=index, via=via, onlink=via.version == 4
+            )
             for target, via in sorted(wanted.routes, key=str)
         ]
-        if link.up:  # it is not new, so it may have outdated routes
+        for source, via in wanted.reply_routes:
+            default = ipaddress.ip_network((bytes(len(source.packed)), 0))
+            requests += [
+                put_route(default, protocol=MESH_PROTOCOL, index=index, via=via, table=REPLY_TABLE),
+                create_rule(_reply_rule(source)),
+            ]
+        if link.up:  # it is not new, so it may have outdated routes and addresses
             requests += [
                 delete_route(target, protocol=ROUTE_PROTOCOL, index=index, via=via)
                 for target, via in _routes(netlink, wanted, index) - wanted.routes
             ]
+            own = (address for link_index, address in netlink.addresses() if link_index == index)
+            requests += [delete_address(index, address) for address in wanted.outdated(own)]
         netlink.request(*requests)
+        if wanted.udp_replies and not _has_replies_table(wanted):
+            with Nftables() as nft:
+                nft.run(firewall.command(_replies_table(wanted), put=True))
+
+
+def _reply_rule(source: IPAddress) -> Rule:
+    return Rule(version=source.version, table=REPLY_TABLE, priority=REPLY_TABLE, source=source)
+
+
+def _reply_routes(
+    netlink: RouteSocket, wanted: ContainerInterface, index: int
+) -> frozenset[tuple[IPAddress, IPAddress]]:
+    """Return the wanted reply routes that exist, with their rules."""
+    return frozenset(
+        (source, via)
+        for source, via in wanted.reply_routes
+        if _reply_rule(source) in netlink.rules(source.version)
+        and any(
+            (route.table, route.ifindex, route.via) == (REPLY_TABLE, index, via)
+            for route in netlink.routes(source.version)
+        )
+    )
+
+
+def _replies_table(wanted: ContainerInterface) -> Table:
+    return firewall.replies_table(wanted.name, (address.ip for address in wanted.addresses))
+
+
+def _has_replies_table(wanted: ContainerInterface) -> bool:
+    """Look at the chains only: the sets can be huge."""
+    table = _replies_table(wanted)
+    try:
+        with Nftables() as nft:
+            return all(
+                sum("rule" in item for item in nft.query(f"list chain inet {table.name} {chain}"))
+                == rules
+                for chain, rules in table.chains
+            )
+    except NftablesError:
+        return False
 
 
 def _routes(
@@ -119,5 +182,5 @@ def _enable_ipv6(interface: str) -> None:
     with IpSysctls() as sysctls:
         if sysctls.read(f"{directory}/accept_dad") is None:
             raise HostError("IPv6 is disabled in this kernel (boot option ipv6.disable)")
-        for name in ("accept_dad", "accept_ra", "disable_ipv6"):
+        for name in ("accept_dad", "accept_ra", "disable_ipv6", "addr_gen_mode"):
             sysctls.write(f"{directory}/{name}", "0")

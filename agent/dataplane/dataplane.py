@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
-from socket import socket
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
@@ -29,13 +29,12 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
-from agent.dataplane.monitor import Monitor, read_notifications
+from agent.dataplane.monitor import HOST, Topic
 from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.path_probe import PathProber, PathResult
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.runner import CheckResult
-from swarm.backoff import Backoff
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PathFacts, PeerFacts, ProbeFacts
 from swarm.ip import IPAddress
@@ -55,9 +54,11 @@ answered, a tenth of it."""
 SILENT_AFTER: Final = 2
 """Probes without an answer after which a path counts as cut."""
 
-MIN_REPAIR_PAUSE: Final = 0.1
-"""Seconds between two repairs of the host's rules after notifications. While each finds something to repair it is
-doubled, up to the check interval, in case another program keeps removing the rules."""
+POLL_INTERVAL: Final = 1.0
+"""Seconds between two looks at the old iptables, which send no notifications."""
+
+RETRY_PAUSE: Final = 0.5
+"""Seconds until a failed repair is tried again; doubled each time, up to the check interval."""
 
 log = structlog.get_logger(component="agent.dataplane")
 
@@ -92,7 +93,7 @@ class Dataplane:
         self._worker: ThreadPoolExecutor | None = None
         self._reconciler: Reconciler | None = None
         self._stats = DataplaneStats()
-        self._rules_removed = asyncio.Event()
+        self._watchers: list[Callable[[str], None]] = []
         self._prober: PathProber | None = None
         self._probing = asyncio.Lock()
         self._tracing = asyncio.Lock()
@@ -112,24 +113,20 @@ class Dataplane:
         with ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane") as worker:
             loop = asyncio.get_running_loop()
             kernel = await loop.run_in_executor(worker, Kernel, self._settings)
-            monitor = Monitor()
             self._worker, self._reconciler = worker, Reconciler(self._settings, kernel)
             try:
-                for sock in monitor.sockets:
-                    loop.add_reader(sock, self._receive_notifications, sock)
                 await self.run_in_router("", drops.stop)
+                await self._call(Reconciler.read_host_routes)
+                await self._call(Reconciler.underlay_changed)
                 self._ready.set()
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._check_periodically())
-                    group.create_task(self._repair_host_rules())
+                    group.create_task(self._watch(kernel))
                     group.create_task(self._probe_periodically())
             finally:
                 self._ready.clear()
                 self._close_prober()
                 self._worker = self._reconciler = None
-                for sock in monitor.sockets:
-                    loop.remove_reader(sock)
-                monitor.close()
                 # A cancelled task must not wait here. Leaving the executor's context does.
                 worker.submit(kernel.close)
 
@@ -315,9 +312,21 @@ class Dataplane:
         """
         return await self._call(lambda reconciler: reconciler.run_in_router(network_id, step))
 
+    def watch(self, callback: Callable[[str], None]) -> None:
+        """Report that another program may have changed a router, by its network's id, or the host (empty).
+
+        The data plane has already repaired its own objects there.
+        """
+        self._watchers.append(callback)
+
+    def _tell_watchers(self, network_id: str) -> None:
+        for callback in self._watchers:
+            callback(network_id)
+
     async def destroy(self) -> None:
         """Remove everything of ours from this host."""
         self._destroying = True
+        self._watchers.clear()  # they would restore what is removed
         try:
             self._close_prober()
             async with self._probing:  # the prober uses a device that is removed
@@ -330,24 +339,38 @@ class Dataplane:
 
     async def check(self) -> CheckResult:
         """Compare the kernel with the wanted state, repair it, and return what was wrong."""
+        await self._follow_host()
         steps = [await self._check(Reconciler.check_encryption, time.monotonic())]
         for network_id in await self._call(Reconciler.network_ids):
             steps.append(await self._check(Reconciler.check_router, network_id))
+            if steps[-1].drift:
+                self._tell_watchers(network_id)
             ids = await self._call(Reconciler.endpoint_ids, network_id)
             for start in range(0, len(ids), CONTAINERS_PER_STEP):
                 batch = ids[start : start + CONTAINERS_PER_STEP]
                 steps.append(await self._check(Reconciler.check_containers, network_id, batch))
         steps.append(await self._check(Reconciler.check_host))
+        if steps[-1].drift:
+            self._tell_watchers(HOST)
         result = _combined(steps)
         self._report(result)
-        await self._follow_host()
+        await self._update_problem()
         return result
 
-    async def _follow_host(self) -> None:
-        """Look at the host's own addresses and routes."""
+    async def _follow_host(self) -> bool:
+        """Read the host's own configuration; return whether our objects may have to adapt to it."""
         try:
-            if await self._call(Reconciler.read_host_routes):
+            if new_routes := await self._call(Reconciler.read_host_routes):
                 self._routes_changed()
+            if new_underlay := await self._call(Reconciler.underlay_changed):
+                self._next_probe.clear()
+        except SwarmError as error:
+            log.warning("host.unreadable", reason=str(error))
+            return False
+        return new_routes or new_underlay
+
+    async def _update_problem(self) -> None:
+        try:
             problem = await self._call(Reconciler.problem)
         except SwarmError as error:
             problem = f"cannot read the host's network configuration: {error}"
@@ -377,25 +400,54 @@ class Dataplane:
             await asyncio.sleep(self._settings.check_interval)
             await self.check()
 
-    def _receive_notifications(self, sock: socket) -> None:
-        if read_notifications(sock):
-            self._rules_removed.set()
-
-    async def _repair_host_rules(self) -> None:
-        """Restore our rules on the host, and the IPsec policies, as soon as somebody removes them."""
-        backoff = Backoff(MIN_REPAIR_PAUSE, self._settings.check_interval)
+    async def _watch(self, kernel: Kernel) -> None:
+        """Repair what the kernel's notifications are about, and try again what fails."""
+        networks: set[str] = set()
+        topics: set[Topic] = set()
+        retry = RETRY_PAUSE
         while True:
-            await self._rules_removed.wait()
-            self._rules_removed.clear()
-            encryption = await self._check(Reconciler.check_encryption, time.monotonic())
-            host = await self._check(Reconciler.check_host)
-            result = _combined([encryption, host])
+            longest = POLL_INTERVAL if kernel.legacy_iptables else self._settings.check_interval
+            await _readable(
+                kernel.monitor.fileno(), min(retry, longest) if networks or topics else longest
+            )
+            await asyncio.sleep(self._settings.repair_delay)
+            start = time.monotonic()
+            try:
+                more_networks, more_topics = await self._call(Reconciler.changes)
+            except SwarmError as error:
+                log.warning("notifications.unreadable", reason=str(error))
+                continue
+            if (
+                await self._repair(
+                    networks := networks | more_networks, topics := topics | more_topics
+                )
+                or (retry := 2 * retry) > self._settings.check_interval
+            ):
+                networks, topics, retry = set(), set(), RETRY_PAUSE
+            # A program that keeps changing things must not occupy the worker.
+            await asyncio.sleep(min(time.monotonic() - start, POLL_INTERVAL))
+
+    async def _repair(self, networks: Collection[str], topics: Collection[Topic]) -> bool:
+        """Check some routers and parts of the host; return whether nothing failed."""
+        steps = []
+        if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:
+            steps.append(await self._check(Reconciler.check_encryption, time.monotonic()))
+        if Topic.ANYTHING in topics:
+            steps.append(await self._check(Reconciler.check_host))
+            self._tell_watchers(HOST)
+        elif Topic.FORWARDING in topics:
+            steps.append(await self._check(Reconciler.check_forwarding))
+        for network_id in networks:
+            steps.append(await self._check(Reconciler.check_router, network_id))
+            self._tell_watchers(network_id)
+        result = _combined(steps)
+        if steps:
             self._report(result)
-            if result.drift or result.failures:
-                backoff.failed()
-            else:
-                backoff.reset()
-            await asyncio.sleep(backoff.pause)
+        if Topic.CONFIGURATION in topics and await self._follow_host():
+            await self.check()
+        elif Topic.CONFIGURATION in topics or Topic.ANYTHING in topics:
+            await self._update_problem()
+        return not result.failures
 
     # --- examination -------------------------------------------------------------------------
 
@@ -522,6 +574,18 @@ class Dataplane:
         if self._prober is not None:
             self._prober.close()
             self._prober = None
+
+
+async def _readable(descriptor: int, seconds: float) -> None:
+    """Wait until a descriptor is readable, at most for some seconds."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(descriptor, readable.set)
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await readable.wait()
+    finally:
+        loop.remove_reader(descriptor)
 
 
 def _combined(steps: Sequence[CheckResult]) -> CheckResult:

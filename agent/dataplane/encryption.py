@@ -186,7 +186,7 @@ class Encryption:
 
     def _observe_underlay(self) -> None:
         link = self._runner.kernel.underlay()
-        if link is not None:
+        if link is not None and self._runner.kernel.has_egress_hook():
             self._underlay = link.index, link.name
 
     # --- check, status, removal --------------------------------------------------------------

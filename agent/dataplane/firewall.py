@@ -5,6 +5,7 @@ table                              namespace              purpose
 =================================  =====================  ======================================================
 ``netdev``, ``ip6``, ``inet``      each router            forwarding, and protection against forged addresses
 ``overswarm``
+``inet overswarm-replies``         container              the source address of UDP replies into the routing mesh
 ``inet overswarm``                 host                   outbound access of containers
 ``inet overswarm-forward``         host                   other packets, on a host that did not forward before
 ``inet overswarm-tunnel``          host                   the VXLAN packets of all networks
@@ -20,18 +21,20 @@ A packet spends about 50 ns on each rule that it meets, so rules are in chains t
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.names import (
+    DEVICE_GROUP,
     FORWARD_TABLE,
     IPSEC_REQID,
     IPSEC_TABLE,
     MESH_DEVICE,
     OUTBOUND_PREFIX,
     PORT_PREFIX,
+    REPLIES_TABLE,
     TABLE,
     TUNNEL_TABLE,
     VXLAN_PREFIX,
@@ -47,7 +50,6 @@ _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mt
 """Limit a TCP connection's segment size to what both sides of the router can carry."""
 
 _VXLAN, _PORT = f'iifname "{VXLAN_PREFIX}*"', f'iifname "{PORT_PREFIX}*"'
-_OUTBOUND: Final = f'"{OUTBOUND_PREFIX}*"'
 
 
 class Chain(NamedTuple):
@@ -123,6 +125,40 @@ def accepted_mac(mac: str) -> SetElement:
     return SetElement(family="netdev", table=TABLE, set="macs", value=mac)
 
 
+# --- a container -----------------------------------------------------------------------------
+
+UDP_CLIENTS: Final = 1 << 20
+"""Clients of published UDP ports that a container remembers."""
+
+
+def replies_table(interface: str, addresses: Iterable[IPAddress]) -> Table:
+    """Return the table that gives UDP replies to clients of the routing mesh the right source address.
+
+    A server that is bound to all addresses lets the kernel choose it, by the default route. So the table remembers
+    who wrote to the ingress interface. The corrected address then selects the route back into the mesh.
+    """
+    sets, arriving, leaving = {}, [], []
+    for address in sorted(addresses, key=lambda each: each.version):
+        ip, clients = "ip" if address.version == 4 else "ip6", f"clients{address.version}"
+        sets[clients] = (
+            f"type ipv{address.version}_addr . inet_service . inet_service; size {UDP_CLIENTS}; "
+            "flags dynamic,timeout; timeout 2m"  # as long as connection tracking on the way
+        )
+        request, reply = (
+            f"{ip} saddr . udp sport . udp dport",
+            f"{ip} daddr . udp dport . udp sport",
+        )
+        arriving.append(f'iifname "{interface}" update @{clients} {{ {request} }}')
+        leaving.append(
+            f"{reply} @{clients} update @{clients} {{ {reply} }} {ip} saddr set {address}"  # noqa: S608  # not SQL
+        )
+    chains = {
+        "input": Chain("input priority -300", tuple(arriving)),
+        "output": Chain("output priority -300", tuple(leaving), "route"),
+    }
+    return _table("inet", REPLIES_TABLE, chains, sets=sets)
+
+
 # --- the host --------------------------------------------------------------------------------
 
 
@@ -167,36 +203,36 @@ def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
     }
 
 
-def outbound_table(settings: DataplaneSettings) -> Table:
-    """Return the table for containers' outbound interfaces."""
+@functools.cache
+def outbound_table(port: int) -> Table:
+    """Return the table for containers' outbound interfaces; ``port`` is that of VXLAN.
+
+    Its rules match the interface group: names and addresses could also be those of the host's own interfaces.
+    """
+    from_container, to_container = f"iifgroup {DEVICE_GROUP}", f"oifgroup {DEVICE_GROUP}"
     forward = (
-        f"iifname {_OUTBOUND} {_CLAMP}",
-        f"oifname {_OUTBOUND} {_CLAMP}",
+        f"{from_container} {_CLAMP}",
+        f"{to_container} {_CLAMP}",
         # The tables of the routing mesh decide about its packets.
         f'iifname "{MESH_DEVICE}" accept',
         f'oifname "{MESH_DEVICE}" accept',
-        f"oifname {_OUTBOUND} ct status dnat accept",  # to a published port
-        f"iifname {_OUTBOUND} oifname {_OUTBOUND} drop",
-        f"iifname {_OUTBOUND} accept",
-        f"oifname {_OUTBOUND} ct state established,related accept",
-        f"oifname {_OUTBOUND} drop",
+        f"{to_container} ct status dnat accept",  # to a published port
+        f"{from_container} {to_container} drop",
+        f"{from_container} accept",
+        f"{to_container} ct state established,related accept",
+        f"{to_container} drop",
     )
-    masquerade: list[str] = []
-    for family, pool in (("ip", settings.outbound_pool), ("ip6", settings.outbound_pool6)):
-        masquerade += [
-            f"{family} saddr {pool} oifname != {_OUTBOUND} masquerade",
-            # Outbound interfaces cannot reach each other, so replies have to return through the host.
-            f"{family} saddr {pool} oifname {_OUTBOUND} ct status dnat masquerade",
-        ]
+    # Also towards a published port of another container, whose replies have to return through the host.
+    masquerade = (f"{from_container} masquerade",)
     guard = (
-        f"iifname {_OUTBOUND} fib saddr . iif oif missing drop",
+        f"{from_container} fib saddr . iif oif missing drop",
         # These packets would leave with this node's address, which other nodes trust.
-        f"iifname {_OUTBOUND} udp dport {settings.port} drop",
+        f"{from_container} udp dport {port} drop",
     )
     chains = {
         "guard": Chain("prerouting priority -300", guard),
         "forward": Chain("forward priority 0", forward),
-        "postrouting": Chain("postrouting priority 100", tuple(masquerade), "nat"),
+        "postrouting": Chain("postrouting priority 100", masquerade, "nat"),
     }
     return _table("inet", TABLE, chains)
 
@@ -257,7 +293,7 @@ def ipsec_tables(
 
     Args:
         port: of VXLAN.
-        underlay: index and name of the device that the tunnels use.
+        underlay: index and name of the device that the tunnels use; None if the kernel has no egress hook.
         translated: this node is behind IPv4 NAT, which cannot correct an encrypted UDP checksum. It is cleared:
             ESP has already authenticated the packet.
     """

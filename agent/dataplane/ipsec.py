@@ -21,7 +21,6 @@ from swarm.ip import IPAddress
 from swarm.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.linux.netns import in_new_netns
 from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import LOOPBACK
 
 _UNSUPPORTED: Final = frozenset(
     {
@@ -135,14 +134,14 @@ def check_support(settings: DataplaneSettings) -> None:
             if number not in _UNSUPPORTED:
                 raise
             raise HostError(_unsupported(settings, str(error))) from error
-        tables = firewall.ipsec_tables(settings.port, (LOOPBACK, "lo"))
+        tables = firewall.ipsec_tables(settings.port, None)
         try:
             with Nftables() as nft:
                 nft.run("\n".join(firewall.command(table, put=True) for table in tables))
         except HostError as error:
             raise HostError(
                 f"the kernel rejects the nftables rules of encrypted networks ({error}); it needs "
-                "CONFIG_NFT_XFRM and CONFIG_NETFILTER_EGRESS (Linux 5.16 or later)"
+                "CONFIG_NFT_XFRM and CONFIG_NF_TABLES_NETDEV"
             ) from error
 
 

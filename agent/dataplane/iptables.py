@@ -6,6 +6,8 @@ rules are at the end of that chain, so that everybody else's rules come first. W
 
 from __future__ import annotations
 
+import ctypes
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +29,8 @@ _PREFIX: Final = {4: "ip", 6: "ip6"}
 _CHAIN: Final = "FORWARD"
 _TIMEOUT: Final = 10.0
 _LOCK_SECONDS: Final = "5"
+_SO_GET_INFO, _INFO_SIZE = 64, 84  # linux/netfilter_ipv4/ip_tables.h: struct ipt_getinfo
+_LIBC: Final = ctypes.CDLL(None)
 
 
 def is_used(version: int, nft: Nftables) -> bool:
@@ -54,6 +58,20 @@ def change(rule: AcceptRule, *, put: bool) -> None:
         HostError: iptables refused.
     """
     _run(rule.version, "-A" if put else "-D", _CHAIN, *rule.match.split(), "-j", "ACCEPT")
+
+
+def legacy_sizes() -> tuple[bytes, ...]:
+    """Return the number and size of the rules in each old filter table, which sends no notifications."""
+    sizes = []
+    for version, family, level in ((4, socket.AF_INET, 0), (6, socket.AF_INET6, 41)):
+        if _is_legacy(version):
+            info = ctypes.create_string_buffer(b"filter", _INFO_SIZE)
+            length = ctypes.c_uint(_INFO_SIZE)
+            with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
+                # Python's getsockopt cannot pass the table's name in.
+                _LIBC.getsockopt(sock.fileno(), level, _SO_GET_INFO, info, ctypes.byref(length))
+            sizes.append(info.raw)
+    return tuple(sizes)
 
 
 def _is_legacy(version: int) -> bool:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
 from agent.dataplane import (
     executor,
+    features,
     firewall,
     firewalld,
     forwarding,
@@ -19,11 +20,14 @@ from agent.dataplane import (
     observer,
 )
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, EncryptionStatus, VxlanCounters
+from agent.dataplane.monitor import HOST, Monitor, Notifications, Topic
 from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
     IPSEC_TABLE,
     MESH_DEVICE,
+    MESH_MARK_TABLE,
+    MESH_ROUTING_TABLE,
     TABLE,
     outbound_name,
 )
@@ -40,6 +44,8 @@ from agent.dataplane.objects import (
 )
 from agent.dataplane.path_probe import ProbeDevice
 from swarm.errors import NotFoundError
+from swarm.ip import IPAddress
+from swarm.linux import conntrack
 from swarm.linux.netlink import NetlinkError
 from swarm.linux.netns import (
     NetnsDirectory,
@@ -48,13 +54,17 @@ from swarm.linux.netns import (
     own_netns,
 )
 from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
+from swarm.linux.rtnetlink import (
+    LOOPBACK,
+    Link,
+    RouteSocket,
+    delete_link_group,
+    delete_rule,
+    loopback_up,
+)
 from swarm.routes import HostRoute
 
 T = TypeVar("T")
-
-HOST: Final = ""
-"""In place of a router's name: the host's network namespace."""
 
 _MAX_CONTEXTS: Final = 64
 
@@ -68,12 +78,18 @@ class Kernel:
         self._routers = NetnsDirectory(settings.run_dir / "netns")
         self._nftables: dict[str, Nftables] = {}
         self._probe_device: ProbeDevice | None = None
+        self.monitor = Monitor()
+        self.legacy_iptables: tuple[bytes, ...] = ()
+        """Not empty if the host has old iptables, which must be polled."""
+        with self._inside(HOST):
+            self.monitor.watch(HOST)
 
     def close(self) -> None:
         """Release everything; the kernel's state stays."""
         self.close_probe_device()
         while self._nftables:
             self._nftables.popitem()[1].close()
+        self.monitor.close()
         os.close(self._host)
 
     @contextlib.contextmanager
@@ -122,6 +138,15 @@ class Kernel:
         with self._inside(scope):
             return step(self._nft(scope))
 
+    def notifications(self) -> dict[str, Notifications]:
+        """Return what has changed since the last call, by the router's name or :data:`HOST`."""
+        with self._inside(HOST):
+            found = self.monitor.read()
+            before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_sizes()
+        if before != self.legacy_iptables:
+            found.setdefault(HOST, Notifications()).subjects.add(Topic.FORWARDING)
+        return found
+
     # --- routers -----------------------------------------------------------------------------
 
     def routers(self) -> tuple[str, ...]:
@@ -132,21 +157,29 @@ class Kernel:
         """Create a router's namespace unless it exists; return whether it was created."""
         created = not netns_exists(self._routers.path(name))
         if created:
+            self._release(name)  # somebody may have removed an earlier one
             self._routers.create(name)
         with self._inside(name):
             loopback_up()
+            self.monitor.watch(name)
         return created
 
     def remove_router(self, name: str) -> None:
         """Remove a router with everything in it, if it exists."""
+        self.monitor.unwatch(name)
         with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
             # The devices first: the namespace ends some time later, and would keep their VNIs until then.
             executor.delete_links(
                 delete_link_group(DEVICE_GROUP), lambda: len(netlink.links()) == 1
             )
-        if context := self._nftables.pop(name, None):
-            context.close()
+        self._release(name)
         self._routers.remove(name)
+
+    def _release(self, router: str) -> None:
+        """Close the sockets that keep a router's namespace alive."""
+        self.monitor.unwatch(router)
+        if context := self._nftables.pop(router, None):
+            context.close()
 
     def remove_routers_directory(self) -> None:
         """Remove the directory of the router namespaces."""
@@ -228,6 +261,30 @@ class Kernel:
             netlink.request(delete_link_group(DEVICE_GROUP))
             self._nft(HOST).run(f"add table inet {TABLE}\ndelete table inet {TABLE}")
 
+    def remove_mesh(self) -> None:
+        """Remove the host's rules of the routing mesh, which outlive the ingress network's router."""
+        with self._inside(HOST), RouteSocket() as netlink:
+            rules = (*netlink.rules(4), *netlink.rules(6))
+            netlink.request(
+                *(delete_rule(each) for each in rules if each.table == MESH_ROUTING_TABLE)
+            )
+            self._nft(HOST).run(
+                f"add table inet {MESH_MARK_TABLE}\ndelete table inet {MESH_MARK_TABLE}"
+            )
+
+    def forget_untranslated(self, sources: Collection[IPAddress]) -> None:
+        """Delete unanswered connections that began without masquerading: they would never get it."""
+        packed = {ip.packed for ip in sources}
+        with self._inside(HOST):
+            conntrack.delete_if(
+                lambda each: each.source in packed and not (each.translated or each.answered),
+                packed,
+            )
+
+    def has_egress_hook(self) -> bool:
+        """Tell whether nftables can see packets as they leave a device."""
+        return features.has_egress_hook()
+
     def container_exists(self, netns: str) -> bool:
         """Tell whether a container's network namespace exists."""
         return netns_exists(netns)
@@ -261,6 +318,8 @@ class Kernel:
         if self._probe_device is None and underlay is not None:
             with self._inside(HOST):
                 self._probe_device = ProbeDevice.create(self._settings, underlay.mtu, self._host)
+        elif self._probe_device is not None and underlay is not None:
+            self._probe_device.follow_underlay(underlay.mtu)
         return self._probe_device
 
     def close_probe_device(self) -> None:

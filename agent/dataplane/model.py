@@ -37,6 +37,22 @@ def _require(condition: bool, text: str) -> None:
         raise InvalidArgumentError(text)
 
 
+def check_outbound_pools(pool: IPv4Network | None, pool6: IPv6Network | None) -> None:
+    """Raise InvalidArgumentError if containers cannot get their outbound addresses from these pools."""
+    for each, longest in ((pool, 24), (pool6, 112)):
+        if each is not None:
+            _require(
+                each.prefixlen <= longest,
+                f"the outbound pool {each} is too small: use a /{longest} or a larger one",
+            )
+            first = each[1]
+            _require(
+                not (first.is_loopback or first.is_multicast or each[0].is_unspecified)
+                and not (each.version == 6 and first.is_link_local),
+                f"the outbound pool {each} has no usable addresses: use a private range",
+            )
+
+
 def _check_mac(mac: str) -> None:
     _require(
         _MAC.fullmatch(mac) is not None and not int(mac[:2], 16) & 1 and mac != "00" + ":00" * 5,
@@ -164,6 +180,7 @@ class LocalEndpoint:
         mac: unicast address, unique in the network.
         addresses: with the prefix length of their subnet.
         default_route: whether the container has outbound access through this endpoint.
+        mesh_protocols: of the ports that the routing mesh sends to this endpoint, such as ``tcp``.
     """
 
     id: str
@@ -174,6 +191,7 @@ class LocalEndpoint:
     mac: str
     addresses: tuple[IPInterface, ...]
     default_route: bool = False
+    mesh_protocols: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         _require(
@@ -225,10 +243,12 @@ class DataplaneSettings:
         run_dir: directory for the routers' namespaces.
         check_interval: seconds between two comparisons of the kernel with the wanted state. Each takes about
             1 ms per endpoint.
+        repair_delay: seconds between a notification of the kernel and the repair, so that another program can
+            finish what it is doing.
         raise_limits: whether :meth:`Dataplane.preflight` raises limits of the host, or only reports them.
-        outbound_pool: IPv4 addresses for containers' outbound interfaces. No other host sees them, but they
-            must not overlap with anything that this host reaches.
-        outbound_pool6: the same for IPv6, with at least as many addresses.
+        outbound_pool: IPv4 addresses for containers' outbound interfaces, which no other host sees. None: a range
+            that this host has no route to.
+        outbound_pool6: the same for IPv6. None: a unique local /64.
     """
 
     vtep: IPAddress
@@ -236,9 +256,10 @@ class DataplaneSettings:
     local: IPAddress | None = None
     port: int = 4789
     check_interval: float = 30.0
+    repair_delay: float = 0.1
     raise_limits: bool = True
-    outbound_pool: IPv4Network = field(default=IPv4Network("172.30.0.0/16"))
-    outbound_pool6: IPv6Network = field(default=IPv6Network("fd6f:7673:7761:726d::/64"))
+    outbound_pool: IPv4Network | None = None
+    outbound_pool6: IPv6Network | None = None
 
     def __post_init__(self) -> None:
         _require(
@@ -247,11 +268,7 @@ class DataplaneSettings:
         )
         _require(0 < self.port < 65536, f"{self.port} is not a UDP port")
         _require(self.check_interval > 0, "check_interval must be above 0 seconds")
-        _require(self.outbound_pool.prefixlen <= 24, "outbound_pool must be at least a /24")
-        _require(
-            self.outbound_pool6.num_addresses >= self.outbound_pool.num_addresses,
-            "outbound_pool6 must have as many addresses as outbound_pool",
-        )
+        check_outbound_pools(self.outbound_pool, self.outbound_pool6)
 
     @property
     def source(self) -> IPAddress:

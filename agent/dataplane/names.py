@@ -17,16 +17,22 @@ FORWARD_TABLE: Final = "overswarm-forward"
 """On hosts that did not forward packets before."""
 TUNNEL_TABLE: Final = "overswarm-tunnel"
 IPSEC_TABLE: Final = "overswarm-ipsec"
+REPLIES_TABLE: Final = "overswarm-replies"
+"""In containers with a UDP port in the routing mesh."""
 SERVICES_TABLE: Final = "overswarm-services"
 """Of the load balancer, in routers."""
 MESH_TABLE: Final = "overswarm-ports"
 """Of the load balancer, on the host."""
+MESH_MARK_TABLE: Final = "overswarm-mesh"
+"""Marks the packets of the routing mesh, on the host and in the ingress network's router."""
 
 VXLAN_PREFIX: Final = "vx-"
 PORT_PREFIX: Final = "ep"
 OUTBOUND_PREFIX: Final = "gw"
 MESH_DEVICE: Final = "ovmesh0"
 """The host's end of the link to the ingress network's router; it belongs to the load balancer."""
+MESH_PEER: Final = "host0"
+"""The router's end of that link."""
 
 DEVICE_GROUP: Final = 0x6F76
 """Interface group of all devices; one request deletes the whole group."""
@@ -34,6 +40,9 @@ ROUTE_PROTOCOL: Final = 83
 """``rtm_protocol`` of all routes."""
 MESH_PROTOCOL: Final = 84
 """``rtm_protocol`` of the load balancer's routes."""
+
+MESH_ROUTING_TABLE: Final = 0x6F76
+"""The host's routes to the ingress network, which only connections to published ports use."""
 
 IPSEC_REQID: Final = 0xD0C4E3
 """``reqid`` of all IPsec associations; Docker's engines use the same."""

@@ -148,6 +148,8 @@ class ContainerInterface(KernelObject):
         addresses: the wanted ones, or all that were observed: users may add their own.
         routes: (target, next hop) of our routes.
         ipv6: whether IPv6 is enabled. Without it, the interface has not even a link-local address.
+        reply_routes: (source, next hop) of replies to clients of the routing mesh.
+        udp_replies: whether such replies in UDP get their source address corrected.
         gateway_mac: MAC of the other end, the IPv6 next hop: no packet waits for neighbour discovery.
     """
 
@@ -159,6 +161,8 @@ class ContainerInterface(KernelObject):
     addresses: frozenset[IPInterface]
     routes: frozenset[tuple[IPNetwork, IPAddress]]
     ipv6: bool
+    reply_routes: frozenset[tuple[IPAddress, IPAddress]] = frozenset()
+    udp_replies: bool = False
     gateway_mac: str = field(default="", compare=False)
     order: ClassVar[int] = 4
 
@@ -168,8 +172,15 @@ class ContainerInterface(KernelObject):
             and (self.name, self.mac, self.mtu, self.ipv6)
             == (observed.name, observed.mac, observed.mtu, observed.ipv6)
             and self.addresses <= observed.addresses
-            and self.routes == observed.routes
+            and not self.outdated(observed.addresses)
+            and (self.routes, self.reply_routes, self.udp_replies)
+            == (observed.routes, observed.reply_routes, observed.udp_replies)
         )
+
+    def outdated(self, addresses: Iterable[IPInterface]) -> list[IPInterface]:
+        """Return those of some addresses that are wanted, but with another prefix length."""
+        own = {address.ip for address in self.addresses}
+        return [each for each in addresses if each.ip in own and each not in self.addresses]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

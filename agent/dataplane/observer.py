@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from agent.dataplane import container, firewall, firewalld, forwarding, ipsec, iptables, objects
 from agent.dataplane.names import (
+    DEVICE_GROUP,
     FORWARD_TABLE,
     IPSEC_TABLE,
     OUTBOUND_PREFIX,
@@ -72,6 +73,8 @@ def observe(
         prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else (VXLAN_PREFIX, PORT_PREFIX, "lo")
         with RouteSocket() as netlink:
             links = [link for link in netlink.links() if link.name.startswith(prefixes)]
+            if scope == OUTBOUND:  # the host's own interfaces may have similar names
+                links = [link for link in links if link.group == DEVICE_GROUP]
             found += _netlink_objects(netlink, links)
         found += _settings(wanted)
         found += observe_containers(wanted)

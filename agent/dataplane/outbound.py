@@ -1,15 +1,18 @@
 """Outbound access: how containers reach the world outside the overlay.
 
 An overlay has no default route. A container that needs one gets a second interface, ``gw0``: a veth pair to the
-host, with an address that only this node knows, which the host translates to its own (masquerade). The
-container has it in each IP version that it has in the overlay.
+host, with an address that only this node knows, which the host translates to its own (masquerade). It has IPv6 if
+the container's network or the data path has.
+
+Neither end has a route to the pool, only to the other end. So only the addresses in use can hide something, and
+they come from a range that the host has no route to.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator, Mapping
-from typing import Final
+from collections.abc import Container, Iterator, Mapping
+from typing import Final, NamedTuple
 
 from agent.dataplane import firewall, names
 from agent.dataplane.host_forwarding import ForwardingControl
@@ -28,6 +31,7 @@ from agent.dataplane.objects import (
 from agent.dataplane.runner import PlanRunner
 from swarm.errors import ConflictError, ExhaustedError, SwarmError
 from swarm.ip import IPAddress, IPNetwork
+from swarm.routes import HostRoute
 
 IFNAME: Final = "gw0"
 """Name of the interface in the container; endpoints never have it."""
@@ -39,6 +43,23 @@ _DEFAULT_ROUTE: Final[Mapping[int, IPNetwork]] = {
 _GATEWAY: Final = 1
 """Number of the host's address in both address pools."""
 
+POOLS: Final = (
+    *(ipaddress.IPv4Network(f"172.{second}.192.0/18") for second in range(30, 15, -1)),
+    *map(ipaddress.IPv4Network, ("192.168.192.0/18", "198.19.192.0/18", "169.254.64.0/18")),
+)
+"""Automatic IPv4 pools, by preference. They avoid the start of a /16, where sites put routers and servers."""
+POOL6: Final = ipaddress.IPv6Network("fd6f:7673:7761:726d::/64")
+
+_PREFIX: Final = {4: 32, 6: 64}
+"""Of the container's addresses. IPv6 addresses never get a route to their prefix."""
+
+
+class _Lease(NamedTuple):
+    """The addresses of both ends of an outbound interface, in one IP version."""
+
+    address: IPAddress
+    gateway: IPAddress
+
 
 class OutboundAccess:
     """The outbound interfaces of all containers on this node.
@@ -46,6 +67,7 @@ class OutboundAccess:
     Attributes:
         endpoints: those with an outbound interface, by id.
         mtu: of the interfaces, bytes.
+        host_routes: what new addresses must avoid.
     """
 
     def __init__(
@@ -56,8 +78,9 @@ class OutboundAccess:
         self._forwarding = forwarding
         self.endpoints: dict[str, LocalEndpoint] = {}
         self.mtu = 1500
-        # Number of each interface's addresses in the pools. Those of interfaces in use survive a restart.
-        self._numbers: dict[str, int] = {}
+        self.host_routes: tuple[HostRoute, ...] = ()
+        # By endpoint and IP version. An interface keeps its addresses, across restarts and changes of the pool.
+        self._leases: dict[str, dict[int, _Lease]] = {}
 
     def attach(self, endpoint: LocalEndpoint) -> None:
         """Give a container outbound access. A failure changes nothing."""
@@ -66,7 +89,7 @@ class OutboundAccess:
         before = self.objects()
         self.add(endpoint)
         try:
-            self._forwarding.enable(_versions(endpoint))
+            self._forwarding.enable(self._versions(endpoint))
             self._runner.change(OUTBOUND, before, self.objects())
         except SwarmError as error:
             self.forget(endpoint.id)
@@ -79,7 +102,7 @@ class OutboundAccess:
         endpoint = self.endpoints.get(endpoint_id)
         if endpoint is None:
             return
-        before, number = self.objects(), self._numbers[endpoint_id]
+        before, leases = self.objects(), self._leases[endpoint_id]
         self.forget(endpoint_id)
         try:
             if self.endpoints:
@@ -87,7 +110,7 @@ class OutboundAccess:
             else:
                 self._remove()
         except SwarmError:
-            self.endpoints[endpoint_id], self._numbers[endpoint_id] = endpoint, number
+            self.endpoints[endpoint_id], self._leases[endpoint_id] = endpoint, leases
             raise
 
     def _remove(self) -> None:
@@ -100,26 +123,41 @@ class OutboundAccess:
         endpoint = self.endpoints.get(endpoint_id)
         if endpoint is None:
             return ()
-        return tuple(
-            self._pool(version)[self._numbers[endpoint_id]] for version in _versions(endpoint)
+        leases = self._leases[endpoint_id]
+        return tuple(leases[version].address for version in self._versions(endpoint))
+
+    def needs(self, subjects: Container[object]) -> bool:
+        """Tell whether one of the interfaces, or of the containers' addresses, is among ``subjects``."""
+        return any(
+            subject in subjects
+            for each in self.endpoints
+            for subject in (names.outbound_name(each), *self.addresses(each))
         )
 
     def recall(self) -> None:
         """Forget all endpoints, and read from the kernel which addresses their interfaces have."""
         self.endpoints.clear()
-        self._numbers.clear()
-        observed = self._runner.kernel.observe(OUTBOUND, {})
+        self._leases.clear()
+        self.host_routes = self._runner.kernel.routes()
+        observed = self._runner.kernel.observe(OUTBOUND, {}).values()
         owners = {
             item.ifname: item.endpoint_id
-            for item in observed.values()
+            for item in observed
             if isinstance(item, VethPort) and item.endpoint_id
         }
-        for item in observed.values():
-            if isinstance(item, Route) and item.ifname in owners:
+        gateways = {
+            (item.ifname, item.address.version): item.address.ip
+            for item in observed
+            if isinstance(item, Address)
+            and not (item.address.version == 6 and item.address.is_link_local)
+        }
+        for item in observed:
+            if isinstance(item, Route) and item.kind == "unicast" and item.ifname in owners:
                 ip = item.target.network_address
-                if ip in self._pool(ip.version):
-                    first = self._pool(ip.version).network_address
-                    self._numbers[owners[item.ifname]] = int(ip) - int(first)
+                gateway = (
+                    gateways.get((item.ifname, ip.version)) or self._pool(ip.version)[_GATEWAY]
+                )
+                self._leases.setdefault(owners[item.ifname], {})[ip.version] = _Lease(ip, gateway)
 
     def add(self, endpoint: LocalEndpoint) -> None:
         """Note that a container needs outbound access, without changing the kernel.
@@ -133,40 +171,71 @@ class OutboundAccess:
             raise ConflictError(
                 f"container {endpoint.container} has outbound access through another network"
             )
-        if endpoint.id not in self._numbers:
-            used = set(self._numbers.values())
-            last = self._settings.outbound_pool.num_addresses - 2  # before the broadcast address
-            free = (number for number in range(_GATEWAY + 1, last + 1) if number not in used)
-            number = next(free, None)
-            if number is None:
-                raise ExhaustedError(f"all addresses of {self._settings.outbound_pool} are in use")
-            self._numbers[endpoint.id] = number
-        self.endpoints[endpoint.id] = endpoint
+        leases = dict(self._leases.get(endpoint.id, {}))
+        for version in self._versions(endpoint):
+            if version not in leases:
+                leases[version] = self._new_lease(version)
+        self._leases[endpoint.id], self.endpoints[endpoint.id] = leases, endpoint
+
+    def _new_lease(self, version: int) -> _Lease:
+        pool = self._pool(version)
+        used = {int(ip) for each in self._leases.values() for ip in each.get(version, ())}
+        numbers = range(int(pool[_GATEWAY]) + 1, int(pool.broadcast_address))
+        number = next((each for each in numbers if each not in used), None)
+        if number is None:
+            raise ExhaustedError(
+                f"all outbound addresses in {pool} are in use: start the daemon with a larger --outbound-pool"
+            )
+        return _Lease(pool[number - int(pool.network_address)], pool[_GATEWAY])
 
     def forget(self, endpoint_id: str) -> None:
         """Forget an endpoint, without changing the kernel."""
         self.endpoints.pop(endpoint_id, None)
-        self._numbers.pop(endpoint_id, None)
+        self._leases.pop(endpoint_id, None)
 
     def repair(self) -> tuple[int, list[str]]:
         """Bring the kernel into the wanted state; return the number of differences, and what failed."""
-        for endpoint_id in self._numbers.keys() - self.endpoints.keys():
-            del self._numbers[endpoint_id]
-        wanted = self.objects()
-        observed = self._runner.kernel.observe(OUTBOUND, wanted)
+        for endpoint_id in self._leases.keys() - self.endpoints.keys():
+            del self._leases[endpoint_id]
+        self._move_gateways()
+        kernel, wanted = self._runner.kernel, self.objects()
+        observed = kernel.observe(OUTBOUND, wanted)
         if wanted:
             self._forwarding.enable(
-                {each for one in self.endpoints.values() for each in _versions(one)}
+                {each for one in self.endpoints.values() for each in self._versions(one)}
             )
-            return self._runner.repair(OUTBOUND, wanted, observed)
+            result = self._runner.repair(OUTBOUND, wanted, observed)
+            table = firewall.outbound_table(self._settings.port)
+            if observed.get(table.key) != table:
+                kernel.forget_untranslated(
+                    {ip for each in self.endpoints for ip in self.addresses(each)}
+                )
+            return result
         if observed:
             self._remove()
         else:
             self._forwarding.remove_leftovers()
         return len(observed), []
 
+    def _move_gateways(self) -> None:
+        """Give up addresses of the host that hide a part of one of its routes."""
+        gateway = self._pool(4)[_GATEWAY]
+        former = {each[4].gateway for each in self._leases.values() if 4 in each} - {gateway}
+        hiding = {ip for ip in former if any(ip in route.target for route in self.host_routes)}
+        for leases in self._leases.values():
+            if 4 in leases and leases[4].gateway in hiding:
+                leases[4] = leases[4]._replace(gateway=gateway)
+
     def _pool(self, version: int) -> IPNetwork:
-        return self._settings.outbound_pool if version == 4 else self._settings.outbound_pool6
+        if version == 6:
+            return self._settings.outbound_pool6 or POOL6
+        free = (pool for pool in POOLS if not any(each.overlaps(pool) for each in self.host_routes))
+        return self._settings.outbound_pool or next(free, POOLS[-1])
+
+    def _versions(self, endpoint: LocalEndpoint) -> tuple[int, ...]:
+        """Return the IP versions of an endpoint's outbound interface."""
+        ipv6 = any(each.version == 6 for each in (self._settings.vtep, *endpoint.addresses))
+        return (4, 6) if ipv6 else (4,)
 
     # --- kernel objects ----------------------------------------------------------------------
 
@@ -174,7 +243,7 @@ class OutboundAccess:
         """Return everything that the host must have; nothing while no container needs it."""
         if not self.endpoints:
             return {}
-        found: list[KernelObject] = [firewall.outbound_table(self._settings)]
+        found: list[KernelObject] = [firewall.outbound_table(self._settings.port)]
         for endpoint in self.endpoints.values():
             found += self._interface_objects(endpoint)
         return keyed(found)
@@ -184,7 +253,7 @@ class OutboundAccess:
         addresses = self.addresses(endpoint.id)
         routes: set[tuple[IPNetwork, IPAddress]] = set()
         for ip in addresses:
-            gateway = self._pool(ip.version)[_GATEWAY]
+            gateway = self._leases[endpoint.id][ip.version].gateway
             next_hop = gateway if ip.version == 4 else names.ROUTER_LINK_LOCAL.ip
             routes.add((_DEFAULT_ROUTE[ip.version], next_hop))
             yield Address(ifname=name, address=ipaddress.ip_interface(gateway))
@@ -195,7 +264,7 @@ class OutboundAccess:
             mac=names.outbound_mac(endpoint.id),
             mtu=self.mtu,
             addresses=frozenset(
-                ipaddress.ip_interface((ip, self._pool(ip.version).prefixlen)) for ip in addresses
+                ipaddress.ip_interface((ip, _PREFIX[ip.version])) for ip in addresses
             ),
             routes=frozenset(routes),
             ipv6=len(addresses) > 1,
@@ -210,8 +279,3 @@ class OutboundAccess:
         if interface.ipv6:
             sysctls["ipv6/conf/{}/accept_ra"] = "0"
         yield from container_link(interface, endpoint.id, sysctls)
-
-
-def _versions(endpoint: LocalEndpoint) -> tuple[int, ...]:
-    """Return the IP versions of an endpoint's outbound interface."""
-    return (4, 6) if any(address.version == 6 for address in endpoint.addresses) else (4,)

@@ -98,6 +98,13 @@ class ProbeDevice:
             _disable_checksum(sock, vtep.version)
         return cls(vtep.version, device.mtu, netlink, index, echo, offloaded, plain)
 
+    def follow_underlay(self, underlay_mtu: int) -> None:
+        """Adapt the size of the largest probe."""
+        mtu = overlay_mtu(underlay_mtu, self.version, encrypted=False)
+        if mtu != self.mtu and mtu >= MIN_MTU[self.version]:
+            self.netlink.request(rtnetlink.set_link(self.index, mtu=mtu))
+            self.mtu = mtu
+
     def set_peers(self, peers: Collection[IPAddress]) -> None:
         """Make exactly these tunnel endpoints reachable."""
         for peer in self.peers.symmetric_difference(peers):

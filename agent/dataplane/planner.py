@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from agent.dataplane.objects import (
+    Address,
     Delete,
     KernelObject,
     Operation,
@@ -62,7 +63,11 @@ def plan(
     ]
     deletes.sort(key=lambda operation: -operation.object.order)
     puts.sort(key=lambda operation: operation.object.order)
-    return (*puts, *deletes) if create_first else (*deletes, *puts)
+    if create_first:
+        return (*puts, *deletes)
+    # With its last IPv4 address, an interface would also lose its routes and neighbours.
+    last = [each for each in deletes if isinstance(each.object, Address)]
+    return (*(each for each in deletes if not isinstance(each.object, Address)), *puts, *last)
 
 
 def _is_same_device(old: VxlanDevice | VethPort, new: KernelObject | None) -> bool:

@@ -12,6 +12,7 @@ from agent.dataplane.executor import create_vxlan
 from agent.dataplane.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings, PreflightFinding
 from agent.dataplane.objects import VxlanDevice
+from agent.dataplane.wanted import HALF_CLOSE_TIMEOUT
 from swarm.errors import HostError
 from swarm.linux.netns import in_new_netns, own_netns
 from swarm.linux.nftables import Nftables
@@ -31,6 +32,8 @@ LIMITS: Final = (
     ("kernel/pid_max", 131072),
     # Some kernels count the connections of all namespaces together.
     ("net/netfilter/nf_conntrack_max", 262144),
+    # Published ports and outbound access are tracked on the host.
+    ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", HALF_CLOSE_TIMEOUT),
 )
 
 
@@ -87,14 +90,15 @@ def _try_router(settings: DataplaneSettings) -> None:
             create_vxlan(device, host)
         finally:
             os.close(host)
-        tables = firewall.router_tables([device.ifname])
+        # The second table loads connection tracking, whose limits do not exist before.
+        tables = (*firewall.router_tables([device.ifname]), firewall.tunnel_table(settings.port, 4))
         try:
             with Nftables() as nft:
                 nft.run("\n".join(firewall.command(table, put=True) for table in tables))
         except HostError as error:
             raise HostError(
                 f"the kernel rejects the nftables rules of routers ({error}); it needs "
-                "CONFIG_NF_TABLES_NETDEV, CONFIG_NF_TABLES_INET and CONFIG_NFT_FIB_INET"
+                "CONFIG_NF_TABLES_NETDEV, CONFIG_NF_TABLES_INET, CONFIG_NFT_CT and CONFIG_NFT_FIB_INET"
             ) from error
 
 
@@ -112,7 +116,9 @@ def check_limits(*, raise_them: bool) -> Iterator[PreflightFinding]:
             text = f"{name} was {value}, and is {minimum} now"
             yield PreflightFinding(name=name, level="raised", text=text)
         else:
-            text = f"{name} is {value}, many containers need {minimum}: sysctl -w {name}={minimum}"
+            text = (
+                f"{name} is {value}, but should be at least {minimum}: sysctl -w {name}={minimum}"
+            )
             yield _finding(name, text, warning=True)
 
 

@@ -14,7 +14,7 @@ from typing import Final, Literal, TypeVar
 from agent.dataplane import examination, names, preflight
 from agent.dataplane.encryption import Encryption
 from agent.dataplane.host_forwarding import ForwardingControl
-from agent.dataplane.kernel import HOST, Kernel
+from agent.dataplane.kernel import Kernel
 from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
@@ -29,6 +29,7 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
+from agent.dataplane.monitor import HOST, Notifications, Topic
 from agent.dataplane.objects import ContainerInterface, ScopeState, VethPort, keyed
 from agent.dataplane.outbound import IFNAME, OutboundAccess
 from agent.dataplane.path_probe import PathResult, ProbeDevice
@@ -78,6 +79,7 @@ class Reconciler:
         self._senders = Senders(settings, self._runner)
         self._examined: tuple[IPAddress, ...] = ()
         self._tunnel_problem = ""
+        self._devices: tuple[object, ...] = ()
         self._known_routes: set[IPNetwork] = set()
 
     # --- questions ---------------------------------------------------------------------------
@@ -99,7 +101,7 @@ class Reconciler:
 
         Engines create bridges all the time, from pools of their own, so these do not count.
         """
-        routes = self._kernel.routes()
+        routes = self._outbound.host_routes = self._kernel.routes()
         found = {
             each.target
             for each in routes
@@ -109,6 +111,40 @@ class Reconciler:
         new = not found <= self._known_routes
         self._known_routes |= found
         return new
+
+    def underlay_changed(self) -> bool:
+        """Tell whether the devices under tunnels and outbound access have changed since the last call."""
+        device = self._kernel.underlay()
+        before, self._devices = (
+            self._devices,
+            (device and (device.index, device.name, device.mtu), self._kernel.uplink_mtu()),
+        )
+        return before not in {(), self._devices}
+
+    def changes(self) -> tuple[set[str], set[Topic]]:
+        """Return what other programs may have changed: the ids of networks, and topics of the host."""
+        found = self._kernel.notifications()
+        networks = {
+            network_id
+            for network_id, network in self._networks.items()
+            if (notes := found.get(names.router_name(network_id))) is not None
+            and (
+                Topic.ANYTHING in notes.subjects
+                or any(map(network.needs, notes.subjects))
+                or any(
+                    mtu != network.mtu and network.needs(name) for name, mtu in notes.mtus.items()
+                )
+            )
+        }
+        host = found.get(HOST, Notifications())
+        topics = {each for each in host.subjects if isinstance(each, Topic)}
+        resized = {name for name, mtu in host.mtus.items() if mtu != self._outbound.mtu}
+        subjects = (host.subjects - topics) | resized
+        if names.MESH_DEVICE in subjects or (subjects and self._outbound.needs(subjects)):
+            topics.add(Topic.ANYTHING)
+        if self._settings.source in subjects:
+            topics.add(Topic.CONFIGURATION)
+        return networks, topics
 
     def network_ids(self) -> tuple[str, ...]:
         return tuple(self._networks)
@@ -454,6 +490,11 @@ class Reconciler:
             failures=(*failures, *more_failures, *last_failures),
         )
 
+    def check_forwarding(self) -> CheckResult:
+        """Repair only the host's forwarding, and our rules in other firewalls."""
+        drift, failures = self._forwarding.repair()
+        return CheckResult(drift=drift, failures=tuple(failures))
+
     def enable_forwarding(self, versions: Collection[int]) -> None:
         self._forwarding.enable(versions)
 
@@ -727,6 +768,7 @@ class Reconciler:
         for router in self._kernel.routers():
             self._remove_router(router)
         self._kernel.remove_outbound_access()
+        self._kernel.remove_mesh()
         self._forwarding.disable()
         self._outbound.recall()
         self._encryption.destroy()

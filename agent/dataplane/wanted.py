@@ -37,6 +37,9 @@ from agent.dataplane.objects import (
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.ip import IPAddress, IPNetwork
 
+HALF_CLOSE_TIMEOUT: Final = 3600
+"""Seconds for which a half-closed TCP connection may be silent. The kernel's 60 lose slow answers."""
+
 _SYSCTLS: Final = (
     ("net/ipv4/ip_forward", "1"),
     # A redirect would tell a container that the other one is on its own link.
@@ -45,6 +48,9 @@ _SYSCTLS: Final = (
     ("net/ipv4/conf/all/accept_redirects", "0"),
     # The kernel uses the larger value of "all" and the interface: 0 here, 1 on each port.
     ("net/ipv4/conf/all/rp_filter", "0"),
+    ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", str(HALF_CLOSE_TIMEOUT)),
+    # A late or reordered segment would otherwise pass untranslated, and make its receiver reset the connection.
+    ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
 )
 _SYSCTLS_IPV6: Final = (
     ("net/ipv6/conf/default/disable_ipv6", "0"),
@@ -180,6 +186,16 @@ class WantedNetwork:
 
     # --- kernel objects ----------------------------------------------------------------------
 
+    def needs(self, subject: object) -> bool:
+        """Tell whether the router has objects for an IP address, a MAC address or an interface name."""
+        if subject in self.owners or subject in self.remote or subject in self.vips:
+            return True
+        devices = [names.vxlan_name(vni) for vni in self.requested.vnis]
+        gateways = (subnet.gateway for subnet in self.requested.subnets)
+        return subject in {"lo", *devices, *gateways} or any(
+            (device, subject) in self._sharing for device in devices
+        )
+
     def objects(self) -> dict[Key, KernelObject]:
         """Return everything that the network's router must have."""
         found = [*self._router_objects(), *self.remote_objects(self.remote), *vip_routes(self.vips)]
@@ -222,6 +238,8 @@ class WantedNetwork:
             addresses=frozenset(endpoint.addresses),
             routes=frozenset(self._container_routes(endpoint)),
             ipv6=any(address.version == 6 for address in endpoint.addresses),
+            reply_routes=frozenset(self._reply_routes(endpoint) if endpoint.mesh_protocols else ()),
+            udp_replies="udp" in endpoint.mesh_protocols,
             gateway_mac=names.router_mac(self.requested.id),
         )
         yield from container_link(interface, endpoint.id, _PORT_SYSCTLS)
@@ -230,6 +248,10 @@ class WantedNetwork:
         yield firewall.accepted_mac(endpoint.mac)
         for address in endpoint.addresses:
             yield firewall.local_address(address.ip)
+
+    def _reply_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPAddress, IPAddress]]:
+        for ip in (address.ip for address in endpoint.addresses):
+            yield ip, self._subnet(ip).gateway if ip.version == 4 else names.ROUTER_LINK_LOCAL.ip
 
     def _container_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPNetwork, IPAddress]]:
         """Yield the routes of a container to the network's subnets.

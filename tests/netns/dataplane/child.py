@@ -477,6 +477,17 @@ def plane(name: str, *args: Any, **kwargs: Any) -> Any:
     return _planes[-1].call(name, *args, **kwargs)
 
 
+def plane_problem() -> str:
+    return _planes[-1].plane.problem
+
+
+def plane_changes() -> Any:
+    """Return what the notifications since the last call are about."""
+    from agent.dataplane.reconciler import Reconciler
+
+    return _planes[-1].call("_call", Reconciler.changes)
+
+
 def plane_gone() -> list[str]:
     """Return the endpoints that were reported as gone."""
     return list(_planes[-1].gone)

@@ -98,13 +98,20 @@ class Child:
 class Node(Child):
     """A host on the underlay, with a run directory for a data plane."""
 
+    repair_delay = 3600.0
+    """Most tests ask for a check themselves, and count what it repairs."""
+
     def __init__(self, number: int, run_dir: Path, *, v6: bool) -> None:
         super().__init__("node")
         self.running = False
         text = f"2001:db8::{number}" if v6 else f"192.0.2.{number}"
         self.vtep = ipaddress.ip_address(text)
         self.settings = DataplaneSettings(
-            vtep=self.vtep, run_dir=run_dir, check_interval=3600, raise_limits=False
+            vtep=self.vtep,
+            run_dir=run_dir,
+            check_interval=3600,
+            repair_delay=self.repair_delay,
+            raise_limits=False,
         )
 
     def start(self) -> None:
@@ -214,6 +221,7 @@ class World:
         *addresses: str,
         ifname: str = "eth0",
         out: bool = False,
+        mesh: Iterable[str] = (),
     ) -> LocalEndpoint:
         """Return an endpoint with a MAC address like Docker's; ``out``: it has outbound access."""
         serial = next(self._serials)
@@ -228,6 +236,7 @@ class World:
             mac="02:42:" + tail.hex(":"),
             addresses=parsed,
             default_route=out,
+            mesh_protocols=frozenset(mesh),
         )
 
     def attach(
@@ -329,6 +338,12 @@ def network_of(number: int = 1, *cidrs: str, **kwargs: Any) -> OverlayNetwork:
 def world(tmp_path: Path) -> Iterator[World]:
     with contextlib.closing(World(tmp_path / "w")) as world:
         yield world
+
+
+@pytest.fixture
+def watching(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes that are created afterwards act on the kernel's notifications. Their next periodic check is an hour away."""
+    monkeypatch.setattr(Node, "repair_delay", 0.02)
 
 
 @pytest.fixture

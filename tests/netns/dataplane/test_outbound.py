@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from ipaddress import IPv4Network
 from typing import Any
 
 import pytest
@@ -93,7 +95,7 @@ def test_a_container_reaches_the_outside_with_the_hosts_address(site: Site) -> N
     site.outside.sh(
         f"ip route add 172.30.0.0/16 via 192.0.2.1; ip -6 route add {POOL6}/64 via 2001:db8:1::1"
     )
-    for prefix, length, overlay in (("172.30.0.", 16, "10.0.1.3"), (POOL6, 64, "fd00:1::3")):
+    for prefix, length, overlay in (("172.30.192.", 32, "10.0.1.3"), (POOL6, 64, "fd00:1::3")):
         assert f"{prefix}2/{length}" in a.sh("ip addr show dev gw0")
         assert a.ping(overlay, timeout=5) == 1, "the overlay is as before"
         assert a.ping(f"{prefix}3", timeout=0.1) == 0
@@ -103,7 +105,9 @@ def test_a_container_reaches_the_outside_with_the_hosts_address(site: Site) -> N
     assert "disable_ipv6 = 1" in disabled, "without IPv6 in the overlay there is none outside"
 
 
-def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(site: Site) -> None:
+def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(
+    watching: None, site: Site
+) -> None:
     """The next periodic check is an hour away; the kernel's notification starts one."""
     site.start()
     a = site.attach(2)
@@ -174,8 +178,8 @@ def test_a_container_can_forge_neither_its_address_nor_vxlan_packets(site: Site)
     a = site.attach(2)
     a.sh(f"ip -6 addr add {POOL6}77/128 dev gw0 nodad")
     for source, target, port, arrives in (
-        ("172.30.0.2", OUTSIDE, 4790, True),
-        ("172.30.0.2", OUTSIDE, 4789, False),
+        ("172.30.192.2", OUTSIDE, 4790, True),
+        ("172.30.192.2", OUTSIDE, 4789, False),
         (f"{POOL6}2", OUTSIDE6, 4790, True),
         (f"{POOL6}2", OUTSIDE6, 4789, False),
         (f"{POOL6}77", OUTSIDE6, 4790, False),
@@ -277,3 +281,53 @@ def test_a_check_before_the_takeover_removes_nothing(site: Site) -> None:
     site.host.plane("set_members", [], complete=False)
     assert site.host.sh(STATE) == before
     assert a.call("fetch", OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
+
+
+def test_a_site_network_around_the_pool_stays_reachable(site: Site) -> None:
+    """Behind the default route, where nothing tells the agent of it. Interfaces with names like ours stay."""
+    site.outside.sh("ip addr add 172.30.0.1/32 dev lo; ip addr add 172.30.200.5/32 dev lo")
+    site.host.sh(f"ip route add default via {OUTSIDE}; ip link add gw-lan type veth peer name lan")
+    site.start()
+    a = site.attach(2)
+    for address in ("172.30.0.1", "172.30.200.5"):
+        site.outside.call("serve", address)
+        for client in (site.host, a):
+            assert client.call("fetch", address, 10) == ("192.0.2.1", 10)
+    site.host.plane("check")
+    assert "gw-lan" in site.host.sh("ip link")
+
+
+@pytest.mark.long
+def test_an_interface_of_an_earlier_release_keeps_its_address_and_loses_its_route(
+    site: Site,
+) -> None:
+    site.outside.sh("ip addr add 172.30.0.1/32 dev lo")
+    site.outside.call("serve", OUTSIDE)
+    site.outside.call("serve", "172.30.0.1")
+    site.host.settings = replace(site.host.settings, outbound_pool=IPv4Network("172.30.0.0/16"))
+    site.start()
+    a = site.attach(2)
+    a.sh("ip addr add 172.30.0.2/16 dev gw0; ip addr del 172.30.0.2/32 dev gw0")
+    a.call("stream_start", OUTSIDE)
+    site.host.sh(f"ip route add 172.30.0.0/16 via {OUTSIDE}")
+    site.host.settings = replace(site.host.settings, outbound_pool=None)
+    site.host.restart()
+    assert site.host.plane("reconcile", site.world.wanted(site.host, site.net)).failed == ()
+    assert site.host.plane("check").drift == 0
+    assert a.call("finish", "stream") > 0
+    assert "172.30.0.2/32" in a.sh("ip addr")
+    for client in (site.host, a):
+        assert client.call("fetch", "172.30.0.1", 10) == ("192.0.2.1", 10)
+
+
+@pytest.mark.long
+def test_our_own_changes_cause_no_check(site: Site) -> None:
+    site.start()
+    site.attach(2)
+    site.host.call("plane_changes")
+    site.attach(3)
+    _, endpoint = list(site.world.endpoints.values())[-1]
+    site.host.plane("detach", endpoint.id)
+    for peers in (site.world.peers_of(site.outside, endpoint), ()):
+        site.host.plane("set_remote_endpoints", site.net.id, peers)
+    assert site.host.call("plane_changes") == (set(), set())

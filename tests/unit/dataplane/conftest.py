@@ -132,6 +132,15 @@ class FakeKernel:
     def uplink_mtu(self) -> int:
         return self.mtu or 1500
 
+    def remove_mesh(self) -> None:
+        pass
+
+    def has_egress_hook(self) -> bool:
+        return True
+
+    def forget_untranslated(self, sources: Any) -> None:
+        pass
+
     def check_encryption_support(self) -> None:
         self.support_checks += 1
         if self.unsupported:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import struct
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from agent.dataplane import ipsec_keys, monitor, xfrm
+from agent.dataplane import ipsec_keys
 from agent.dataplane.model import DataplaneSettings, WantedState
 from agent.dataplane.objects import (
     Delete,
@@ -21,7 +20,6 @@ from agent.dataplane.objects import (
 )
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import HostError
-from swarm.linux.netlink import NETLINK_NETFILTER, NETLINK_XFRM
 
 
 def encrypted(make: Any, number: int = 1) -> Any:
@@ -295,19 +293,3 @@ def test_peers_with_the_same_spi(
     monkeypatch.setattr(ipsec_keys, "spi", lambda source, target, tag, short=False: 4000)
     reconciler.set_keys(keys(make, 4, 5, 6), 0)
     assert "same SPI" in reconciler.check_encryption(0).failures[0]
-
-
-def test_notifications_that_concern_the_protection() -> None:
-    """Those about our table, and about removals from IPsec."""
-
-    def message(kind: int, body: bytes = b"") -> bytes:
-        return struct.pack("=IHHII", 16 + len(body), kind, 0, 0, 0) + body
-
-    deletion = 10 << 8 | 2
-    ours, other = message(deletion, b"overswarm-ipsec\0"), message(deletion, b"kube-proxy\0\0")
-    assert monitor.concerns_our_rules(NETLINK_NETFILTER, other + ours)
-    assert not monitor.concerns_our_rules(NETLINK_NETFILTER, other)
-    assert monitor.concerns_our_rules(NETLINK_NETFILTER, other + b"filter_FORWARD_ZONES")
-    for kind in (xfrm.DELSA, xfrm.FLUSHSA, xfrm.DELPOLICY, xfrm.FLUSHPOLICY):
-        assert monitor.concerns_our_rules(NETLINK_XFRM, message(xfrm.NEWSA) + message(kind))
-    assert not monitor.concerns_our_rules(NETLINK_XFRM, message(xfrm.NEWSA))

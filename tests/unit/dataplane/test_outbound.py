@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from agent.dataplane.planner import plan
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.runner import PlanRunner
 from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError
+from swarm.routes import HostRoute
 
 
 @pytest.fixture
@@ -43,8 +45,8 @@ def test_an_interface_has_the_ip_versions_of_the_endpoint(
     endpoint = make.endpoint(1, 2, v6=v6, out=True)
     outbound.add(endpoint)
     found = outbound.objects()
-    own = [ipaddress.ip_address("172.30.0.2"), ipaddress.ip_address("fd6f:7673:7761:726d::2")]
-    hops = [ipaddress.ip_address("172.30.0.1"), ROUTER_LINK_LOCAL.ip]
+    own = [ipaddress.ip_address("172.30.192.2"), ipaddress.ip_address("fd6f:7673:7761:726d::2")]
+    hops = [ipaddress.ip_address("172.30.192.1"), ROUTER_LINK_LOCAL.ip]
     count = 2 if v6 else 1
     assert outbound.addresses(endpoint.id) == tuple(own[:count])
     container = only(found, ContainerInterface)
@@ -72,12 +74,12 @@ def test_addresses_are_reused_and_a_container_has_one_interface(
         reconciler.attach(endpoint)
         return str(*reconciler.outbound_addresses(endpoint.id))
 
-    assert [attach(2), attach(3)] == ["172.30.0.2", "172.30.0.3"]
+    assert [attach(2), attach(3)] == ["172.30.192.2", "172.30.192.3"]
     with pytest.raises(ConflictError):
         reconciler.attach(make.endpoint(2, 2, out=True))
     reconciler.attach(make.endpoint(2, 2))
     reconciler.detach(make.endpoint(1, 2).id)
-    assert attach(4) == "172.30.0.2"
+    assert attach(4) == "172.30.192.2"
 
 
 def test_ipv6_is_forwarded_from_the_first_endpoint_that_has_it(
@@ -110,21 +112,54 @@ def test_an_internal_network_has_no_outbound_access(
     assert reconciler.outbound_addresses(endpoint.id) == ()
 
 
-def test_all_addresses_in_use(
-    make: Any, settings: DataplaneSettings, outbound: OutboundAccess
+def test_all_addresses_of_a_chosen_pool_in_use(
+    make: Any, settings: DataplaneSettings, kernel: Any
 ) -> None:
-    """The last one is not assigned, because it is the IPv4 broadcast address."""
-    outbound._numbers = {f"other{number}": number for number in range(2, 65534)}
-    outbound.add(make.endpoint(1, 2, v6=True, out=True))
-    assert [str(ip) for ip in outbound.addresses(make.endpoint(1, 2).id)] == [
-        "172.30.255.254",
-        "fd6f:7673:7761:726d::fffe",
-    ]
-    with pytest.raises(ExhaustedError):
-        outbound.add(make.endpoint(1, 3, v6=True, out=True))
-    with pytest.raises(InvalidArgumentError):
-        DataplaneSettings(
-            vtep=settings.vtep,
-            run_dir=settings.run_dir,
-            outbound_pool6=ipaddress.IPv6Network("fd00::/120"),
+    """The last one is not assigned, because it is the broadcast address."""
+    runner = PlanRunner(kernel)
+    chosen = replace(settings, outbound_pool=ipaddress.IPv4Network("100.70.1.0/24"))
+    outbound = OutboundAccess(chosen, runner, ForwardingControl(runner))
+    for number in range(2, 255):
+        outbound.add(make.endpoint(1, number, out=True))
+    assert str(*outbound.addresses(make.endpoint(1, 254).id)) == "100.70.1.254"
+    with pytest.raises(ExhaustedError, match="--outbound-pool"):
+        outbound.add(make.endpoint(1, 255, out=True))
+
+
+@pytest.mark.parametrize(
+    "pool", ["10.0.0.0/25", "127.0.0.0/16", "0.0.0.0/0", "fd00::/120", "fe80::/64"]
+)
+def test_unusable_pools_are_refused(settings: DataplaneSettings, pool: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=pool):
+        replace(
+            settings,
+            **{"outbound_pool6" if ":" in pool else "outbound_pool": ipaddress.ip_network(pool)},
         )
+
+
+@pytest.mark.parametrize(
+    ("routes", "address"),
+    [
+        (["172.30.0.0/24"], "172.30.192.2"),
+        (["172.30.0.0/16"], "172.29.192.2"),
+        (["172.16.0.0/12", "192.168.0.0/16"], "198.19.192.2"),
+    ],
+)
+def test_the_pool_avoids_the_hosts_routes(
+    make: Any, kernel: Any, outbound: OutboundAccess, routes: list[str], address: str
+) -> None:
+    kernel.host_routes = tuple(HostRoute(ipaddress.ip_network(each)) for each in routes)
+    outbound.attach(endpoint := make.endpoint(1, 2, out=True))
+    assert str(*outbound.addresses(endpoint.id)) == address
+    assert only(kernel.outbound, ContainerInterface).addresses == {ipaddress.ip_interface(address)}
+
+
+def test_an_endpoint_gets_outbound_access_when_it_settles(
+    make: Any, settings: DataplaneSettings, kernel: Any
+) -> None:
+    reconciler = Reconciler(settings, kernel)
+    reconciler.put_network(make.network(1))
+    reconciler.attach(make.endpoint(1, 2))
+    for _ in range(2):
+        reconciler.settle(make.endpoint(1, 2, out=True))
+    assert only(kernel.outbound, ContainerInterface).netns == "/box/2"
