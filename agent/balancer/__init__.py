@@ -10,7 +10,9 @@ A connection keeps its backend, and the backend sees the client's own address.
 - :mod:`agent.balancer.nft_tables`: nft commands, and checks for changes by others.
 - :mod:`agent.balancer.hostports`: ports that are published on this host only.
 - :mod:`agent.balancer.mesh`: the routing mesh, for ports that are published on every node, with
-  :mod:`agent.balancer.mesh_rules` and :mod:`agent.balancer.mesh_links`.
+  :mod:`agent.balancer.mesh_rules`, :mod:`agent.balancer.mesh_links` and :mod:`agent.balancer.ipv6_relay`.
+- :mod:`agent.balancer.host_listeners`: ports that belong to programs of the host.
+- :mod:`agent.balancer.stale_connections`: tracked connections that outlive a change of a service.
 
 More: ``docs/services.md``.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
@@ -11,7 +11,15 @@ from typing import Final
 
 import structlog
 
-from agent.balancer.backends import LINGER, Backend, BackendTable, Frontend, PortTarget, Slots
+from agent.balancer import stale_connections
+from agent.balancer.backends import (
+    LINGER,
+    Backend,
+    BackendTable,
+    Frontend,
+    PublishedPort,
+    Slots,
+)
 from agent.balancer.nft_tables import Elements, find_drift
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
@@ -28,7 +36,7 @@ RETRY_DELAY: Final = 1.0
 """Seconds after which a failed change is tried again."""
 
 CHECK_INTERVAL: Final = 60.0
-"""Seconds between two checks whether somebody else has changed our tables."""
+"""Seconds between two checks whether somebody else has changed our tables, besides those after a notification."""
 
 log = structlog.get_logger(component="balancer")
 
@@ -41,13 +49,17 @@ class _Network:
         table: what the kernel has.
         backends: what it should have.
         routed: the virtual addresses that the network's router accepts packets for.
+        serving: the published ports that have a backend in the kernel.
         ready: the router exists.
+        check_due: somebody else may have changed the table.
     """
 
     table: ServiceTable = field(default_factory=lambda: ServiceTable(VIRTUAL_ADDRESSES))
     backends: BackendTable = field(default_factory=BackendTable)
     routed: set[IPAddress] = field(default_factory=set)
+    serving: set[PublishedPort] = field(default_factory=set)
     ready: bool = False
+    check_due: bool = False
 
     @property
     def dirty(self) -> bool:
@@ -57,6 +69,7 @@ class _Network:
     def rewrite(self) -> None:
         """Have the table written again: its contents are not known."""
         self.table.forget()
+        self.serving.clear()
         self.backends.changed.update(self.backends.frontends, self.routed)
 
 
@@ -68,6 +81,7 @@ class Balancer:
         self._check_interval = check_interval
         self._networks = {HOST: _Network(table=ServiceTable(PUBLISHED_PORTS))}
         self._wake = asyncio.Event()
+        self._host_watchers: list[Callable[[], None]] = []
         self.drift = 0
         """How often somebody else had changed a table, which was then written again."""
 
@@ -119,8 +133,26 @@ class Balancer:
         except NotFoundError:
             return 0
 
+    def watch_host(self, callback: Callable[[], None]) -> None:
+        """Report that another program may have changed our objects on the host."""
+        self._host_watchers.append(callback)
+
+    def _changed_by_others(self, network_id: str) -> None:
+        if network_id in self._networks:
+            self._edit(network_id).check_due = True
+        for callback in self._host_watchers if network_id == HOST else ():
+            callback()
+
+    async def _check(self, *, everything: bool) -> None:
+        for network_id, network in tuple(self._networks.items()):
+            due, network.check_due = everything or network.check_due, False
+            exists = network.ready and network.table.exists
+            if due and exists and await self.has_drifted(network_id, *network.table.contents()):
+                network.rewrite()
+
     async def run(self) -> None:
         """Write changes until cancelled; the tables stay."""
+        self._dataplane.watch(self._changed_by_others)
         next_check = _now() + self._check_interval
         while True:
             expiries = [network.backends.next_expiry() for network in self._networks.values()]
@@ -128,12 +160,9 @@ class Balancer:
                 async with asyncio.timeout_at(min([next_check, *filter(None, expiries)])):
                     await self._wake.wait()
             self._wake.clear()
-            if _now() >= next_check:
-                for network_id, network in tuple(self._networks.items()):
-                    exists = network.ready and network.table.exists
-                    if exists and await self.has_drifted(network_id, *network.table.contents()):
-                        network.rewrite()
+            if periodic := _now() >= next_check:
                 next_check = _now() + self._check_interval
+            await self._check(everything=periodic)
             failed = False
             for network_id, network in tuple(self._networks.items()):
                 network.backends.expire(_now())
@@ -168,7 +197,7 @@ class Balancer:
         if added:
             await dataplane.change_vips(network_id, added, ())
             network.routed |= added
-        await self._forget_connections(network_id, backends)
+        await self._forget_connections(network_id, network, services)
         log.debug("balancer.updated", network=network_id, services=len(services))
 
     async def _write(
@@ -197,16 +226,26 @@ class Balancer:
             return first | await self._write(network_id, network, dict(items[middle:]))
         return set()
 
-    async def _forget_connections(self, network_id: str, backends: BackendTable) -> None:
-        """Delete the connections to removed backends, so that UDP clients get another one."""
-        removed = tuple(backends.removed)
+    async def _forget_connections(
+        self, network_id: str, network: _Network, services: Mapping[Frontend, Slots | None]
+    ) -> None:
+        """Delete tracked connections that would keep UDP clients from a backend."""
+        run, removed = self._dataplane.run_in_router, tuple(network.backends.removed)
         if removed:
-            ips = {each.ip if isinstance(each, PortTarget) else each for each in removed}
-            count = await self._dataplane.run_in_router(
-                network_id, lambda _: conntrack.delete_to(ips)
+            count = await run(network_id, lambda _: stale_connections.delete_to(removed))
+            network.backends.removed.difference_update(removed)
+            log.info(
+                "backends.removed", network=network_id, backends=len(removed), connections=count
             )
-            backends.removed.difference_update(removed)
-            log.info("backends.removed", network=network_id, backends=len(ips), connections=count)
+        ports = {
+            port: slots is not None and bool(slots.targets)
+            for port, slots in services.items()
+            if isinstance(port, PublishedPort) and port.protocol != "tcp"  # a reset ends its entry
+        }
+        opened = {port for port, serving in ports.items() if serving}
+        if new := opened - network.serving:
+            await run(network_id, lambda _: stale_connections.delete_unbalanced(new))
+        network.serving = network.serving.difference(ports) | opened
 
     async def has_drifted(
         self, network_id: str, commands: Sequence[str], elements: Elements

@@ -7,6 +7,7 @@ be enough to take over a port, such as that of SSH, on every node.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from ipaddress import ip_address
 from typing import Final
 
 from agent.balancer.balancer import CHECK_INTERVAL
@@ -16,20 +17,33 @@ from swarm.linux.sockets import Listener
 MEMORY: Final = 2 * CHECK_INTERVAL
 """Seconds for which a port stays the host's after its program has stopped listening: it may only restart."""
 
+_LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1", "::ffff:127.0.0.1")))
+
 _OWN_PORTS: Final = {("tcp", MANAGER_PORT), ("tcp", GOSSIP_PORT), ("udp", GOSSIP_PORT)}
 """Nodes need these even if nobody listens there yet. VXLAN's socket exists as long as the ingress network."""
 
 
 class HostListeners:
-    """The ports on which programs of this host listen, as protocol and number."""
+    """The ports on which programs of this host listen, as protocol and number.
+
+    Attributes:
+        on_loopback: the ports of those that listen on 127.0.0.1 or ::1, each with the time it was last seen.
+    """
 
     def __init__(self) -> None:
         self._seen: dict[tuple[str, int], float] = {}
+        self.on_loopback: dict[tuple[str, int], float] = {}
 
     def update(self, found: Iterable[Listener], now: float) -> None:
-        """Note who listens now; published ports do not affect connections to loopback addresses."""
-        self._seen = {port: last for port, last in self._seen.items() if now - last < MEMORY}
-        self._seen |= {(each.protocol, each.port): now for each in found if not each.ip.is_loopback}
+        """Note who listens now."""
+        for ports in (self._seen, self.on_loopback):
+            for port in [port for port, last in ports.items() if now - last >= MEMORY]:
+                del ports[port]
+        for each in found:
+            if each.ip in _LOCALHOST:
+                self.on_loopback[each.protocol, each.port] = now
+            elif not each.ip.is_loopback:
+                self._seen[each.protocol, each.port] = now
 
     def __contains__(self, port: tuple[str, int]) -> bool:
         return port in _OWN_PORTS or port in self._seen

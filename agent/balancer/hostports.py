@@ -12,7 +12,7 @@ import errno
 import re
 import socket
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, Self
@@ -117,10 +117,11 @@ class HostPort:
 
 @dataclass(slots=True)
 class _Container:
-    """The published ports of a container, the keys of their backends, and the sockets that reserve them."""
+    """The published ports of a container, the keys of their backends, their IP versions on loopback, and their sockets."""
 
     ports: list[HostPort] = field(default_factory=list)
     backends: list[str] = field(default_factory=list)
+    loopback: set[int] = field(default_factory=set)
     sockets: ExitStack = field(default_factory=ExitStack)
 
 
@@ -133,12 +134,20 @@ class HostPorts:
 
     async def run(self) -> None:
         """Reserve the ports until cancelled; the nftables rules stay."""
+        self._balancer.watch_host(self._repair)
         try:
             await asyncio.get_running_loop().create_future()
         finally:
             for container in self._containers.values():
                 container.sockets.close()
             self._containers.clear()
+
+    def _repair(self) -> None:
+        """Configure the outbound interfaces again, which the data plane may have had to recreate."""
+        for key, container in self._containers.items():
+            for version in container.loopback:
+                with suppress(HostError):  # the container has ended
+                    _enable_loopback(key, version)
 
     def holds(self, protocol: str, number: int) -> bool:
         """Return whether a port is published here, on any address."""
@@ -175,7 +184,6 @@ class HostPorts:
         self.withdraw(key)
         container = self._containers[key] = _Container()
         backends: dict[str, Backend] = {}
-        loopback: set[int] = set()
         try:
             for wanted in ports:
                 targets = [ip for ip in addresses if ip.version in wanted.versions]
@@ -189,8 +197,8 @@ class HostPorts:
                         backend = Backend(frontend=frontend, target=PortTarget(ip, port.target))
                         backends[f"host {key} {host} {ip.version} {port}"] = backend
                         if host is not None and host.is_loopback:
-                            loopback.add(ip.version)
-            for version in loopback:
+                            container.loopback.add(ip.version)
+            for version in container.loopback:
                 _enable_loopback(key, version)
         except BaseException:
             self.withdraw(key)

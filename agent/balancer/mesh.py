@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Interface, IPv6Interface
 from pathlib import Path
@@ -21,14 +20,16 @@ from agent.balancer import mesh_links, mesh_rules
 from agent.balancer.backends import LINGER, Backend, PublishedPort
 from agent.balancer.balancer import CHECK_INTERVAL, HOST, RETRY_DELAY, Balancer
 from agent.balancer.host_listeners import HostListeners
-from agent.balancer.mesh_rules import MACS, IngressTask, MeshNode
+from agent.balancer.ipv6_relay import Ipv6Relay
+from agent.balancer.mesh_rules import IngressTask, MeshNode
 from agent.balancer.nft_tables import Elements, delete_commands, element_commands
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
+from agent.dataplane.features import has_egress_hook
 from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
 from agent.gossip.records import EndpointRecord, PeerRecord
 from swarm.errors import HostError, NotFoundError, SwarmError
-from swarm.ip import IPAddress
+from swarm.ip import IPAddress, IPNetwork
 from swarm.linux import conntrack
 from swarm.linux.nftables import Nftables
 from swarm.linux.sockets import listeners
@@ -48,6 +49,8 @@ class _Ingress:
         published: the backends that the balancer has, by key.
         ignored: ports in records that have another use on this host.
         elements: what the tables in the router contain; None: they have to be created.
+        host_elements: likewise for the host's table.
+        nodes: the other nodes that the router knows.
     """
 
     network: OverlayNetwork
@@ -57,6 +60,8 @@ class _Ingress:
     published: dict[str, Backend] = field(default_factory=dict)
     ignored: frozenset[tuple[str, int]] = frozenset()
     elements: Elements | None = None
+    host_elements: Elements | None = None
+    nodes: frozenset[MeshNode] = frozenset()
 
     @property
     def vni(self) -> int:
@@ -75,14 +80,18 @@ class _Ingress:
             if subnet.vni is not None
         }
 
-    def create_commands(self) -> list[str]:
+    @property
+    def subnets(self) -> list[IPNetwork]:
+        return [subnet.cidr for subnet in self.network.subnets]
+
+    def create_commands(self, *, egress_hook: bool) -> list[str]:
         return mesh_rules.create(
-            [subnet.cidr for subnet in self.network.subnets],
+            self.subnets,
             [address.ip for address in self.addresses],
-            self.devices.values(),
+            self.devices.values() if egress_hook else (),
         )
 
-    def nodes(self, peers: Iterable[RemoteEndpoint]) -> Iterator[MeshNode]:
+    def other_nodes(self, peers: Iterable[RemoteEndpoint]) -> Iterator[MeshNode]:
         """Yield the other nodes that run this agent."""
         for peer in peers:
             subnet = self.network.subnet_of(peer.ip)
@@ -92,6 +101,7 @@ class _Ingress:
                 continue
             yield MeshNode(
                 vtep=peer.vtep,
+                address=peer.ip,
                 number=mesh_rules.node_number(peer.ip, self.network.subnets.index(subnet)),
                 mac=peer.mac,
                 macs=tuple(names.vxlan_mac(peer.vtep, vni) for vni in sorted(self.network.vnis)),
@@ -107,7 +117,10 @@ class RoutingMesh:
         routers: directory of the routers' network namespaces.
         vtep: this node's tunnel address.
         taken: returns whether a port (protocol, number) is published on this host only.
-        check_interval: seconds between two checks for changes by others.
+        check_interval: seconds between two checks for changes by others, besides those after a notification.
+
+    Attributes:
+        error: why published ports do not work; empty if they do.
     """
 
     def __init__(
@@ -130,6 +143,10 @@ class RoutingMesh:
         self._ingress: _Ingress | None = None
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()  # held while the kernel is changed
+        self._check_due = False
+        # Where nodes use IPv4, published ports are not opened to IPv6 clients unless the ingress network has IPv6.
+        self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1")
+        self.error = ""
 
     def join(
         self,
@@ -150,7 +167,7 @@ class RoutingMesh:
     def network_changed(self, network: OverlayNetwork) -> None:
         """Adapt to further subnets of the ingress network."""
         if (ingress := self._edit(network.id)) is not None:
-            ingress.network, ingress.elements = network, None
+            ingress.network, ingress.elements, ingress.host_elements = network, None, None
 
     async def leave(self) -> None:
         """Remove the services' ports from this host: it is no longer on the ingress network."""
@@ -160,7 +177,9 @@ class RoutingMesh:
                 return
             for key in ingress.published:
                 self._balancer.remove_backend(HOST, key)
-            await self._dataplane.run_in_router(HOST, lambda _: mesh_links.disconnect_host())
+            self.error = ""
+            await self._relay.set_ports(())
+            await self._dataplane.run_in_router(HOST, _disconnect_host)
         log.info("mesh.left", network=ingress.network.id)
 
     def peer_record(self) -> tuple[str, str, bytes] | None:
@@ -215,61 +234,116 @@ class RoutingMesh:
 
     async def run(self) -> None:
         """Write changes into the kernel until cancelled; tables and links stay."""
+        self._dataplane.watch(self._changed_by_others)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._relay.run())
+            group.create_task(self._check_periodically())
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                await self._try_update()
+
+    async def _check_periodically(self) -> None:
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._check_interval):
-                    await self._wake.wait()
-            unchanged = not self._wake.is_set()
-            self._wake.clear()
-            try:
-                async with self._lock:
-                    if self._ingress is not None:
-                        await self._update(self._ingress, check=unchanged)
-            except NotFoundError:
-                continue  # the network was removed
-            except SwarmError as error:
-                log.warning("mesh.failed", reason=str(error))
+            await asyncio.sleep(self._check_interval)
+            self._changed_by_others(HOST)
+
+    def _changed_by_others(self, network_id: str) -> None:
+        if self._ingress is not None and network_id in {HOST, self._ingress.network.id}:
+            self._check_due = True
+            self._wake.set()
+
+    async def _try_update(self) -> None:
+        check, self._check_due = self._check_due, False
+        try:
+            async with self._lock:
                 if self._ingress is not None:
-                    self._ingress.elements = None
-                await asyncio.sleep(RETRY_DELAY)
-                self._wake.set()
+                    await self._update(self._ingress, check=check)
+            self.error = ""
+        except NotFoundError:
+            return  # the network was removed
+        except SwarmError as error:
+            log.warning("mesh.failed", reason=str(error))
+            self.error = str(error)
+            if self._ingress is not None:
+                self._ingress.elements = self._ingress.host_elements = None
+            await asyncio.sleep(RETRY_DELAY)
+            self._wake.set()
 
     async def _update(self, ingress: _Ingress, *, check: bool) -> None:
-        """Write the tables of the router, and pass the backends of published ports to the balancer.
+        """Write tables, links and routes, and pass the backends of published ports to the balancer.
 
-        With ``check``, tables that somebody else has changed are created again.
+        With ``check``, what somebody else has changed is repaired.
         """
-        before = ingress.elements
-        if check and before is not None:
-            commands = ingress.create_commands()
-            if await self._balancer.has_drifted(ingress.network.id, commands, before):
-                before = None
-        peers = list(ingress.peers())
-        nodes = list(ingress.nodes(peers))
+        egress_hook = await self._dataplane.run_in_router(HOST, lambda _: has_egress_hook())
+        network, peers = ingress.network, list(ingress.peers())
+        nodes = frozenset(ingress.other_nodes(peers))
         vteps = {node.vtep for node in nodes}
         engines = {peer.ip for peer in peers if peer.vtep not in vteps}
         elements = {
             **mesh_rules.node_elements(nodes),
             **mesh_rules.task_elements(ingress.tasks.values(), engines),
         }
-        commands = ingress.create_commands() if before is None else []
-        commands += element_commands(before or {}, elements)
+        host_elements = mesh_rules.host_elements(ingress.tasks.values())
+        tasks, created = dict(ingress.tasks), ingress.elements is None
+        in_router = ingress.create_commands(egress_hook=egress_hook)
+        await self._write(network.id, in_router, ingress.elements, elements, check=check)
+        on_host = mesh_rules.create_on_host(ingress.subnets)
+        await self._write(HOST, on_host, ingress.host_elements, host_elements, check=check)
+        if created or check or (nodes != ingress.nodes and not egress_hook):
+            # Only now that the rules protect the host.
+            changes = await self._connect(ingress, None if egress_hook else nodes)
+            if created:
+                log.info(
+                    "mesh.joined", network=network.id, addresses=list(map(str, ingress.addresses))
+                )
+            elif changes and nodes == ingress.nodes:
+                self._balancer.drift += 1
+                log.warning("mesh.drifted", operations=changes)
+        left = {each.number for each in ingress.nodes} - {each.number for each in nodes}
+        await self._forget_nodes(ingress, left)
+        ingress.nodes = nodes
+        if ingress.network is network:  # otherwise it has grown meanwhile, and needs new tables
+            ingress.elements, ingress.host_elements = elements, host_elements
+        await self._publish(ingress, tasks, {peer.ip for peer in peers}, engines)
+
+    async def _write(
+        self,
+        network_id: str,
+        create: list[str],
+        before: Elements | None,
+        after: Elements,
+        *,
+        check: bool,
+    ) -> None:
+        """Change the elements of tables; create these first if their contents are unknown or wrong."""
+        if (
+            check
+            and before is not None
+            and await self._balancer.has_drifted(network_id, create, before)
+        ):
+            before = None
+        commands = [*(create if before is None else ()), *element_commands(before or {}, after)]
         if commands:
-            text = "\n".join(commands)
-            await self._dataplane.run_in_router(ingress.network.id, lambda nft: nft.run(text))
-        if before is None:
-            await self._connect(ingress)  # now that the rules protect the host
-        else:
-            await self._forget_nodes(ingress, before[MACS].keys() - elements[MACS].keys())
-        ingress.elements = elements
-        await self._publish(ingress, {peer.ip for peer in peers}, engines)
+            await self._dataplane.run_in_router(
+                network_id, lambda nft: nft.run("\n".join(commands))
+            )
 
     async def _publish(
-        self, ingress: _Ingress, reachable: set[IPAddress], engines: set[IPAddress]
+        self,
+        ingress: _Ingress,
+        tasks: Mapping[str, IngressTask],
+        reachable: set[IPAddress],
+        engines: set[IPAddress],
     ) -> None:
         """Pass the backends of published ports to the balancer, except for ports with another use."""
         found = await self._dataplane.run_in_router(HOST, lambda _: tuple(listeners()))
-        programs = [each for each in found if not self._taken(each.protocol, each.port)]
+        own = self._relay.inodes
+        programs = [
+            each
+            for each in found
+            if each.inode not in own and not self._taken(each.protocol, each.port)
+        ]
         self._listeners.update(programs, asyncio.get_running_loop().time())
         ignored = set[tuple[str, int]]()
 
@@ -280,55 +354,77 @@ class RoutingMesh:
             return True
 
         backends = mesh_rules.port_backends(
-            ingress.tasks, reachable=reachable, engines=engines, taken=taken
+            tasks,
+            reachable=reachable,
+            engines=engines,
+            taken=taken,
+            taken_on_loopback=self._listeners.on_loopback,
         )
         for protocol, number in ignored - ingress.ignored:
             log.warning("mesh.port.in_use", port=number, protocol=protocol)
         for key in ingress.published.keys() - backends.keys():
             port = ingress.published[key].frontend
-            in_use = isinstance(port, PublishedPort) and (port.protocol, port.number) in ignored
+            in_use = isinstance(port, PublishedPort) and (
+                port.address is not None or (port.protocol, port.number) in ignored
+            )
             # The host's own program must not be refused.
             self._balancer.remove_backend(HOST, key, linger=0.0 if in_use else LINGER)
         for key, backend in backends.items():
             self._balancer.put_backend(HOST, key, backend)
         ingress.published, ingress.ignored = backends, frozenset(ignored)
+        ports: dict[int, set[tuple[str, int]]] = {4: set(), 6: set()}
+        for port in (each.frontend for each in backends.values()):
+            if isinstance(port, PublishedPort) and port.address is not None:
+                ports[port.version].add((port.protocol, port.number))
+        await self._relay.set_ports(ports[4] - ports[6])
 
-    async def _forget_nodes(self, ingress: _Ingress, marks: Iterable[str]) -> None:
+    async def _forget_nodes(self, ingress: _Ingress, nodes: Iterable[int]) -> None:
         """Delete connections through nodes that are gone: their clients may use another node."""
-        numbers = set(map(int, marks))
+        numbers = {mesh_rules.NODE_MARK | number for number in nodes}
         if numbers:
             count = await self._dataplane.run_in_router(
                 ingress.network.id, lambda _: conntrack.delete_marked(numbers)
             )
             log.info("mesh.nodes.removed", nodes=len(numbers), connections=count)
 
-    async def _connect(self, ingress: _Ingress) -> None:
-        """Connect the host with the router of the ingress network."""
-        network, mtu = ingress.network, ingress.network.mtu or 1450
+    async def _connect(self, ingress: _Ingress, nodes: frozenset[MeshNode] | None) -> int:
+        """Connect the host with the router of the ingress network; return the number of changes."""
+        network, mtu, run = (
+            ingress.network,
+            ingress.network.mtu or 1450,
+            self._dataplane.run_in_router,
+        )
         router = self._routers / names.router_name(network.id)
-        subnets = [subnet.cidr for subnet in network.subnets]
-        versions = sorted({subnet.version for subnet in subnets})
+        versions = sorted({subnet.version for subnet in ingress.subnets})
+        host_end = mesh_links.host_end(ingress.subnets, mtu)
+        router_end = mesh_links.router_end(ingress.devices, mtu, versions, nodes)
 
+        if not await run(network.id, lambda _: mesh_links.has_router_end()):
+            await run(
+                HOST, lambda _: mesh_links.disconnect_host()
+            )  # it may lead to an earlier router
         await self._dataplane.enable_forwarding(versions)
-        await self._dataplane.run_in_router(
-            HOST, lambda _: mesh_links.connect_host(router, subnets, mtu)
-        )
-        await self._dataplane.run_in_router(
-            network.id, lambda _: mesh_links.connect_router(ingress.devices, mtu, versions)
-        )
-        own = tuple(address.ip for address in ingress.addresses)
-        await self._dataplane.change_vips(network.id, own, ())
+        changes = await run(HOST, lambda _: mesh_links.connect_host(router, host_end))
+        changes += await run(network.id, lambda _: mesh_links.connect_router(router_end))
+        await self._dataplane.change_vips(network.id, [each.ip for each in ingress.addresses], ())
         self._balancer.start_ports()
-        log.info("mesh.joined", network=network.id, addresses=list(map(str, own)))
+        return changes
 
     async def destroy(self) -> None:
         """Remove everything from the host, because this node leaves the cluster."""
-        self._ingress = None
-        self._balancer.stop_ports()
 
         def destroy(nft: Nftables) -> None:
-            mesh_links.disconnect_host()
+            _disconnect_host(nft)
             nft.run("\n".join(delete_commands(PUBLISHED_PORTS.table)))
 
-        await self._dataplane.run_in_router(HOST, destroy)
-        await self._dataplane.disable_forwarding()
+        async with self._lock:
+            self._ingress = None
+            self._balancer.stop_ports()
+            await self._relay.set_ports(())
+            await self._dataplane.run_in_router(HOST, destroy)
+            await self._dataplane.disable_forwarding()
+
+
+def _disconnect_host(nft: Nftables) -> None:
+    mesh_links.disconnect_host()
+    nft.run("\n".join(delete_commands(mesh_rules.TABLE)))

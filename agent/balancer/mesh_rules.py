@@ -1,4 +1,4 @@
-"""The nftables tables ``overswarm-mesh`` in the router of the ingress network. Pure.
+"""The nftables tables ``overswarm-mesh`` in the router of the ingress network, and on the host. Pure.
 
 A client connects to a published port on any node, and that node sends the packets to a backend on any
 other, with the client's own address. The replies have to return through the same node:
@@ -7,7 +7,8 @@ other, with the client's own address. The replies have to return through the sam
    mark (``ct mark``).
 2. Replies get this mark, and a route for marked packets leads them into the overlay
    (:mod:`agent.balancer.mesh_links`).
-3. Before they leave, their destination MAC is set to that of the node.
+3. Before they leave, their destination MAC is set to that of the node. That needs the egress hook of Linux 5.16;
+   with an older kernel, each node has a route of its own instead.
 
 A client may use one source port for connections through two nodes. These are kept apart by a conntrack
 zone for each node.
@@ -34,12 +35,13 @@ from typing import Final
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort, backend_of_record
 from agent.balancer.nft_tables import Elements, create_commands, delete_commands
-from agent.dataplane.names import PORT_PREFIX
+from agent.balancer.rules import MARK
+from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
 from agent.gossip.records import EndpointRecord
 from swarm.ip import IPAddress, IPNetwork
 
-TABLE: Final = "inet overswarm-mesh"
-EGRESS_TABLE: Final = "netdev overswarm-mesh"
+TABLE: Final = f"inet {MESH_MARK_TABLE}"
+EGRESS_TABLE: Final = f"netdev {MESH_MARK_TABLE}"
 MACS: Final = f"{EGRESS_TABLE} macs"
 """The map from a node's mark to its MAC."""
 
@@ -47,6 +49,10 @@ NODE_MARK: Final = 0x10000
 """This bit of a packet mark means that the others are the number of a node."""
 SUBNET_MASK: Final = 0xFF000000
 """The bits of a node's number with the position of its subnet."""
+
+HOST_ADDRESSES: Final = {4: ip_address("169.254.6.5"), 6: ip_address("fd6f:7673:7761:726e::5")}
+"""What tasks see instead of a client's address if replies could not return to it, such as 127.0.0.1."""
+LOOPBACK: Final = {4: ip_address("127.0.0.1"), 6: ip_address("::1")}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,12 +80,14 @@ class MeshNode:
 
     Attributes:
         vtep: its tunnel address.
+        address: its IPv4 address on the ingress network.
         number: see :func:`node_number`.
         mac: of its VXLAN device in the subnet of its ingress address.
         macs: of all its VXLAN devices on the ingress network.
     """
 
     vtep: IPAddress
+    address: IPAddress
     number: int
     mac: str
     macs: tuple[str, ...]
@@ -98,7 +106,7 @@ def create(
     Args:
         subnets: of the ingress network.
         addresses: this node's own on it, one for each IP version.
-        devices: the router's VXLAN devices.
+        devices: the router's VXLAN devices; none if the kernel has no egress hook.
     """
     sets = {"nodes": "ether_addr : mark", "zones": "typeof ether saddr : ct zone"}
     for version in (4, 6):
@@ -163,6 +171,45 @@ def create(
     ]
 
 
+def create_on_host(subnets: Collection[IPNetwork]) -> list[str]:
+    """Return the commands that create the host's table, which marks packets for the routes to the tasks."""
+    mark, mesh = f"meta mark set {MARK:#x}", f'"{MESH_DEVICE}"'
+    rules = ["prerouting ct status dnat goto mark-packets"]
+    for version in sorted({subnet.version for subnet in subnets}):
+        ip, loopback = ("ip", "127.0.0.0/8") if version == 4 else ("ip6", "::1")
+        inside = [f"{subnet}" for subnet in subnets if subnet.version == version]
+        to_task = f"ct direction original ct reply {ip} saddr @tasks{version} {mark}"
+        rules += [
+            f"mark-packets {to_task}",
+            # For the reverse path filter, unless the host's own rules route replies by a mark.
+            f"mark-packets iifname {mesh} meta mark 0 {ip} daddr != {_one_of(inside)} {mark}",
+            f"output ct status dnat {to_task}",  # the first packet still has the mark of its slot
+            f"leave oifname {mesh} {ip} saddr {_one_of([loopback, *inside])} snat {ip} to {HOST_ADDRESSES[version]}",
+        ]
+    return [
+        *delete_commands(TABLE),
+        *create_commands(
+            TABLE,
+            chains={
+                "mark-packets": "",
+                "prerouting": "type filter hook prerouting priority -98",
+                "output": "type filter hook output priority -101",  # NAT looks up the route again
+                "leave": "type nat hook postrouting priority 99",
+            },
+            sets={"tasks4": "ipv4_addr", "tasks6": "ipv6_addr"},
+            rules=rules,
+        ),
+    ]
+
+
+def host_elements(tasks: Iterable[IngressTask]) -> Elements:
+    """Return the elements of the host's table."""
+    found: dict[str, dict[str, str]] = {f"{TABLE} tasks{version}": {} for version in (4, 6)}
+    for ip in (task.ip for task in tasks):
+        found[f"{TABLE} tasks{ip.version}"][f"{ip}"] = ""
+    return found
+
+
 def _one_of(values: Sequence[str]) -> str:
     return values[0] if len(values) == 1 else f"{{ {', '.join(values)} }}"
 
@@ -208,6 +255,7 @@ def port_backends(
     reachable: Container[IPAddress],
     engines: Container[IPAddress],
     taken: Callable[[str, int], bool],
+    taken_on_loopback: Container[tuple[str, int]] = (),
 ) -> dict[str, Backend]:
     """Return the backends of published ports on this host.
 
@@ -218,6 +266,7 @@ def port_backends(
         reachable: the addresses of tasks on other nodes to which the data plane has a route.
         engines: those of them that are on Docker engines.
         taken: returns whether a port (protocol, number) of this host has another use.
+        taken_on_loopback: ports that have another use on 127.0.0.1 or ::1 only.
     """
     found: dict[str, Backend] = {}
     for key, task in tasks.items():
@@ -226,10 +275,15 @@ def port_backends(
             protocol = each.protocol.name.lower()
             on_engine = ip in engines and not task.local
             port = each.published_port if on_engine else each.target_port
-            if each.published_port and port and not taken(protocol, each.published_port):
-                found[f"{key} {protocol} {each.published_port}"] = backend_of_record(
+            number = each.published_port
+            if not number or not port or taken(protocol, number):
+                continue
+            # "All addresses" does not include the loopback address, which needs a frontend of its own.
+            loopback = () if (protocol, number) in taken_on_loopback else (LOOPBACK[ip.version],)
+            for address in (None, *loopback):
+                found[f"{key} {protocol} {number} {address or 'all'}"] = backend_of_record(
                     task.record,
-                    PublishedPort(ip.version, protocol, each.published_port),
+                    PublishedPort(ip.version, protocol, number, address),
                     PortTarget(ip, port),
                     local=task.local,
                     silent=task.silent,

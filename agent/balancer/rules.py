@@ -19,7 +19,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from agent.dataplane.names import MESH_DEVICE, MESH_TABLE, OUTBOUND_PREFIX, SERVICES_TABLE
+from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE, MESH_TABLE, SERVICES_TABLE
+
+MARK, MARK_MASK = 0x6F760000, 0xFFFF0000
+"""Our packet marks on the host, where other programs use marks as well. The lower bits are for a slot."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,19 +99,18 @@ def _virtual_addresses() -> Layout:
 
 def _published_ports() -> Layout:
     groups = {}
-    legs, port = f'"{OUTBOUND_PREFIX}*"', "meta l4proto . th dport"
-    mark = 0x6F760000  # other programs on the host use marks as well
+    legs, port = DEVICE_GROUP, "meta l4proto . th dport"
     rules = [
         # Ports published on 127.0.0.1 are for the host's processes. The container sees the host's address,
         # and cannot reach what listens on the host's loopback addresses itself.
-        f"guard iifname {legs} ip daddr 127.0.0.0/8 drop",
-        f"leave oifname {legs} ip saddr 127.0.0.0/8 masquerade",
-        f"leave oifname {legs} ip6 saddr ::1 masquerade",
+        f"guard iifgroup {legs} ip daddr 127.0.0.0/8 drop",
+        f"leave oifgroup {legs} ip saddr 127.0.0.0/8 masquerade",
+        f"leave oifgroup {legs} ip6 saddr ::1 masquerade",
         # Tasks are reached through published ports, not by other hosts that send packets to their addresses.
         f'forward oifname "{MESH_DEVICE}" ct status dnat accept',
         f'forward oifname "{MESH_DEVICE}" ct state new drop',
         *(
-            f"{chain} meta mark & 0xffff0000 == {mark:#x} meta mark set 0"
+            f"{chain} meta mark & {MARK_MASK:#x} == {MARK:#x} meta mark set 0"
             for chain in ("clean", "clean-output")
         ),
     ]
@@ -126,7 +128,8 @@ def _published_ports() -> Layout:
             refused = f"meta nfproto ipv{version} iif != lo ct state new"
             rules += [
                 f"first {to_host} {key} @known{suffix} ct state new jump user",
-                f"prerouting {to_host} {key} vmap @vips{suffix}",
+                # A neighbour can send packets to 127.0.0.1, which the kernel only drops after this.
+                f"prerouting {to_host} {ip} daddr != {loopback} {key} vmap @vips{suffix}",
                 f"output {to_host} {except_loopback}{key} vmap @vips{suffix}",
                 f"input {refused} meta l4proto tcp {key} @known{suffix} reject with tcp reset",
                 f"input {refused} {key} @known{suffix} reject with icmpx port-unreachable",
@@ -147,7 +150,7 @@ def _published_ports() -> Layout:
         },
         sets={},
         rules=tuple(rules),
-        mark=mark,
+        mark=MARK,
         shared=True,
     )
 

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from kernel import machine
 from netns.dataplane import child
-from netns.dataplane.conftest import Child, World, network_of
+from netns.dataplane.conftest import Child, Node, World, network_of
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 1750
@@ -198,6 +198,22 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         yield made
     finally:
         made.close()
+
+
+@pytest.fixture
+def watching(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes that are created afterwards act on the kernel's notifications."""
+    monkeypatch.setattr(Node, "repair_delay", 0.02)
+
+
+@pytest.fixture
+def nodes(world: World, watching: None, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Two nodes with balancers."""
+    from netns.balancer.child import base
+    from netns.balancer.conftest import Nodes
+
+    monkeypatch.setattr(child, "main", base.main)
+    return Nodes(world, network_of(1, "10.0.1.0/24", "fd00:1::/64"))
 
 
 @pytest.fixture

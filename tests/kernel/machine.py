@@ -21,7 +21,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PREPARE = ROOT / "deploy" / "prepare-kernel.sh"
-PACKAGES = ("agent", "manager", "swarm", "tests")
+PACKAGES = ("agent", "manager", "swarm", "swarmctl", "tests")
 PREPARE_SECONDS = 300
 MEMORY = 2048
 """MiB."""

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from netns.dataplane.test_docker import Engine, introduce
 from support import wire
+from support.nat import translate
 
 from agent.dataplane import IpsecKey, WantedState
 from agent.dataplane.ipsec_keys import spi
@@ -310,7 +311,7 @@ def test_each_layer_protects_without_the_other(
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
 
 
-def test_removed_rules_are_restored_at_once(world: Any, network: Any) -> None:
+def test_removed_rules_are_restored_at_once(watching: None, world: Any, network: Any) -> None:
     """Without waiting for the next check, which is an hour away."""
     site = Site(world, network)
     world.gossip()
@@ -431,3 +432,21 @@ def docker_ipsec(ours: Any, theirs: Any, *, short: bool) -> str:
         f"nft add rule ip docker-overlay enc-in {rule} meta ipsec missing drop",
     ]
     return "; ".join(lines)
+
+
+def test_nodes_behind_one_to_one_nat(world: Any, network: Any) -> None:
+    """First one of them, then both. NAT cannot correct the checksum of the encrypted UDP header."""
+    site = Site(world, network)
+    site.b.call("serve", "10.0.1.3")
+    for node, port, public in ((site.one, "p1", "192.0.2.71"), (site.two, "p2", "192.0.2.72")):
+        node.stop()
+        translate(site.switch, node, port, public=public)
+        node.start()
+        node.plane("set_keys", KEYS[:3])
+        assert node.plane("reconcile", site.wanted(node)).failed == ()
+        world.gossip()
+        site.capture()
+        assert site.a.ping("10.0.1.3", timeout=SLOW) == site.b.ping("10.0.1.2", timeout=SLOW) == 1
+        assert site.a.call("fetch", "10.0.1.3", 100_000) == ("10.0.1.2", 100_000)
+        assert not wire.kinds(site.frames(), site.port)[f"vxlan {SECRET}"]
+        assert node.plane("check").drift == 0

@@ -34,7 +34,7 @@ def balancer_start() -> None:
     from agent.balancer import Balancer
 
     plane = base._planes[-1]
-    balancer = Balancer(plane.plane, check_interval=0.3)
+    balancer = Balancer(plane.plane, check_interval=3600)
 
     async def start() -> None:
         task = asyncio.ensure_future(balancer.run())
@@ -66,13 +66,17 @@ _meshes: list[Any] = []
 _peers: list[Any] = []
 
 
-def mesh_start(run_dir: Path, vtep: Any) -> None:
-    """Start a routing mesh for the newest balancer."""
+def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
+    """Start a routing mesh for the newest balancer; it can be kept from using the egress hook."""
+    from agent.balancer import mesh as module
     from agent.balancer.mesh import RoutingMesh
+
+    if not egress_hook:
+        module.has_egress_hook = lambda: False
 
     plane = base._planes[-1]
     mesh = RoutingMesh(
-        plane.plane, _balancers[-1], routers=run_dir / "netns", vtep=vtep, check_interval=0.3
+        plane.plane, _balancers[-1], routers=run_dir / "netns", vtep=vtep, check_interval=3600
     )
 
     async def start() -> None:
@@ -94,9 +98,10 @@ def mesh(name: str, *args: Any, **kwargs: Any) -> Any:
         return result
 
     result = asyncio.run_coroutine_threadsafe(work(), plane.loop).result(60)
-    for _ in range(200):
+    for _ in range(6000):
         ingress = each._ingress
-        if not each._wake.is_set() and (ingress is None or ingress.elements is not None):
+        idle = not each._wake.is_set() and not each._lock.locked()
+        if idle and (ingress is None or ingress.elements is not None):
             break
         time.sleep(0.01)
     balance("vips", "")
@@ -138,18 +143,13 @@ def ask_from(source: str, source_port: int, address: str, port: int) -> str:
         return connection.recv(256).decode().strip()
 
 
-def steer(device: str, address: str, gateway: str) -> None:
-    """Add the reply route to this container."""
-    from agent.balancer.mesh_links import add_reply_route
-
-    add_reply_route(device, ipaddress.ip_address(address), ipaddress.ip_address(gateway))
-
-
 def answer(address: str, word: str, port: int = 8000) -> None:
     """Serve TCP and UDP: answer ``WORD CLIENT``; a TCP client that speaks first is echoed on."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     listener = socket.create_server((address, port), family=family, backlog=512)
     udp = socket.socket(family, socket.SOCK_DGRAM)
+    if family == socket.AF_INET6:
+        udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
     udp.bind((address, port))
     base._servers.extend([listener, udp])
 
@@ -168,8 +168,8 @@ def answer(address: str, word: str, port: int = 8000) -> None:
     def echo() -> None:
         with contextlib.suppress(OSError):
             while True:
-                _, peer = udp.recvfrom(65536)
-                udp.sendto(f"{word} {peer[0]}\n".encode(), peer)
+                data, peer = udp.recvfrom(65536)
+                udp.sendto(f"{word} {peer[0]}\n".encode().ljust(len(data)), peer)
 
     threading.Thread(target=accept, daemon=True).start()
     threading.Thread(target=echo, daemon=True).start()
@@ -238,15 +238,17 @@ def sctp_heard() -> tuple[str, int]:
     return peer[0], int.from_bytes(data[2:4])
 
 
-def ask_udp(address: str, port: int = 8000, source_port: int = 0, timeout: float = 1.0) -> str:
-    """Send a datagram and return the answer, or the name of the error."""
+def ask_udp(
+    address: str, port: int = 8000, source_port: int = 0, timeout: float = 1.0, size: int = 1
+) -> str:
+    """Send a datagram from a connected socket and return the answer, which is as long, or the name of the error."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sender:
         sender.bind(("", source_port))
         sender.settimeout(timeout)
         sender.connect((address, port))
         try:
-            sender.send(b"?")
+            sender.send(b"?" * size)
             return sender.recv(256).decode().strip()
         except OSError as error:
             return type(error).__name__
@@ -306,6 +308,44 @@ def held() -> bool:
         return bool(connection.recv(16) == b"ping")
     except OSError:
         return False
+
+
+def half_close() -> None:
+    """End the sending side of the connection of :func:`hold`."""
+    base._servers[-1].shutdown(socket.SHUT_WR)
+
+
+def accept_silently(port: int) -> None:
+    """Accept one TCP connection, greet it, and keep it open."""
+    listener = socket.create_server(("", port))
+    base._servers.append(listener)
+
+    def accept() -> None:
+        connection, _ = listener.accept()
+        connection.sendall(b"silent\n")
+        base._servers.append(connection)
+
+    threading.Thread(target=accept, daemon=True).start()
+
+
+def tracked(state: int) -> list[int]:
+    """Return the remaining seconds of the tracked TCP connections in a state, as pyroute2 reads them."""
+    from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
+
+    with NFCTSocket() as netlink:
+        return [
+            entry.get_attr("CTA_TIMEOUT")
+            for entry in netlink.dump()
+            if entry.get_nested("CTA_PROTOINFO", "CTA_PROTOINFO_TCP", "CTA_PROTOINFO_TCP_STATE")
+            == state
+        ]
+
+
+def tracked_in(netns: str, state: int) -> list[int]:
+    from swarm.linux.netns import in_netns
+
+    with in_netns(netns):
+        return tracked(state)
 
 
 def let_go() -> None:

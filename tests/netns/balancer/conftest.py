@@ -32,6 +32,7 @@ def _load(path: Path, name: str) -> ModuleType:
 
 dataplane_world = _load(HERE.parent / "dataplane" / "conftest.py", "dataplane_world")
 dataplane_world.CHILD = CHILD
+dataplane_world.Node.repair_delay = 0.02  # all periodic checks are an hour away
 
 
 class Nodes:
@@ -102,10 +103,12 @@ class Nodes:
             pytest.fail("nobody notices")
         self.balance(node, "vips", self.net.id)
 
+    def router(self, node: Any) -> str:
+        return f"{node.settings.run_dir}/netns/{self.net.id[:12]}"
+
     def inside(self, node: Any, command: str) -> str:
         """Run a command in the network's router."""
-        path = node.settings.run_dir / "netns" / self.net.id[:12]
-        text: str = node.sh(f"nsenter --net={path} sh -ec {command!r}")
+        text: str = node.sh(f"nsenter --net={self.router(node)} sh -ec {command!r}")
         return text
 
 

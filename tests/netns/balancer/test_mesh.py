@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from netns.dataplane.conftest import network_of
+from support.ingress import CLIENT, Ingress
 
 from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
@@ -17,99 +18,25 @@ from swarm.model import PortConfig, PortProtocol
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
-CLIENT = "198.51.100.9"
-SCTP = PortConfig(protocol=PortProtocol.SCTP, target_port=3868, published_port=30868)
-PORTS = (
-    SCTP,
-    PortConfig(protocol=PortProtocol.TCP, target_port=8000, published_port=30080),
-    PortConfig(protocol=PortProtocol.UDP, target_port=8000, published_port=30080),
+
+@pytest.fixture
+def ingress(nodes: Any, request: pytest.FixtureRequest) -> Ingress:
+    return Ingress(nodes, egress_hook=getattr(request, "param", True))
+
+
+with_and_without_egress_hook = pytest.mark.parametrize(
+    "ingress", [True, pytest.param(False, marks=pytest.mark.long)], indirect=True
 )
 
 
-def six(address: str) -> str:
-    """The IPv6 address of an endpoint, beside its IPv4 one."""
-    return f"fd00:1::{address.rpartition('.')[2]}"
-
-
-class Ingress:
-    """Two nodes on the ingress network 10.0.1.0/24, with the addresses .3 and .4."""
-
-    def __init__(self, nodes: Any) -> None:
-        self.pair, self.net, self.world = nodes, nodes.net, nodes.world
-        self.nodes = {"10.0.1.3": nodes.one, "10.0.1.4": nodes.two}
-        vni = self.net.subnets[0].vni
-        for text, node in self.nodes.items():
-            node.call("mesh_start", node.settings.run_dir, node.vtep)
-            node.call("mesh_enter", self.net, f"{text}/24", f"fd00:1::{text[-1]}/64")
-        for text, node in self.nodes.items():
-            peer = RemoteEndpoint(
-                network_id=self.net.id,
-                ip=ipaddress.ip_address(text),
-                prefixlen=24,
-                mac=vxlan_mac(node.vtep, vni),
-                vtep=node.vtep,
-            )
-            self.other(node).call("mesh_peer", peer)
-        # The client has a separate link to each node.
-        self.client = self.world.container()
-        pid = self.client.process.pid
-        for name, node, net in (("c1", nodes.one, "198.51.100"), ("c2", nodes.two, "203.0.113")):
-            node.sh(f"ip link add {name} type veth peer name {name} netns {pid}")
-            node.sh(f"ip addr add {net}.1/24 dev {name}; ip link set {name} up")
-            self.client.sh(f"ip addr add {net}.9/24 dev {name}; ip link set {name} up")
-            node.sh(f"ip addr add 2001:db8:{name[1]}::1/64 dev {name} nodad")
-            self.client.sh(f"ip addr add 2001:db8:{name[1]}::9/64 dev {name} nodad")
-        self.client.sh("ip link set lo up")
-
-    def other(self, node: Any) -> Any:
-        return self.pair.two if node is self.pair.one else self.pair.one
-
-    def task(self, node: Any, address: str, word: str, *, port: int = 8000) -> Any:
-        """Run a task on a node, and announce it to both nodes."""
-        box = self.world.attach(node, self.net, f"{address}/24", f"{six(address)}/64")
-        box.call("answer", address, word, port)
-        box.call("answer", six(address), word, port)
-        _, endpoint = list(self.world.endpoints.values())[-1]
-        for peer in self.world.peers_of(node, endpoint):
-            self.other(node).call("mesh_peer", peer)
-        return box
-
-    def record(
-        self,
-        node: Any,
-        address: str,
-        *,
-        disabled: bool = False,
-        only: Any = None,
-        balancing: Balancing | None = None,
-    ) -> None:
-        for each in (address, six(address)):
-            record = EndpointRecord(
-                name=address,
-                service_id="s",
-                service_name="web",
-                endpoint_ip=each,
-                ingress_ports=PORTS,
-                service_disabled=disabled,
-                balancing=balancing,
-            )
-            for other in self.nodes.values() if only is None else (only,):
-                other.call("mesh", "put_endpoint", self.net.id, each, record, local=other is node)
-
-
-@pytest.fixture
-def ingress(nodes: Any) -> Ingress:
-    return Ingress(nodes)
-
-
+@with_and_without_egress_hook
 def test_every_node_accepts_connections_and_keeps_the_clients_address(ingress: Ingress) -> None:
     """From outside by TCP and UDP, and from a process on a node."""
     for node, address, word in (
         (ingress.pair.one, "10.0.1.11", "a"),
         (ingress.pair.two, "10.0.1.12", "b"),
     ):
-        box = ingress.task(node, address, word)
-        box.call("steer", "eth0", address, "10.0.1.1")
+        ingress.task(node, address, word)
         ingress.record(node, address)
     for entry, source in (("198.51.100.1", CLIENT), ("203.0.113.1", "203.0.113.9")):
         answers = [ingress.client.call("ask", entry, 30080) for _ in range(24)]
@@ -121,14 +48,14 @@ def test_every_node_accepts_connections_and_keeps_the_clients_address(ingress: I
     assert ingress.client.call("refused", "198.51.100.1", 30081)[0] == "ConnectionRefusedError"
 
 
+@with_and_without_egress_hook
 def test_every_node_accepts_connections_by_ipv6(ingress: Ingress) -> None:
     """By TCP and UDP, to backends on the same node and on the other one."""
     for node, address, word in (
         (ingress.pair.one, "10.0.1.11", "a"),
         (ingress.pair.two, "10.0.1.12", "b"),
     ):
-        box = ingress.task(node, address, word)
-        box.call("steer", "eth0", six(address), "fe80::1")
+        ingress.task(node, address, word)
         ingress.record(node, address)
     for number in (1, 2):
         entry, source = f"2001:db8:{number}::1", f"2001:db8:{number}::9"
@@ -143,7 +70,6 @@ def test_every_node_accepts_connections_by_ipv6(ingress: Ingress) -> None:
 def test_a_published_sctp_port_leads_to_the_target_port(ingress: Ingress) -> None:
     """The INIT is written by hand, because the kernel may lack SCTP."""
     box = ingress.task(ingress.pair.two, "10.0.1.12", "b")
-    box.call("steer", "eth0", "10.0.1.12", "10.0.1.1")
     ingress.record(ingress.pair.two, "10.0.1.12")
     elements = ingress.pair.one.sh("nft list map inet overswarm-ports vips4")
     assert "sctp . 30868" in elements
@@ -153,6 +79,7 @@ def test_a_published_sctp_port_leads_to_the_target_port(ingress: Ingress) -> Non
     assert box.call("sctp_heard") == (CLIENT, 3868)
 
 
+@with_and_without_egress_hook
 def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) -> None:
     """The network gets another subnet while it is in use, and node two has its address there."""
     one, two = ingress.pair.one, ingress.pair.two
@@ -175,8 +102,7 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
     one.call("mesh_peer", peer)
     places = ((one, "10.0.1.11", "a"), (two, "10.0.9.12", "b"), (two, "10.0.1.13", "c"))
     for node, address, word in places:
-        box = ingress.task(node, address, word)
-        box.call("steer", "eth0", address, f"{address.rpartition('.')[0]}.1")
+        ingress.task(node, address, word)
         ingress.record(node, address)
     for entry, source in (("198.51.100.1", CLIENT), ("203.0.113.1", "203.0.113.9")):
         answers = [ingress.client.call("ask", entry, 30080) for _ in range(36)]
@@ -185,8 +111,7 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
 
 
 def test_connections_through_a_node_that_is_gone_are_forgotten(ingress: Ingress) -> None:
-    box = ingress.task(ingress.pair.two, "10.0.1.12", "b")
-    box.call("steer", "eth0", "10.0.1.12", "10.0.1.1")
+    ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
     assert ingress.client.call("hold", "198.51.100.1", 30080) == "b"
     assert ingress.client.call("ask", "203.0.113.1", 30080)[0] == "b"
@@ -200,22 +125,21 @@ def test_leaving_and_joining_the_ingress_network(
     ingress: Ingress,
 ) -> None:
     """As when the network is replaced."""
-    box = ingress.task(ingress.pair.one, "10.0.1.11", "a")
-    box.call("steer", "eth0", "10.0.1.11", "10.0.1.1")
+    ingress.task(ingress.pair.one, "10.0.1.11", "a")
     ingress.record(ingress.pair.one, "10.0.1.11")
     one = ingress.pair.one
     assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "a"
     one.call("mesh", "leave")
     assert ingress.client.call("refused", "198.51.100.1", 30080)[0] == "ConnectionRefusedError"
     assert "ovmesh0" not in one.sh("ip -o link")
+    assert "fwmark" not in one.sh("ip rule; ip -6 rule")
     one.call("mesh_enter", ingress.net, "10.0.1.3/24", "fd00:1::3/64")
     ingress.record(one, "10.0.1.11", only=one)
     assert ingress.client.call("ask", "198.51.100.1", 30080) == ("a", CLIENT)
 
 
 def test_a_client_can_use_one_source_port_through_two_nodes(ingress: Ingress) -> None:
-    box = ingress.task(ingress.pair.two, "10.0.1.12", "b")
-    box.call("steer", "eth0", "10.0.1.12", "10.0.1.1")
+    ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
     ingress.client.sh("ip addr add 198.18.0.7/32 dev lo")
     for node, gateway in ((ingress.pair.one, "198.51.100.9"), (ingress.pair.two, "203.0.113.9")):
@@ -230,8 +154,7 @@ def test_a_sticky_client_keeps_its_backend_through_every_node(ingress: Ingress) 
     one, two = ingress.pair.one, ingress.pair.two
     places = ((one, "10.0.1.11", "a"), (two, "10.0.1.12", "b"))
     for node, address, word in places:
-        box = ingress.task(node, address, word)
-        box.call("steer", "eth0", address, "10.0.1.1")
+        ingress.task(node, address, word)
         ingress.record(node, address, balancing=Balancing(sticky=True))
     sources = [f"198.18.0.{last}" for last in range(7, 15)]
     chosen = []
@@ -256,8 +179,7 @@ def test_a_sticky_client_keeps_its_backend_through_every_node(ingress: Ingress) 
 def test_a_port_refuses_connections_while_its_last_backend_is_draining(
     ingress: Ingress,
 ) -> None:
-    box = ingress.task(ingress.pair.one, "10.0.1.11", "a")
-    box.call("steer", "eth0", "10.0.1.11", "10.0.1.1")
+    ingress.task(ingress.pair.one, "10.0.1.11", "a")
     ingress.record(ingress.pair.one, "10.0.1.11")
     assert ingress.client.call("hold", "203.0.113.1", 30080) == "a"
     ingress.record(ingress.pair.one, "10.0.1.11", disabled=True)
@@ -302,13 +224,16 @@ def test_only_published_ports_of_tasks_can_be_reached(ingress: Ingress) -> None:
     member.sh("ip route add 192.0.2.1 via 10.0.1.1")
     assert member.call("refused", "192.0.2.1", 8002)[0] == "TimeoutError"
     ingress.client.sh("ip route add 10.0.1.0/24 via 198.51.100.1")
+    assert ingress.client.call("refused", "10.0.1.11", 8000)[0] == "OSError", (
+        "the host has no route"
+    )
+    one.sh("ip route add 10.0.1.11 via 169.254.6.6")
     assert ingress.client.call("refused", "10.0.1.11", 8000)[0] == "TimeoutError"
 
 
 def test_rules_of_the_user_apply_to_published_ports(ingress: Ingress) -> None:
     """They match the addresses and ports that the client used, and survive a restart of the agent."""
-    box = ingress.task(ingress.pair.two, "10.0.1.12", "b")
-    box.call("steer", "eth0", "10.0.1.12", "10.0.1.1")
+    ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
     one = ingress.pair.one
     assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "b"
@@ -330,8 +255,7 @@ EDITS = (
 
 def test_changes_by_others_are_reverted(ingress: Ingress) -> None:
     """In the router and on the host."""
-    box = ingress.task(ingress.pair.two, "10.0.1.12", "b")
-    box.call("steer", "eth0", "10.0.1.12", "10.0.1.1")
+    ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
     one, two = ingress.pair.one, ingress.pair.two
     assert ingress.client.call("ask", "198.51.100.1", 30080) == ("b", CLIENT)
@@ -354,5 +278,5 @@ def test_a_host_that_did_not_forward_packets_forwards_only_ours(ingress: Ingress
     assert one.call("read", "/proc/sys/net/ipv4/ip_forward") == "1"
     one.call("mesh", "destroy")
     assert one.call("read", "/proc/sys/net/ipv4/ip_forward") == "0"
-    assert "overswarm-ports" not in one.sh("nft list tables")
+    assert not {"overswarm-ports", "overswarm-mesh"} & set(one.sh("nft list tables").split())
     assert "ovmesh0" not in one.sh("ip -o link")

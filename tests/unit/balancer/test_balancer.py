@@ -23,6 +23,9 @@ class FakeDataplane:
         self.accepted: list[str] = []
         self.vips: set[IPAddress] = set()
 
+    def watch(self, callback: Callable[[str], None]) -> None:
+        pass
+
     async def run_in_router(self, _: str, step: Callable[[Any], Any]) -> Any:
         return step(self)
 

@@ -29,7 +29,13 @@ def test_the_number_of_a_node_is_the_end_of_its_address_and_its_subnet() -> None
     """Packets come from any of its devices; replies go to the one in its subnet."""
     macs = "6e:00:00:00:00:01", "6e:00:00:00:00:02"
     number = mesh_rules.node_number(ip_address("10.0.1.4"), 2)
-    node = MeshNode(vtep=ip_address("192.0.2.1"), number=number, mac=macs[1], macs=macs)
+    node = MeshNode(
+        vtep=ip_address("192.0.2.1"),
+        address=ip_address("10.0.1.4"),
+        number=number,
+        mac=macs[1],
+        macs=macs,
+    )
     assert mesh_rules.node_elements([node]) == {
         "inet overswarm-mesh nodes": dict.fromkeys(macs, f"{0x2010104}"),
         "inet overswarm-mesh zones": dict.fromkeys(macs, "260"),
@@ -42,7 +48,9 @@ def test_engines_get_connections_at_the_published_port_and_we_at_the_target_port
     backends = mesh_rules.port_backends(
         TASKS, reachable=REACHABLE, engines=ENGINES, taken=lambda *_: False
     ).values()
-    assert {each.frontend for each in backends} == {PublishedPort(4, "udp", 30053)}
+    assert {each.frontend for each in backends} == {
+        PublishedPort(4, "udp", 30053, address) for address in (None, ip_address("127.0.0.1"))
+    }
     assert {each.target: (each.serving, each.tier == SILENT) for each in backends} == {
         PortTarget(IPS["a"], 53): (True, True),
         PortTarget(IPS["b"], 30053): (True, False),

@@ -1,0 +1,187 @@
+"""Lets IPv6 clients reach published ports whose tasks have no IPv6 address.
+
+The kernel cannot translate between the IP versions, so the agent accepts these connections and repeats them to
+127.0.0.1. Unlike all other traffic, they hide the client's address and end with the agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Callable, Collection, Coroutine
+from typing import Any, Final
+
+import structlog
+
+from swarm.linux.descriptors import lifted
+
+MAX_FLOWS: Final = 4096
+"""TCP connections and UDP clients at one time, of all ports. Further ones are dropped."""
+
+UDP_TIMEOUT: Final = 30.0
+"""Seconds without a reply after which a UDP client is forgotten."""
+
+_KINDS: Final = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
+_CHUNK: Final = 1 << 16
+_ERROR_PAUSE: Final = 0.1
+
+Port = tuple[str, int]
+
+log = structlog.get_logger(component="mesh")
+
+
+class Ipv6Relay:
+    """Relays ports (protocol, number) from an IPv6 address of this host, or from all with ``::``."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._group: asyncio.TaskGroup | None = None
+        self._ports: dict[Port, tuple[str, asyncio.Task[None]]] = {}
+        self._failed: set[Port] = set()
+        self._flows = 0
+
+    @property
+    def inodes(self) -> set[str]:
+        """Those of the listening sockets, which are not programs of the host."""
+        return {inode for inode, _ in self._ports.values()}
+
+    async def run(self) -> None:
+        """Serve until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as self._group:
+                await asyncio.get_running_loop().create_future()
+        finally:
+            self._group = None
+            self._ports.clear()
+
+    async def set_ports(self, ports: Collection[Port]) -> None:
+        """Listen on exactly these ports. TCP connections that were already accepted continue."""
+        if surplus := [self._ports.pop(port)[1] for port in self._ports.keys() - set(ports)]:
+            for task in surplus:
+                task.cancel()
+            await asyncio.wait(surplus)
+        self._failed.intersection_update(ports)
+        for port in ports:
+            if port not in self._ports and port[0] in _KINDS and self._group is not None:
+                try:
+                    self._listen(*port)
+                except OSError as error:  # for example, the host has no IPv6
+                    if port not in self._failed:
+                        log.info(
+                            "mesh.port.no_ipv6", protocol=port[0], port=port[1], reason=str(error)
+                        )
+                    self._failed.add(port)
+
+    def _listen(self, protocol: str, number: int) -> None:
+        sock = _prepared(socket.socket(socket.AF_INET6, _KINDS[protocol]))
+        try:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            if protocol == "tcp":
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            else:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+            sock.bind((self._address, number))
+            if protocol == "tcp":
+                sock.listen(socket.SOMAXCONN)
+        except OSError:
+            sock.close()
+            raise
+        serve = self._serve_tcp if protocol == "tcp" else self._serve_udp
+        task = self._start(serve(sock, number), sock.close)
+        self._ports[protocol, number] = str(os.fstat(sock.fileno()).st_ino), task
+
+    def _start(
+        self, work: Coroutine[Any, Any, None], done: Callable[[], object]
+    ) -> asyncio.Task[None]:
+        assert self._group is not None  # noqa: S101  # for mypy
+        task = self._group.create_task(work)
+        task.add_done_callback(lambda _: done())
+        return task
+
+    def _start_flow(self, work: Coroutine[Any, Any, None], sock: socket.socket) -> None:
+        def done() -> None:
+            self._flows -= 1
+            sock.close()
+
+        self._flows += 1
+        self._start(work, done)
+
+    async def _serve_tcp(self, listener: socket.socket, number: int) -> None:
+        while True:
+            await _readable(listener)
+            try:
+                client = _prepared(listener.accept()[0])
+            except OSError:  # the client has gone, or there are too many open files
+                await asyncio.sleep(_ERROR_PAUSE)
+                continue
+            if self._flows < MAX_FLOWS:
+                self._start_flow(_relay_connection(client, number), client)
+            else:
+                client.close()
+
+    async def _serve_udp(self, listener: socket.socket, number: int) -> None:
+        clients: dict[object, socket.socket] = {}
+
+        async def return_replies(key: object, client: object, arrival: list[Any]) -> None:
+            try:
+                with contextlib.suppress(OSError):  # also the timeout
+                    while True:
+                        async with asyncio.timeout(UDP_TIMEOUT):
+                            await _readable(clients[key])
+                        # From the address that the client wrote to.
+                        listener.sendmsg([clients[key].recv(_CHUNK)], arrival, 0, client)  # type: ignore[arg-type]
+            finally:
+                del clients[key]
+
+        while True:
+            await _readable(listener)
+            with contextlib.suppress(OSError):  # a datagram may be lost
+                data, arrival, _, client = listener.recvmsg(_CHUNK, socket.CMSG_SPACE(20))
+                key = client, *arrival
+                if key not in clients and self._flows < MAX_FLOWS:
+                    clients[key] = _prepared(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+                    self._start_flow(return_replies(key, client, arrival), clients[key])
+                    clients[key].connect(("127.0.0.1", number))
+                if key in clients:
+                    clients[key].send(data)
+
+
+def _prepared(sock: socket.socket) -> socket.socket:
+    sock.setblocking(False)
+    return lifted(sock)
+
+
+async def _readable(sock: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(number := sock.fileno(), readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(number)
+
+
+async def _relay_connection(client: socket.socket, number: int) -> None:
+    try:
+        with _prepared(socket.socket()) as server:
+            await asyncio.get_running_loop().sock_connect(server, ("127.0.0.1", number))
+            for sock in (client, server):
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            async with asyncio.TaskGroup() as group:
+                group.create_task(_copy(client, server))
+                group.create_task(_copy(server, client))
+    except* OSError:
+        client.setsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        )  # close with a reset
+
+
+async def _copy(source: socket.socket, target: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    while data := await loop.sock_recv(source, _CHUNK):
+        await loop.sock_sendall(target, data)
+        await asyncio.sleep(0)  # neither call waits if its socket is ready
+    target.shutdown(socket.SHUT_WR)

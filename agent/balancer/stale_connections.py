@@ -1,0 +1,47 @@
+"""Deletes tracked connections that outlive a change of a service.
+
+Only a connection's first packet meets the NAT rules, and a UDP client that keeps sending from the same port stays
+one connection for good. The functions act on the calling thread's network namespace, and return how many entries
+they deleted.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection
+
+from agent.balancer.backends import PortTarget, PublishedPort, Target
+from swarm.linux import conntrack
+from swarm.linux.rtnetlink import RouteSocket
+
+_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
+
+
+def delete_to(targets: Collection[Target]) -> int:
+    """Delete the connections to removed backends.
+
+    On the host, a task's address may also be that of a machine of the site, whose connections stay.
+    """
+    ports = {(each.ip, each.port) for each in targets if isinstance(each, PortTarget)}
+    if not ports:
+        return conntrack.delete_to([each for each in targets if not isinstance(each, PortTarget)])
+    return conntrack.delete_if(
+        lambda each: each.redirected and (each.backend, each.backend_port) in ports,
+        {ip.packed for ip, _ in ports},
+    )
+
+
+def delete_unbalanced(ports: Collection[PublishedPort]) -> int:
+    """Delete the connections to published ports that began before these had a backend."""
+    with RouteSocket() as netlink:
+        own = [address.ip for _, address in netlink.addresses() if not address.ip.is_loopback]
+    stale = {
+        (ip.packed, _PROTOCOLS[port.protocol], port.number)
+        for port in ports
+        for ip in (own if port.address is None else [port.address])
+        if ip.version == port.version
+    }
+    return conntrack.delete_if(
+        lambda each: not each.redirected and (each.destination, each.protocol, each.port) in stale,
+        {port.number.to_bytes(2, "big") for port in ports},
+    )

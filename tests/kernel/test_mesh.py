@@ -1,0 +1,30 @@
+"""Published ports under a distribution's kernel. With ``OVERSWARM_KERNEL=bullseye`` it is Linux 5.10."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from support.ingress import CLIENT, Ingress
+
+from agent.dataplane.features import try_features
+
+
+def test_every_required_feature_works() -> None:
+    assert [each for each in try_features() if each.error and not each.optional] == []
+
+
+def test_published_ports(nodes: Any) -> None:
+    """Through the node without the task, in both IP versions, and on loopback."""
+    ingress = Ingress(nodes)
+    nodes.one.sh("ip link set lo up")
+    ingress.task(nodes.two, "10.0.1.12", "b")
+    ingress.record(nodes.two, "10.0.1.12")
+    for client, entry, seen in (
+        (ingress.client, "198.51.100.1", CLIENT),
+        (ingress.client, "2001:db8:1::1", "2001:db8:1::9"),
+        (nodes.one, "127.0.0.1", "169.254.6.5"),
+        (nodes.one, "::1", "fd6f:7673:7761:726e::5"),
+    ):
+        assert client.call("ask", entry, 30080, 20) == ("b", seen)
+        assert client.call("ask_udp", entry, 30080, timeout=20) == f"b {seen}"
+    assert nodes.one.plane("check").drift == nodes.one.call("drift") == 0

@@ -1,0 +1,123 @@
+"""The routing mesh on a real host: its other networks, its own clients, and tracked connections."""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import Any
+
+import pytest
+from support.ingress import CLIENT, PORTS, Ingress
+
+from agent.gossip.records import EndpointRecord
+from swarmctl.lab.processes import wait_until
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
+
+TASK = "10.0.1.12"
+CLOSE_WAIT = 5
+
+
+@pytest.fixture
+def ingress(nodes: Any) -> Ingress:
+    made = Ingress(nodes)
+    for node in (nodes.one, nodes.two):
+        node.sh("ip link set lo up; sysctl -qw net.ipv4.conf.all.rp_filter=1")
+    return made
+
+
+def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress) -> None:
+    """A machine behind the default route has the task's address. It is a client of the task, too."""
+    one, site = ingress.pair.one, ingress.client
+    ingress.task(ingress.pair.two, TASK, "task")
+    ingress.record(ingress.pair.two, TASK)
+    assert site.call("ask", "198.51.100.1", 30080) == ("task", CLIENT), "without a default route"
+    site.sh(f"ip addr add {TASK}/32 dev lo")
+    one.sh(f"ip route add default via {CLIENT}")
+    site.call("answer", TASK, "site")
+    assert one.call("hold", TASK) == "site"
+    assert one.call("ask", "192.0.2.1", 30080) == ("task", "192.0.2.1")
+    assert site.call("ask_from", TASK, 4444, "198.51.100.1", 30080) == "task 169.254.6.5"
+    one.sh(
+        "nft 'table inet fw { chain in { type filter hook input priority 0; tcp sport 8000 ct state new drop; }; }'"
+    )
+    one.call("mesh", "remove_endpoint", ingress.net.id, TASK)
+    assert one.call("held"), "the end of the task is not that of the host's connection"
+
+
+@pytest.mark.long
+def test_the_route_of_an_earlier_release_is_replaced_under_a_connection(ingress: Ingress) -> None:
+    one = ingress.pair.one
+    ingress.task(ingress.pair.two, TASK, "task")
+    ingress.record(ingress.pair.two, TASK)
+    one.sh("ip route add 10.0.1.0/24 via 169.254.6.6 dev ovmesh0 proto 84")
+    assert ingress.client.call("hold", "198.51.100.1", 30080) == "task"
+    one.call("mesh", "network_changed", ingress.net)  # writes everything again, as a new agent does
+    assert "10.0.1.0" not in one.sh("ip route")
+    assert ingress.client.call("held")
+
+
+def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingress) -> None:
+    one, two = ingress.pair.one, ingress.pair.two
+    ingress.task(two, TASK, "task")
+    ingress.record(two, TASK)
+    for node in (one, two):
+        for address, seen in (("127.0.0.1", "169.254.6.5"), ("::1", "fd6f:7673:7761:726e::5")):
+            assert node.call("ask", address, 30080) == ("task", seen)
+            assert node.call("ask_udp", address, 30080) == f"task {seen}"
+    one.call("answer", "127.0.0.1", "host", 30080)
+    one.call("mesh", "peers_changed", ingress.net.id)
+    assert one.call("ask", "127.0.0.1", 30080)[0] == "host"
+    assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "task"
+
+
+def test_ipv6_clients_on_loopback_reach_a_task_without_ipv6(ingress: Ingress) -> None:
+    one = ingress.pair.one
+    ingress.task(one, TASK, "task")
+    record = EndpointRecord(name="t", endpoint_ip=TASK, ingress_ports=PORTS)
+    for _ in range(2):  # the relay's own sockets are not taken for a program of the host
+        one.call("mesh", "put_endpoint", ingress.net.id, TASK, record, local=True)
+    assert one.call("hold", "::1", 30080) == "task"
+    assert one.call("held")
+    assert one.call("ask_udp", "::1", 30080) == "task 169.254.6.5"
+    assert ingress.client.call("refused", "2001:db8:1::1", 30080)[0] == "ConnectionRefusedError"
+    one.call("mesh", "remove_endpoint", ingress.net.id, TASK)
+    assert one.call("refused", "::1", 30080)[0] == "ConnectionRefusedError"
+
+
+def test_a_udp_flow_that_began_before_the_port_reaches_it_with_replies_of_any_size(
+    ingress: Ingress,
+) -> None:
+    two, client = ingress.pair.two, ingress.client
+    box = ingress.task(two, TASK, "task")
+    entries = {"198.51.100.1": CLIENT, "2001:db8:1::1": "2001:db8:1::9"}
+    for entry in entries:
+        assert client.call("ask_udp", entry, 30080, 5555) == "ConnectionRefusedError"
+    ingress.record(two, TASK)
+    for entry, source in entries.items():
+        assert client.call("ask_udp", entry, 30080, 5555) == f"task {source}"
+        for size in (1440, 4000):  # the first attempts may only discover the path's MTU
+            answers = (client.call("ask_udp", entry, 30080, size=size) for _ in range(4))
+            assert f"task {source}" in answers, size
+    client.call("answer", "203.0.113.9", "outside", 53)
+    assert box.call("ask_udp", "203.0.113.9", 53) == "outside 203.0.113.1", (
+        "other UDP leaves as before"
+    )
+
+
+@pytest.mark.long
+def test_a_half_closed_connection_is_tracked_for_an_hour(nodes: Any) -> None:
+    client, server = nodes.box(nodes.one, "10.0.1.2/24"), nodes.box(nodes.two, f"{TASK}/24")
+    server.call("accept_silently", 8000)
+    nodes.service("10.0.1.200", TASK)
+    assert client.call("hold", "10.0.1.200") == "silent"
+    client.call("half_close")
+
+    def timeouts() -> list[int]:
+        return nodes.one.call("tracked_in", nodes.router(nodes.one), CLOSE_WAIT)
+
+    wait_until(timeouts, seconds=10, what="the server does not acknowledge the end")
+    assert timeouts()[0] > 3000
+    assert (
+        nodes.balance(nodes.one, "count_connections", nodes.net.id, [ipaddress.ip_address(TASK)])
+        == 1
+    )

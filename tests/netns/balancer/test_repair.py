@@ -1,0 +1,175 @@
+"""Every kind of object is removed in turn. All periodic checks are an hour away, so only a notification helps."""
+
+from __future__ import annotations
+
+import difflib
+import shutil
+from typing import Any
+
+import pytest
+from support.ingress import CLIENT, Ingress
+
+from swarm.errors import DeadlineError
+from swarmctl.lab.processes import wait_until
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long]
+
+GW = "$(ls /proc/sys/net/ipv4/conf | grep ^gw)"
+PORT = "$(ls /proc/sys/net/ipv4/conf | grep ^ep)"
+VXLAN = "vx-001010"
+
+ON_HOST = (
+    "nft flush ruleset",
+    *(
+        f"nft delete table inet overswarm{each}"
+        for each in ("", "-tunnel", "-forward", "-ports", "-mesh")
+    ),
+    "nft flush chain inet overswarm postrouting",
+    "nft flush set inet overswarm-tunnel senders",
+    "nft flush set inet overswarm-mesh tasks4",
+    "nft flush map inet overswarm-ports slots4",
+    "sysctl -w net.ipv4.ip_forward=0",
+    "sysctl -w net.ipv6.conf.all.forwarding=0",
+    f"sysctl -w net.ipv4.conf.{GW}.forwarding=0",
+    "ip rule del priority 84",
+    "ip -6 rule del priority 84",
+    "ip route flush table 28534",
+    "ip -6 route flush table 28534",
+    "ip -6 route del local ::1 dev ovmesh0",
+    *(
+        command.format(device)
+        for device in ("ovmesh0", GW)
+        for command in (
+            "ip -4 addr flush dev {0}",
+            "ip -6 addr flush dev {0} scope global",
+            "ip link set {0} down; ip link set {0} up",
+            "ip link set {0} down",
+            "ip link set {0} mtu 1300",
+            "ip link del {0}",
+        )
+    ),
+    "ip route del 172.30.192.2",
+    f"ip neigh del 172.30.192.2 dev {GW}",
+)
+IN_ROUTER = (
+    "nft flush ruleset",
+    "nft flush set netdev overswarm macs",
+    "sysctl -w net.ipv4.ip_forward=0",
+    "ip addr del 10.0.1.1/32 dev lo",
+    "ip addr flush dev host0 to 169.254.0.0/16",
+    *(f"ip route del {each}" for each in ("10.0.1.11", "10.0.1.12", "10.0.1.0/24", "default")),
+    "ip route del local 10.0.1.200",
+    "ip route flush table 100",
+    "ip rule del priority 99",
+    *(f"ip neigh del {each} dev {VXLAN}" for each in ("10.0.1.12", "169.254.6.1")),
+    f"bridge fdb del 02:42:0a:00:01:0c dev {VXLAN}",
+    *(f"ip link {each}" for each in (f"set {VXLAN} down", f"set {VXLAN} mtu 1300", f"del {VXLAN}")),
+    *(
+        f"ip link {each}"
+        for each in (f"set {PORT} down", f"del {PORT}", "set host0 down", "set lo down")
+    ),
+)
+LISTINGS = (
+    "set +e; ip -o link | cut -d' ' -f2,3,5 | sed 's/@if[0-9]*//'; ip -o addr | grep -v 'fe80::.*ff:fe' | cut -d: -f2-; "
+    "ip route show table all | grep -v 'fe80::.*ff:fe'; ip rule; ip -6 rule; ip neigh show nud permanent; "
+    "ip -4 neigh show nud noarp | grep 169; bridge fdb | grep dst; nft -s list ruleset; "
+    "grep . /proc/sys/net/ipv4/conf/[gov]*/forwarding /proc/sys/net/ipv6/conf/all/forwarding; true"
+)
+
+
+def restores(read: Any, run: Any, damage: str) -> None:
+    """Do some damage, and wait until the listings are as before."""
+    before = sorted(read().splitlines())
+    run(damage)
+
+    def difference() -> str:
+        return "\n".join(
+            difflib.unified_diff(before, sorted(read().splitlines()), n=0, lineterm="")
+        )
+
+    wait_until(lambda: not difference(), seconds=20, what=lambda: f"{damage}:\n{difference()}")
+
+
+def test_each_kind_of_object_returns(nodes: Any) -> None:
+    ingress, one = Ingress(nodes), nodes.one
+    for node, address, word in ((one, "10.0.1.11", "a"), (nodes.two, "10.0.1.12", "b")):
+        ingress.task(node, address, word)
+        ingress.record(node, address)
+    nodes.service("10.0.1.200", "10.0.1.12")
+    assert one.plane("stats").drift + one.call("drift") == 0, "our own changes need no repair"
+    one.sh("nft delete table inet overswarm-ports")  # it has unused chains, which do not return
+    wait_until(lambda: "pick4-2" in one.sh("nft list ruleset"), seconds=20, what="no table")
+
+    def in_router(command: str) -> str:
+        return one.in_router(nodes.net, command)
+
+    def everything() -> str:
+        return one.sh(LISTINGS) + in_router(LISTINGS)
+
+    lasting: list[str] = []
+    for run, damages in ((one.sh, ON_HOST), (in_router, IN_ROUTER)):
+        for damage in damages:
+            try:
+                restores(everything, run, damage)
+            except DeadlineError as error:
+                lasting.append(str(error))
+                assert len(lasting) < 5, "\n".join(lasting)
+    assert not lasting, "\n".join(lasting)
+    for entry, source in (("198.51.100.1", CLIENT), ("2001:db8:2::1", "2001:db8:2::9")):
+        answers = {ingress.client.call("ask_udp", entry, 30080) for _ in range(24)}
+        assert answers == {f"a {source}", f"b {source}"}
+
+
+@pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])
+def test_rules_in_iptables_return(nodes: Any, program: str) -> None:
+    """They also appear when the host begins to use iptables."""
+    one = nodes.one
+    if not shutil.which(program) or "ok" not in one.sh(
+        f"{program} -P FORWARD DROP && echo ok || true"
+    ):
+        pytest.skip(f"needs {program}")
+    nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
+
+    def rules() -> str:
+        return one.sh(f"{program} -w -S FORWARD")
+
+    wait_until(lambda: rules().count("ACCEPT") == 4, seconds=20, what=rules)
+    restores(rules, one.sh, f"{program} -w -F")
+
+
+def test_the_hosts_own_configuration_is_followed(nodes: Any) -> None:
+    one = nodes.one
+    box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
+
+    def mtus() -> list[str]:
+        return box.sh("ip -o link | grep -v lo: | sort -k2 | cut -d' ' -f5").split()
+
+    for mtu, expected in ((1400, ["1350", "1400"]), (1500, ["1450", "1500"])):
+        one.sh(f"ip link set eth0 mtu {mtu}")
+        wait_until(
+            lambda expected=expected: mtus() == expected, seconds=20, what=lambda: f"{mtus()}"
+        )
+    for change, problem in (
+        ("ip link set eth0 down", "is down"),
+        ("ip link set eth0 up", ""),
+        ("ip addr del 192.0.2.1/24 dev eth0", "no interface has the data path address 192.0.2.1"),
+        ("ip addr add 192.0.2.1/24 dev eth0", ""),
+    ):
+        one.sh(change)
+        wait_until(
+            lambda problem=problem: (
+                problem in (now := one.call("plane_problem")) and bool(now) == bool(problem)
+            ),
+            seconds=20,
+            what=change,
+        )
+    one.sh("ip route add 172.30.0.0/16 via 192.0.2.2")
+    wait_until(
+        lambda: "172.30.192.1" not in one.sh("ip addr"),
+        seconds=20,
+        what="the host keeps its address",
+    )
+    assert "172.29.192.2" in nodes.world.attach(one, nodes.net, "10.0.1.3/24", out=True).sh(
+        "ip addr"
+    )
+    assert box.ping("192.0.2.2", timeout=5) == 1
