@@ -60,9 +60,12 @@ class Starter:
         if start_at > self.now:
             self.plan.wake(start_at, slot.key[0])
             return False
-        return self.start_first or not any(
-            task is not own and self._may_be_running(task) for task in slot.tasks
-        )
+        earlier = [task for task in slot.tasks if task is not own and self._may_be_running(task)]
+        if not self.start_first:
+            return not earlier
+        # A task that was prepared under stop-first may have the ports or resources of a stopping one.
+        is_prepared = own is not None and is_assigned(own)
+        return not is_prepared or all(map(is_active, earlier))
 
     def _may_be_running(self, task: Task) -> bool:
         node = self.view.nodes.get(task.node_id)

@@ -172,3 +172,15 @@ def test_an_update_finishes_if_the_slot_states_are_missing(world, mode, seconds)
     world.run(60)
     assert (status(world), revisions(world)) == ("completed", [1, 1, 1])
     assert world.checker.counts["tasks created"] == 6
+
+
+def test_a_prepared_task_keeps_waiting_if_the_order_changes_to_start_first(world):
+    """It has been given the GPU of the task that is still stopping."""
+    deploy(world, world.spec("web", "global", gpus=1))
+    spec = world.spec("web", "global", gpus=1)
+    world.update("web", lambda _: spec)
+    world.run(0.03)
+    start_first = world.spec("web", "global", start_first=True).update
+    world.update("web", lambda _: replace(spec, update=start_first))
+    world.run(0.03)
+    assert tasks(world)[-1].desired_state is TaskState.READY

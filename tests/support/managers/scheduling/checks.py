@@ -142,6 +142,7 @@ class Checker:
         record = self._slots[slot]
         if (
             old is not None
+            and old.node_id
             and is_active(old)
             and new.spec.force_update == service.spec.task.force_update
         ):
@@ -311,6 +312,9 @@ class Checker:
     def _service_changed(self, old, service):
         if old is None or old.spec.task != service.spec.task:
             self._spec_changed[service.id] = self._world.now()
+            for node in self._view.nodes:
+                if not allows(service.spec.task, node) and (service.id, node.id) in self._slots:
+                    self._slots[service.id, node.id].taken = False
         state, status = state_of(service), service.update_status
         if old is None or state is None or status == old.update_status:
             return
