@@ -33,9 +33,11 @@ def service_with(name: str, secrets: list[Any], config: Any = None) -> specs_pb2
     container = spec.task.container
     container.image = "nginx"
     for each in secrets:
-        container.secrets.add(secret_id=each.id, secret_name=each.spec.annotations.name)
+        file = each.spec.annotations.name
+        container.secrets.add(secret_id=each.id, secret_name=file, file={"name": file})
     if config is not None:
-        container.configs.add(config_id=config.id, config_name=config.spec.annotations.name)
+        file = config.spec.annotations.name
+        container.configs.add(config_id=config.id, config_name=file, file={"name": file})
     spec.replicated.replicas = 1
     return spec
 
