@@ -20,9 +20,6 @@ LIFECYCLES: Final = {
     local_pb2.NODE_LIFECYCLE_LOCKED: "locked",
 }
 
-_DEFAULT_POOL: Final = "10.0.0.0/8"
-"""Docker shows address pools only if the user has chosen them."""
-
 _TASK_NAME: Final = re.compile(r"([^.]+)\.[0-9a-z]+\.[0-9a-z]{25}")
 
 
@@ -31,7 +28,6 @@ _TASK_NAME: Final = re.compile(r"([^.]+)\.[0-9a-z]+\.[0-9a-z]{25}")
 
 def cluster_json(cluster: objects_pb2.Cluster) -> Json:
     """Return ``Swarm.Cluster`` of ``GET /info``; ``GET /swarm`` has the join tokens, too."""
-    pools = list(cluster.default_address_pool)
     root, rotation = bytes(cluster.root_ca.ca_cert), cluster.root_ca.root_rotation
     subject, public_key = _issuer(bytes(rotation.ca_cert) or root)
     meta = to_json(cluster.meta)
@@ -45,7 +41,7 @@ def cluster_json(cluster: objects_pb2.Cluster) -> Json:
             "CertIssuerPublicKey": public_key,
         },
         "RootRotationInProgress": cluster.root_ca.HasField("root_rotation"),
-        "DefaultAddrPool": None if pools == [_DEFAULT_POOL] else pools,
+        "DefaultAddrPool": list(cluster.default_address_pool),
         "SubnetSize": cluster.subnet_size,
         "DataPathPort": cluster.vxlan_udp_port or 4789,
     }
