@@ -381,11 +381,6 @@ def _parse_replicated(message: specs_pb2.ReplicatedService, values: Json) -> Non
         message.replicas = 1
 
 
-def _complete_task(message: objects_pb2.Task, result: Json) -> None:
-    if message.HasField("job_iteration") and message.slot:
-        result["Slot"] = message.slot - 1  # clients count the tasks of a job from 0
-
-
 def _complete_task_spec(message: specs_pb2.TaskSpec, result: Json) -> None:
     pids = message.container.pids_limit
     if message.generic.kind == PROCESS_KIND:  # clients expect an image
@@ -472,7 +467,6 @@ def _parse_tmpfs(message: specs_pb2.TmpfsOptions, values: Json) -> None:
 _COMPLETE: Final[dict[str, Callable[[Any, Json], None]]] = {
     "NetworkSpec": _complete_network_spec,
     "ServiceSpec": _complete_service_spec,
-    "Task": _complete_task,
     "TaskSpec": _complete_task_spec,
     "TmpfsOptions": _complete_tmpfs,
 }

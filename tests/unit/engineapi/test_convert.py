@@ -175,9 +175,3 @@ def test_times_without_a_value() -> None:
         "CreatedAt": "0001-01-01T00:00:00Z",
         "UpdatedAt": "0001-01-01T00:00:00Z",
     }
-
-
-def test_the_docker_command_waits_for_slots_of_a_job_from_zero() -> None:
-    task = objects_pb2.Task(slot=1, job_iteration=types_pb2.Version())
-    assert to_json(task)["Slot"] == 0
-    assert to_json(objects_pb2.Task(slot=1))["Slot"] == 1
