@@ -90,8 +90,8 @@ def _check_resources(resources: Resources) -> None:
             f"invalid memory value {resources.memory_bytes}: Must be at least 4MiB"
         )
     for resource in resources.generic:
-        if resource.discrete_resource_spec is None or resource.discrete_resource_spec.value < 0:
-            raise InvalidArgumentError("a task requests generic resources by number, such as GPU=2")
+        if resource.discrete_resource_spec and resource.discrete_resource_spec.value < 0:
+            raise InvalidArgumentError("the number of a generic resource cannot be negative")
 
 
 def _check_update(config: specs.UpdateConfig) -> None:

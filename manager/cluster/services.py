@@ -66,7 +66,9 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
     state = status.state if status else UpdateState.UNKNOWN
     same_tasks = (spec.task, spec.endpoint) == (current.task, current.endpoint)
     if spec == current:
-        updated = service
+        updated = replace(
+            service, spec_version=service.meta.version
+        )  # clients expect a new version
     elif (
         same_tasks
         and state in {UpdateState.UPDATING, UpdateState.PAUSED}

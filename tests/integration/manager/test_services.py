@@ -290,10 +290,10 @@ class TestUpdates:
         ):
             assert (await code_of(swarm.control.UpdateService(request)))[0] == expected
 
-    async def test_an_update_that_changes_nothing_keeps_the_version(self, swarm: Any) -> None:
+    async def test_an_update_that_changes_nothing_has_a_new_version(self, swarm: Any) -> None:
         web = await create(swarm, spec("web"))
         same = await update(swarm, web, spec("web"))
-        assert same.meta.version == web.meta.version
+        assert same.meta.version.index > web.meta.version.index
         assert not same.HasField("previous_spec")
 
 

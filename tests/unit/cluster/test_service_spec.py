@@ -32,7 +32,14 @@ def secret(name, **target):
         ({"resources": {"limits": {"memory_bytes": 512}}}, "invalid memory value 512: Must be"),
         ({"resources": {"reservations": {"memory_bytes": -1}}}, "invalid memory value -1"),
         ({"resources": {"limits": {"nano_cpus": 100_000}}}, "invalid cpu value 0.0001: Must be"),
-        ({"resources": {"reservations": {"generic": [{"named_resource_spec": {}}]}}}, "by number"),
+        (
+            {
+                "resources": {
+                    "reservations": {"generic": [{"discrete_resource_spec": {"value": -1}}]}
+                }
+            },
+            "cannot be negative",
+        ),
         ({"restart": {"delay": {"seconds": -1}}}, "restart-delay cannot be negative"),
         ({"restart": {"window": {"seconds": -1}}}, "restart-window cannot be negative"),
         ({"restart": {"delay": {"seconds": 1 << 38}}}, "longer than 292 years"),
