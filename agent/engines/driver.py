@@ -42,6 +42,11 @@ START_SECONDS: Final = 300.0
 """Longest time from ``Join`` until the container has its interface. It is usually 0.3 s."""
 
 POLL: Final = 0.01
+MAX_NAMESPACE_POLL: Final = 0.05
+MAX_INTERFACE_POLL: Final = 0.1
+"""Seconds between two checks of a container. When many start together, each is checked less often, because the checks would
+take the CPU from the engine. The namespace is urgent: our DNS server must be there before the command runs."""
+
 INTERFACE_PREFIX: Final = "ov"
 MAX_TEXT: Final = 4096
 MAX_LEFT: Final = 4096
@@ -333,17 +338,17 @@ class Driver:
     ) -> None:
         try:
             async with asyncio.timeout(START_SECONDS):
-                while not netns_exists(netns := self.relocate(attachment.netns)):  # noqa: ASYNC110  # nobody tells
-                    await asyncio.sleep(POLL)
+                while not netns_exists(netns := self.relocate(attachment.netns)):  # noqa: ASYNC110  # there is no notification
+                    await asyncio.sleep(min(POLL * len(self._waiting), MAX_NAMESPACE_POLL))
                 if netns != attachment.netns:  # it joined before we noticed a restart of dockerd
                     await networks.change(attachment.endpoint_id, netns=netns)
                     attachment = replace(attachment, netns=netns)
                 await networks.refresh_dns(attachment.container_id)
                 await networks.attach_expected(attachment.container_id)
-                while not (  # noqa: ASYNC110  # nobody tells
+                while not (  # noqa: ASYNC110  # there is no notification
                     name := await asyncio.to_thread(_find_interface, attachment)
                 ):
-                    await asyncio.sleep(POLL)
+                    await asyncio.sleep(min(POLL * len(self._waiting), MAX_INTERFACE_POLL))
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)
             if attachment.service is None:  # a task's names are known
                 await self._settled(docker_network, attachment.endpoint_id)

@@ -18,7 +18,6 @@ from urllib.parse import quote
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.engines.detect import TASK_OPTION
-from agent.engines.driver import POLL
 from agent.engines.plugin import NAME
 from agent.networks.allocation import allocated_addresses
 from agent.networks.expected import INGRESS_INTERFACE, TaskEndpoint
@@ -32,6 +31,7 @@ from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, UnimplementedError
 from swarm.model import NetworkAttachment, PublishMode, Task
 
+POLL: Final = 0.02
 SETTLE_SECONDS: Final = 30.0
 """Longest time from the start of a container until all its interfaces are configured."""
 

@@ -69,7 +69,7 @@ class Manager:
             lambda: len(self.running()) == replicas,
             seconds=300,
             what="tasks do not run",
-            pause=0.05,
+            pause=0.05 if replicas == 1 else 0.2,
         )
         return time.perf_counter() - begun
 
