@@ -47,6 +47,7 @@ class ServiceConfig:
         weight: its share of new connections.
         sticky: a client's connections all go to the same backend.
         prefer_local: prefer backends on the client's own node.
+        ipv4_only: the command does not listen on IPv6, so its IPv6 address is no backend of published ports.
     """
 
     service_id: str = ""
@@ -58,6 +59,7 @@ class ServiceConfig:
     weight: int = 1
     sticky: bool = False
     prefer_local: bool = False
+    ipv4_only: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,6 +167,7 @@ class Attachment:
 
     def local_endpoint(self) -> LocalEndpoint:
         """Return the endpoint for the data plane."""
+        ports = () if self.service is None else self.service.ports
         return LocalEndpoint(
             id=self.endpoint_id,
             network_id=self.network_id,
@@ -174,6 +177,7 @@ class Attachment:
             mac=self.mac,
             addresses=tuple(map(ipaddress.ip_interface, self.addresses)),
             default_route=self.default_route and not self.waiting,
+            mesh_protocols=frozenset(port.rpartition("/")[2] for port in ports),
         )
 
 

@@ -26,7 +26,7 @@ from agent.networks.attachment import Attachment, AttachRequest, Stage, new_atta
 from agent.networks.exchange import EndpointExchange
 from agent.networks.expected import INGRESS_INTERFACE, ExpectedEndpoints, TaskEndpoint
 from agent.networks.files import NetworkFiles
-from agent.networks.ingress import Ingress, add_reply_routes
+from agent.networks.ingress import Ingress
 from agent.networks.leases import Leases
 from agent.networks.network import LocalNetwork, overlay_network
 from agent.networks.operations import Operations
@@ -308,7 +308,6 @@ class Networks:
                 return
             if changed.local_endpoint() != attachment.local_endpoint():
                 await self._dataplane.settle(changed.local_endpoint())
-                await self._add_reply_routes(changed)
             self._save(changed)
             await self._update_dns(changed.container_id)
             self._announce(changed)
@@ -331,7 +330,6 @@ class Networks:
                 await network.update_remote(self._dataplane)
                 self.exchange.publish_location(attachment)
                 await self._dataplane.attach(attachment.local_endpoint())
-                await self._add_reply_routes(attachment)
                 if request.publish and attachment.default_route:
                     attachment = await self._publish_ports(attachment, request.publish)
                 await self._update_dns(request.container_id)
@@ -341,11 +339,6 @@ class Networks:
                 raise
             self._announce(attachment)
             return attachment
-
-    async def _add_reply_routes(self, attachment: Attachment) -> None:
-        network = self._networks[attachment.network_id]
-        if network.network.spec.ingress and not attachment.waiting:
-            await asyncio.to_thread(add_reply_routes, network, attachment)
 
     async def _publish_ports(self, attachment: Attachment, ports: Iterable[str]) -> Attachment:
         addresses = await self._dataplane.outbound_addresses(attachment.endpoint_id)
@@ -361,11 +354,16 @@ class Networks:
         self._save(attachment)
         return attachment
 
-    def set_stage(self, container_id: str, stage: Stage) -> None:
-        """Announce that a service task serves, or that it accepts no new connections."""
+    def set_stage(self, container_id: str, stage: Stage, *, ipv4_only: bool = False) -> None:
+        """Announce that a service task serves, or that it accepts no new connections.
+
+        ``ipv4_only`` says that its command does not listen on IPv6. On IPv6 hosts, the agent then relays those clients.
+        """
         for attachment in self.attachments(container_id):
             if attachment.service is not None and attachment.service.stage is not stage:
                 service = dataclasses.replace(attachment.service, stage=stage)
+                if ipv4_only and service.ports and self._vtep.version == 6:
+                    service = dataclasses.replace(service, ipv4_only=True)
                 changed = dataclasses.replace(attachment, service=service)
                 self._save(changed)
                 self._announce(changed)

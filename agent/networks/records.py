@@ -54,13 +54,14 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
         vips = [
             vip for vip in service.virtual_ips if ipaddress.ip_address(vip).version == ip.version
         ]
+        ports = () if ip.version == 6 and service.ipv4_only else service.ports
         records[key] = EndpointRecord(
             name=attachment.container_name,
             service_name=service.service_name,
             service_id=service.service_id,
             virtual_ip=vips[0] if vips else "",
             endpoint_ip=str(ip),
-            ingress_ports=tuple(port_config(text, PublishMode.INGRESS) for text in service.ports),
+            ingress_ports=tuple(port_config(text, PublishMode.INGRESS) for text in ports),
             aliases=service.aliases,
             task_aliases=(*attachment.aliases, attachment.container_id[:SHORT_ID]),
             service_disabled=service.stage is Stage.DRAINING,

@@ -11,13 +11,12 @@ from swarm.linux.netns import in_netns
 from swarm.linux.sockets import listeners
 
 
-def is_listening(netns: str) -> bool:
-    """Return whether anything listens in a network namespace, except for our name server.
-
-    Call it in a worker thread.
-    """
+def listening_versions(netns: str) -> set[int]:
+    """Return the IP versions in which anything but a name server listens in a namespace. Call it in a worker thread."""
     try:
         with in_netns(netns):
-            return any(str(each.ip) != NAME_SERVER for each in listeners())
+            found = [each.ip for each in listeners() if str(each.ip) != NAME_SERVER]
     except (SwarmError, OSError):
-        return False
+        return set()
+    reachable = [ip for ip in found if not ip.is_loopback]
+    return {ip.version for ip in reachable or found}

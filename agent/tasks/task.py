@@ -15,7 +15,7 @@ from agent.runtime.spec import CommandError, State
 from agent.session.service import Session
 from agent.tasks import spec
 from agent.tasks.container import Observed, TaskContainer
-from agent.tasks.listening import is_listening
+from agent.tasks.listening import listening_versions
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskState, TaskStatus
 
@@ -240,8 +240,9 @@ class ServiceTask:
             if self._stage() is not Stage.STARTING:
                 break
             deadline = deadline or loop.time() + self._timing.listen
-            if loop.time() > deadline or await asyncio.to_thread(is_listening, self._netns):
-                self._networks.set_stage(self._id, Stage.SERVING)
+            versions = await asyncio.to_thread(listening_versions, self._netns)
+            if versions or loop.time() > deadline:
+                self._networks.set_stage(self._id, Stage.SERVING, ipv4_only=versions == {4})
                 break
             await asyncio.sleep(self._timing.poll)
         self.report_container()

@@ -50,3 +50,13 @@ def test_a_record_has_the_virtual_ip_of_its_ip_version() -> None:
 def test_the_mac_follows_from_the_address() -> None:
     assert mac_of("10.0.1.2/24") == "02:42:0a:00:01:02"
     assert mac_of("fd00::1/64").startswith("02:42:")
+
+
+def test_the_ipv6_address_of_an_ipv4_server_is_no_backend_of_the_mesh() -> None:
+    service = ServiceConfig(stage=Stage.SERVING, ports=("53:53/udp",), ipv4_only=True)
+    endpoint = attachment(service=service)
+    ports = {
+        each.endpoint_ip: len(each.ingress_ports) for each in endpoint_records(endpoint).values()
+    }
+    assert ports == {"10.0.1.2": 1, "fd00::2": 0}
+    assert endpoint.local_endpoint().mesh_protocols == {"udp"}

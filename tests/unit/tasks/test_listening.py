@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from agent.tasks.listening import is_listening
+from agent.tasks.listening import listening_versions
 
 
 def test_a_process_that_is_gone_does_not_listen() -> None:
-    assert not is_listening(f"/proc/{2**22 + 1}/ns/net")
+    assert not listening_versions(f"/proc/{2**22 + 1}/ns/net")

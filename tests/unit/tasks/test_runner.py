@@ -114,7 +114,7 @@ class FakeNetworks:
             self.events.append("detach")
         self.held.clear()
 
-    def set_stage(self, container_id: str, stage: Stage) -> None:
+    def set_stage(self, container_id: str, stage: Stage, *, ipv4_only: bool = False) -> None:
         for index, each in enumerate(self.held):
             part = each.service or ServiceConfig()
             if part.stage is not stage:
@@ -242,7 +242,9 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    monkeypatch.setattr(module, "is_listening", lambda netns: netns == "/proc/1/ns/net")
+    monkeypatch.setattr(
+        module, "listening_versions", lambda netns: {4} if netns == "/proc/1/ns/net" else set()
+    )
     return World()
 
 
@@ -260,7 +262,7 @@ async def test_a_task_runs_and_is_announced_once_it_listens(world: World) -> Non
 async def test_a_task_that_never_listens_is_announced_after_a_while(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "is_listening", lambda _: False)
+    monkeypatch.setattr(module, "listening_versions", lambda _: set())
     async with world.start() as runner:
         world.assign(runner, task())
         await world.reached("RUNNING")
