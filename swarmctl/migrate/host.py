@@ -77,8 +77,9 @@ class Host:
         """Return whether our daemon is the node of the record, or in no swarm; raise PreconditionError otherwise."""
 
         def changing() -> str:
-            info = self.daemon.info()
-            busy = info.lifecycle == local_pb2.NODE_LIFECYCLE_PENDING and not info.node_id
+            # The daemon may still be undoing what an interrupted run has asked of it.
+            pending = self.daemon.info().lifecycle == local_pb2.NODE_LIFECYCLE_PENDING
+            busy = pending and not record.joined
             return "the daemon to finish an earlier request" if busy else ""
 
         self.wait(changing)
