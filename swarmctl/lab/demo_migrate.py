@@ -68,8 +68,8 @@ class MigrateDemo(Demo):
         flags = ("--network", "blue", "--secret", "password", "--endpoint-mode", "dnsrr")
         self.docker("m1", "service", "create", "--name", "web", "--replicas", "2", *flags, *SERVICE)
         for host in HOSTS[1:]:
-            flags = ("-d", "--stop-timeout", "1", "--name", f"on-{host}", "--network", "blue")
-            self.docker(host, "run", *flags, IMAGE, "sleep", "3600")
+            run = ("run", "-d", "--stop-timeout", "1", "--name", f"on-{host}", "--network", "blue")
+            self.docker(host, *run, IMAGE, "sleep", "3600")
         self.await_replicas(2)
 
     def check_swarm(self) -> None:

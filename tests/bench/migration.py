@@ -1,4 +1,4 @@
-"""Conversion of a Docker swarm with 1,000 services and 10,000 tasks, as ``swarm migrate`` runs it.
+"""Conversion of a Docker swarm with 1,000 services and 10,000 tasks.
 
 The files are generated, at the worst moment: a snapshot with all objects, and a log of 9,999 entries after it, just before
 Docker would write the next snapshot. ``SERVICES`` in the environment changes the size.
