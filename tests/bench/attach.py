@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from netns.dataplane.conftest import World, network_of
+from netns.dataplane.conftest import Node, World, network_of
 from netns.dataplane.test_scale import endpoints_of, raised_limits
 
 from agent.dataplane import WantedState
@@ -26,6 +26,7 @@ WINDOW = 100
 
 def run() -> Sequence[Row]:
     """Fill a node, restart its agent, empty it."""
+    Node.repair_delay = 0.1  # with notifications, as in an agent
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
         world = World(Path(folder) / "world")
         try:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from netns.balancer.conftest import Nodes, dataplane_world
-from netns.balancer.test_mesh import Ingress
+from support.ingress import Ingress
 
 from bench.table import Row, progress
 from bench.traffic import tcp
@@ -52,8 +52,7 @@ def _virtual(nodes: Nodes) -> list[Row]:
 
 def _published(ingress: Ingress) -> list[Row]:
     address = "10.0.1.22"
-    box = ingress.task(ingress.pair.two, address, "b")
-    box.call("steer", "eth0", address, "10.0.1.1")
+    ingress.task(ingress.pair.two, address, "b")
     ingress.record(ingress.pair.two, address)
     entry = "198.51.100.1"
     ingress.pair.one.call("answer", entry, "host", 9000)

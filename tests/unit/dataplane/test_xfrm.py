@@ -131,7 +131,14 @@ def test_objects_of_other_programs_are_ignored() -> None:
 
 
 @given(st.binary(max_size=400))
-def test_malformed_messages_raise_a_wire_error(data: bytes) -> None:
+def test_any_bytes_raise_nothing_but_a_wire_error(data: bytes) -> None:
     for parse in (xfrm.parse_policy, lambda body: xfrm.parse_association(body, ONE)):
         with contextlib.suppress(WireError):
             parse(data)
+
+
+def test_truncated_messages_raise_a_wire_error() -> None:
+    with pytest.raises(WireError, match="association is truncated"):
+        xfrm.parse_association(xfrm.create_association(SA).body[:200], ONE)
+    with pytest.raises(WireError, match="policy is truncated"):
+        xfrm.parse_policy(bytes(100))
