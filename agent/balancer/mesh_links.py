@@ -21,7 +21,6 @@ from typing import Final, NamedTuple
 
 from agent.balancer.mesh_rules import HOST_ADDRESSES, NODE_MARK, SUBNET_MASK, MeshNode
 from agent.balancer.rules import MARK, MARK_MASK
-from agent.dataplane.container import REPLY_TABLE
 from agent.dataplane.names import MESH_DEVICE, MESH_PEER, MESH_PROTOCOL, MESH_ROUTING_TABLE
 from swarm.errors import HostError
 from swarm.ip import IPAddress, IPInterface, IPNetwork
@@ -181,18 +180,6 @@ def disconnect_host() -> None:
     with _netlink() as netlink:
         rules = map(rtnetlink.delete_rule, _host_rules(netlink))
         netlink.request(rtnetlink.delete_link(MESH_DEVICE), *rules)
-
-
-def add_reply_route(device: str, address: IPAddress, gateway: IPAddress) -> None:
-    """Send a container's replies to clients of published ports through its ingress interface."""
-    version, table = address.version, REPLY_TABLE
-    with _netlink() as netlink:
-        netlink.request(
-            _put_route(Route(_DEFAULT[version], gateway, device, table), netlink.index(device)),
-            rtnetlink.create_rule(
-                Rule(version=version, table=table, priority=table, source=address)
-            ),
-        )
 
 
 @contextmanager

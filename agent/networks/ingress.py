@@ -14,15 +14,11 @@ from contextlib import AbstractAsyncContextManager
 import structlog
 
 from agent.balancer.mesh import RoutingMesh
-from agent.balancer.mesh_links import add_reply_route
-from agent.dataplane.names import ROUTER_LINK_LOCAL
 from agent.gossip.records import PEER_TABLE
-from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
 from swarm.errors import SwarmError
 from swarm.ip import IPAddress
-from swarm.linux.netns import in_netns
 from swarm.model import Network, NetworkAttachment, Node
 
 log = structlog.get_logger(component="networks")
@@ -111,17 +107,3 @@ class Ingress:
         """Publish this node's address on the ingress network."""
         if (record := self._mesh.peer_record()) is not None:
             self._exchange.put(PEER_TABLE, *record)
-
-
-def add_reply_routes(network: LocalNetwork, attachment: Attachment) -> None:
-    """Let a container answer clients of published ports through its ingress interface.
-
-    Raises:
-        HostError: the kernel refused.
-    """
-    for ip in attachment.ips:
-        subnet = network.overlay.subnet_of(ip)
-        if subnet is not None:
-            gateway = subnet.gateway if ip.version == 4 else ROUTER_LINK_LOCAL.ip
-            with in_netns(attachment.netns):
-                add_reply_route(attachment.interface, ip, gateway)
