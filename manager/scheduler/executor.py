@@ -7,7 +7,14 @@ from dataclasses import dataclass, field, replace
 
 from manager.cluster.placement import PlacementError, Placer
 from manager.cluster.services import roll_back_service
-from manager.cluster.tasks import has_ended, is_active, is_assigned, job_iteration, remove_task
+from manager.cluster.tasks import (
+    ended_by_itself,
+    has_ended,
+    is_active,
+    is_assigned,
+    job_iteration,
+    remove_task,
+)
 from manager.scheduler.slots import NewTask, Slot, SlotKey, group_by_slot
 from manager.store import Transaction
 from swarm.errors import InvariantError, SwarmError
@@ -54,8 +61,8 @@ def write_slots(
         if tasks := tx.tasks.by_slot(service.id, number):
             stored |= group_by_slot(service, tasks)
     for slot in slots:
-        if slot.key in stored and _active(stored[slot.key]) - _active(slot.tasks):
-            outcome.is_complete = False  # an earlier write was committed after all
+        if slot.key in stored and _is_stale(slot, stored[slot.key]):
+            outcome.is_complete = False
             continue
         for task in slot.tasks:
             if task.id in slot.changes:
@@ -115,6 +122,20 @@ def is_waiting(task: Task) -> bool:
         task.slot_state is not None
         and is_active(task)
         and (task.desired_state < TaskState.RUNNING or not is_assigned(task))
+    )
+
+
+def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
+    """Return whether a slot's tasks have changed in a way that invalidates its plan."""
+    if _active(tasks) - _active(slot.tasks):
+        return True  # an earlier write was committed after all
+    # A task that has ended meanwhile, such as a job's, may need no replacement.
+    head = slot.head
+    return (
+        slot.new is not None
+        and head is not None
+        and not ended_by_itself(head)
+        and any(task.id == head.id and ended_by_itself(task) for task in tasks)
     )
 
 
