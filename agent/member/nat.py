@@ -21,7 +21,7 @@ from agent.member.address import Addresses, host_addresses, interface_of
 from agent.member.state import StateDirectory
 from swarm.api.overswarm.v1 import reachability_pb2, reachability_pb2_grpc
 from swarm.contract import GOSSIP_PORT
-from swarm.errors import HostError, SwarmError
+from swarm.errors import HostError, InvalidArgumentError, SwarmError
 from swarm.net.dialer import TlsDialer
 
 CALL_SECONDS: Final = 6.0
@@ -93,11 +93,21 @@ class NatCheck:
             await self._check()
 
     async def check_before_gossip(self, host: str) -> None:
-        """Check a new node before it gets any task, listening at ``host`` in the place of gossip."""
+        """Check a new node before it gets any task, listening at ``host`` in the place of gossip.
+
+        Raises:
+            InvalidArgumentError: there is no NAT, so the advertise address is most likely mistyped.
+        """
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         # If the port is taken, gossip says so.
         with contextlib.suppress(OSError), socket.create_server((host, GOSSIP_PORT), family=family):
             await self._check()
+        addresses = self._addresses
+        if addresses.advertise_nat and self.problem == explain(addresses, addresses.advertise_nat):
+            raise InvalidArgumentError(
+                f"the advertise address {addresses.advertise} is not an address of this host, and the manager "
+                f"cannot connect to port {GOSSIP_PORT} there: correct it, or check the NAT and the firewall"
+            )
 
     async def _check(self) -> None:
         """Ask the first manager that answers. Those of Docker and of release 0.1.0 do not."""

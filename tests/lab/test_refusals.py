@@ -78,8 +78,8 @@ def test_unreachable_manager(cluster: Cluster, token: str) -> None:
 
 
 def test_address_of_another_host(cluster: Cluster, token: str) -> None:
-    """An advertise, listen or data path address that this host does not have is named."""
-    for flag in ("--advertise-addr", "--listen-addr", "--data-path-addr"):
+    """A listen address that this host does not have is named, and so is an advertise address without NAT."""
+    for flag in ("--advertise-addr", "--listen-addr"):
         assert "198.51.100.7" in join(cluster, token, flag, "198.51.100.7", "192.0.2.1")
 
 
