@@ -41,8 +41,9 @@ def test_task_gets_the_gpu_of_a_labelled_engine():
             wait_until(
                 lambda: bool(engine.docker("ps", "-q")), seconds=60, what="no task runs", pause=0.5
             )
+            task = engine.docker("ps", "-q").strip()
             assert "DOCKER_RESOURCE_GPU=first" in engine.docker(
-                "exec", engine.docker("ps", "-q").strip(), "env"
+                "inspect", "-f", "{{.Config.Env}}", task
             )
             with lab.client("m1") as client:
                 (node,) = client.nodes()
