@@ -11,9 +11,11 @@ import re
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Any, Final
 
+from agent.dataplane.model import check_outbound_pools
 from swarm.contract import DAEMON_CONFIG, RUN_DIR, SOCKET_GROUP, STATE_DIR, SWARM_CONFIG
 from swarm.errors import InvalidArgumentError
 from swarm.log import LEVELS
@@ -37,6 +39,8 @@ class Options:
     share: tuple[Path, ...] = ()
     engine: Path | None = None
     replace_docker_socket: bool = False
+    outbound_pool: IPv4Network | None = None
+    outbound_pool6: IPv6Network | None = None
     log_level: str = "info"
 
 
@@ -67,6 +71,26 @@ def _directory(text: str) -> Path:
     return Path(text).resolve()
 
 
+def _pool(text: str) -> IPv4Network:
+    try:
+        pool = IPv4Network(text, strict=False)
+    except ValueError as error:
+        raise InvalidArgumentError(
+            f"{text!r} is not an IPv4 subnet such as 172.30.0.0/16"
+        ) from error
+    check_outbound_pools(pool, None)
+    return pool
+
+
+def _pool6(text: str) -> IPv6Network:
+    try:
+        pool = IPv6Network(text, strict=False)
+    except ValueError as error:
+        raise InvalidArgumentError(f"{text!r} is not an IPv6 subnet such as fd00:1::/64") from error
+    check_outbound_pools(None, pool)
+    return pool
+
+
 _PATHS: Final = ("state-dir", "run-dir", "share", "engine")
 _CONVERTERS: Final[Mapping[str, Callable[[str], object]]] = {
     "state-dir": Path,
@@ -76,6 +100,8 @@ _CONVERTERS: Final[Mapping[str, Callable[[str], object]]] = {
     "api-addr": _address,
     "share": _directory,
     "engine": lambda text: Path(text.removeprefix("unix://")).absolute(),
+    "outbound-pool": _pool,
+    "outbound-pool6": _pool6,
     "log-level": _one_of(*LEVELS),
 }
 

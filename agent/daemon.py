@@ -100,6 +100,8 @@ async def serve(
             log_level=options.log_level,
             timing=LOCAL if options.gossip_timing == "local" else LAN,
             engine=engine,
+            outbound_pool=options.outbound_pool,
+            outbound_pool6=options.outbound_pool6,
         ),
         dns=dns,
         runtime=runtime,

@@ -44,6 +44,12 @@ _UNIT: Final = "swarm.service"
     "--engine", "Socket of the container engine (default: Docker's or Podman's)", metavar="PATH"
 )
 @flag(f"--{_REPLACE}/--no-{_REPLACE}", "Serve the swarm's API on the engine's socket path")
+@option(
+    "--outbound-pool",
+    "IPv4 addresses for containers' outbound interfaces (default: automatic)",
+    metavar="CIDR",
+)
+@option("--outbound-pool6", "IPv6 addresses for containers' outbound interfaces", metavar="CIDR")
 @option("--log-level", "Log level", type=click.Choice(LEVELS), default="info")
 @click.pass_context
 def daemon(ctx: click.Context, /, **flags: Any) -> None:

@@ -80,6 +80,15 @@ def test_no_break_spaces_count_only_in_strings(file, load):
     assert load().hostname == "a\xa0b"
 
 
+def test_outbound_pools(file, load):
+    file.write_text('outbound-pool = "10.9.0.1/16"')
+    options = load("--outbound-pool6", "fd00:9::/64")
+    assert (str(options.outbound_pool), str(options.outbound_pool6)) == (
+        "10.9.0.0/16",
+        "fd00:9::/64",
+    )
+
+
 def test_flags_win_even_if_they_name_the_default(file, load):
     file.write_text(f'{TEXT}log-level = "debug"')
     flags = ("--log-level=info", "--api-name=c", "--no-replace-docker-socket", "--metrics-addr=")
@@ -97,6 +106,8 @@ def test_flags_win_even_if_they_name_the_default(file, load):
         ('log-level = "loud"', "line 12: 'loud' is not one of debug, info"),
         ("api-addr = 2376", "line 12: api-addr must be a string"),
         ('api-addr = "2376"', "line 12: '2376' is not host:port"),
+        ('outbound-pool = "fd00::/64"', "line 12: 'fd00::/64' is not an IPv4 subnet"),
+        ('outbound-pool = "10.9.0.0/30"', "/24"),
         ('state-dir = "state"', "line 12: state-dir must be an absolute path"),
         ("log-level = debug", "is not valid TOML: Invalid value (at line 12"),
         ('hostname = "twice"', "is not valid TOML: Cannot overwrite a value (at line 12"),
