@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import ipaddress
+import json
 import os
 import platform
 import shutil
 import socket
-from collections.abc import Iterable, Iterator
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import HostError
-from swarm.linux.netns import in_new_netns, own_netns
 from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import RouteSocket, create_vxlan
 from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
 from swarmctl.diagnose.cluster import check_disk
@@ -32,6 +32,9 @@ PORTS: Final = (
     ("UDP", VXLAN_PORT),
 )
 
+KERNEL_TIMEOUT: Final = 120.0
+
+_STANDARD_KERNEL: Final = "use the distribution's standard kernel; in a container, use --privileged"
 _TIME_ERROR: Final = 5  # adjtimex(2): the clock is not synchronised
 _TIMEX: Final = 512
 """Bytes; more than ``struct timex`` has."""
@@ -40,7 +43,7 @@ _TIMEX: Final = 512
 def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
     """Yield everything that can be checked without the daemon."""
     if os.geteuid() == 0:
-        yield _check_kernel()
+        yield from _check_kernel()
     else:
         yield unknown("kernel", "only root can test what the kernel supports")
     yield _check_programs()
@@ -58,37 +61,31 @@ def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
             yield unknown("firewall", "only root can read the rules of the firewall")
 
 
-def _check_kernel() -> Check:
-    """Try a VXLAN device and an nftables table in a network namespace of their own."""
-    release = platform.release()
+def _check_kernel() -> list[Check]:
+    """Have the agent's own code try every feature that it uses."""
+    command = [sys.executable, "-P", "-m", "agent.diagnostics.kernel"]
     try:
-        with in_new_netns():
-            netns = own_netns()
-            try:
-                device = create_vxlan(
-                    "vx-doctor",
-                    vni=1,
-                    port=VXLAN_PORT,
-                    local=ipaddress.IPv4Address("127.0.0.1"),
-                    source_ports=(32768, 60999),
-                    netns=netns,
-                    mtu=1450,
-                    mac="6e:00:00:00:00:01",
-                    group=0,
-                )
-                with RouteSocket() as netlink:
-                    netlink.request(device)
-            finally:
-                os.close(netns)
-            with Nftables() as nft:
-                nft.run("add table inet doctor")
-    except (HostError, OSError) as error:
-        return failed(
-            "kernel",
-            f"Linux {release} lacks something that every network needs: {error}",
-            "run 'modprobe -a vxlan veth nf_tables', or install the distribution's standard kernel",
+        ended = subprocess.run(
+            command, capture_output=True, text=True, timeout=KERNEL_TIMEOUT, check=False
         )
-    return passed("kernel", f"Linux {release} supports VXLAN and nftables")
+    except subprocess.TimeoutExpired:
+        return [unknown("kernel", f"its features could not be tested in {KERNEL_TIMEOUT:g} s")]
+    if ended.returncode:
+        reason = ended.stderr.strip().rpartition("\n")[2]
+        return [failed("kernel", f"its features cannot be tested: {reason}", _STANDARD_KERNEL)]
+    return list(judge_features(platform.release(), json.loads(ended.stdout)))
+
+
+def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
+    """Yield a check for the required features together, and a warning for each missing optional one."""
+    missing = [each for each in features if each["error"]]
+    if all(each["optional"] for each in missing):
+        yield passed("kernel", f"Linux {release} has all required features")
+    for each in missing:
+        text = f"Linux {release} lacks {each['name']}, which is needed for {each['needed_for']}"
+        yield (warning if each["optional"] else failed)(
+            "features" if each["optional"] else "kernel", text, each["error"]
+        )
 
 
 def _check_programs() -> Check:

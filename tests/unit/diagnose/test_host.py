@@ -21,3 +21,18 @@ def test_a_firewall_that_closes_our_ports(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(host, "_ruleset", list)
     (check,) = host._check_firewall()
     assert check.status == "ok"
+
+
+@pytest.mark.parametrize(("optional", "statuses"), [(True, ["ok", "warning"]), (False, ["failed"])])
+def test_a_missing_kernel_feature(optional: bool, statuses: list[str]) -> None:
+    works = {"name": "veth", "needed_for": "containers", "error": "", "optional": False}
+    lacks = {
+        "name": "ESP",
+        "needed_for": "encryption",
+        "error": "modprobe esp4",
+        "optional": optional,
+    }
+    checks = list(host.judge_features("5.10", [works, lacks]))
+    assert [each.status for each in checks] == statuses
+    assert checks[-1].text == "Linux 5.10 lacks ESP, which is needed for encryption"
+    assert checks[-1].fix == "modprobe esp4"

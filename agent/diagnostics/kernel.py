@@ -1,0 +1,20 @@
+"""``python -m agent.diagnostics.kernel`` tries the kernel's features and prints the results as JSON.
+
+``swarm doctor`` runs it, because it must also work while the daemon is down.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import sys
+
+from agent.dataplane.features import try_features
+
+if __name__ == "__main__":
+    # A host without IPsec is healthy: it refuses encrypted networks and runs all others.
+    found = [
+        dataclasses.replace(each, optional=True) if each.name == "IPsec" else each
+        for each in try_features()
+    ]
+    json.dump([dataclasses.asdict(each) for each in found], sys.stdout)
