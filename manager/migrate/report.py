@@ -8,7 +8,8 @@ from typing import Any
 
 from manager.migrate.docker_state import DockerState
 from manager.store import View
-from swarm.model import Node, NodeRole, NodeState, TaskState
+from swarm.api.docker.swarmkit import objects_pb2, types_pb2
+from swarm.model import Node, NodeRole, NodeState
 
 
 class Code(StrEnum):
@@ -40,7 +41,9 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
     """Return the report."""
     cluster = view.clusters.only()
     addresses = {member.node_id: member.addr for member in state.members.values()}
-    tasks = [task for task in view.tasks.all() if task.service_id]
+    # Not from the view, where the tasks of this host have ended.
+    tasks = [objects_pb2.Task.FromString(data) for data in state.objects["task"].values()]
+    running = [task for task in tasks if task.status.state == types_pb2.TASK_STATE_RUNNING]
     return {
         "ClusterID": cluster.id,
         "NodeID": state.node_id,
@@ -50,7 +53,7 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
             "Nodes": len(state.objects["node"]),
             "Networks": len(state.objects["network"]),
             "Services": len(state.objects["service"]),
-            "RunningTasks": sum(task.status.state is TaskState.RUNNING for task in tasks),
+            "RunningTasks": sum(bool(task.service_id) for task in running),
             "Secrets": len(state.objects["secret"]),
             "Configs": len(state.objects["config"]),
         },

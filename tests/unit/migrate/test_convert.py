@@ -97,7 +97,9 @@ def test_tasks_on_this_host_are_reported_and_recorded_as_stopped():
         status={"state": files.RUNNING},
         desired_state=files.RUNNING,
     )
-    result = converted(web, task(web, node_id="m1"), attachment)
+    state = state_of(web, task(web, node_id="m1"), attachment)
+    result = convert(state, time.time_ns())
+    assert describe(state, result.view, [])["Counts"]["RunningTasks"] == 1
     (finding,) = result.findings
     assert finding.code is Code.LOCAL_TASKS
     assert finding.problem.endswith("web, containers attached to overlay networks")
