@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import statistics
 import time
+from dataclasses import replace
 from functools import partial
 
 from support.managers.scheduling.services import scaled
@@ -18,7 +19,8 @@ from support.managers.scheduling.world import running_world
 from bench.table import Row, of_times, progress
 from manager.cluster.changes import BATCH_SIZE
 from manager.cluster.placement import place_tasks
-from swarm.model import TaskState
+from swarm.contract import SCHEDULER_LABEL
+from swarm.model import Annotations, TaskState
 from swarm.scheduler.model import TaskPlacement
 
 SIZES = (1_000, 10_000)
@@ -82,7 +84,9 @@ def _changes(replicas):
 def _scale(replicas, *, scheduled):
     with running_world(nodes=NODES, checker=_Unchecked) as world:
         world.agents.cut_off.update(node.id for node in world.store.view.nodes)  # nothing reports
-        world.create(world.spec("web", replicas=0))
+        labels = {} if scheduled else {SCHEDULER_LABEL: "bench"}
+        annotations = Annotations(name="web", labels=labels)
+        world.create(replace(world.spec("web", replicas=0), annotations=annotations))
         world.run(1)
         gc.collect()
         start = time.process_time()
