@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Awaitable
 from typing import Any, Final
 
@@ -9,9 +11,10 @@ from aiohttp import web
 
 from swarm.api.docker.swarmkit import ca_pb2, control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.backoff import Backoff
 from swarm.docker.convert import fields
 from swarm.identity.unlock import format_unlock_key
-from swarmctl.engineapi.daemon import JOIN_TIMEOUT
+from swarmctl.engineapi.daemon import CALL_TIMEOUT, JOIN_TIMEOUT
 from swarmctl.engineapi.errors import IN_SWARM, NOT_IN_SWARM, RefusedError
 from swarmctl.engineapi.objects import cluster_json, tokens_json
 from swarmctl.engineapi.request import Call, answer, read_spec
@@ -55,7 +58,22 @@ async def init(call: Call) -> web.Response:
         max_snapshots=spec.raft.keep_old_snapshots,
     )
     made = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
+    if force:
+        await _await_manager(call)
     return answer(made.node_id)
+
+
+async def _await_manager(call: Call) -> None:
+    """Wait until the restarted manager answers, because clients ask it for the join token at once."""
+    deadline = time.monotonic() + CALL_TIMEOUT
+    backoff = Backoff(0.05, 0.5)
+    while time.monotonic() < deadline:
+        try:
+            await call.daemon.cluster()
+        except RefusedError:
+            await asyncio.sleep(backoff.failed())
+        else:
+            return
 
 
 async def join(call: Call) -> web.Response:
