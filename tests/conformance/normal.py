@@ -18,7 +18,8 @@ _RANDOM = (
 )
 _CLIENTS = (
     (r"^Status: (.*), Code: 1$", r"\1"),
-    (r"^(Error response from daemon|Error): ", "Error: "),
+    (r"\bError response from daemon: ", "Error: "),
+    (r"^Please remember ", "Remember "),
     (r"Error: [Nn]o such (network|service|node|secret|config): (\S+)", r"Error: \1 \2 not found"),
     (r"\bInvalid filter", "invalid filter"),
     (r"^exit status 1$", ""),
