@@ -628,8 +628,14 @@ class Member:
         if self.info is not None:
             config = self._state_dir.load_manager_config()
             current = current_config(config, self.info.addresses, self._other_managers())
-            if current != config:
-                self._state_dir.save_manager_config(current)
+            try:
+                if current != config:
+                    self._state_dir.save_manager_config(current)
+            except HostError as error:
+                # A full disk must not keep the manager from starting, unless its addresses are wrong.
+                if current_config(config, self.info.addresses, ()) != config:
+                    raise
+                log.warning("manager.config.unsaved", reason=str(error))
 
     def _other_managers(self) -> list[str]:
         managers = self._state_dir.load_managers()
