@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import signal
 import tempfile
 from collections.abc import Mapping
@@ -49,6 +50,7 @@ class OciRuntime:
         Raises:
             HostError: the runtime failed; the text is its own.
         """
+        _require("conmon", "crun")
         command = [
             *(_HIDE_UNIFIED if _UNIFIED.is_dir() else ()),
             "conmon", "--api-version", "1", "--cid", identity, "--cuuid", identity, "--name", identity,
@@ -112,6 +114,7 @@ class OciRuntime:
         return ["sh", "-c", script, "sh", file.name, f"--root={self.root}", identity]
 
     async def _run(self, *words: str) -> None:
+        _require("crun")
         process = await asyncio.create_subprocess_exec(
             "crun", f"--root={self.root}", *words,
             env=_ENVIRONMENT, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL,
@@ -127,6 +130,15 @@ class OciRuntime:
                 process.kill()
         if process.returncode != 0:
             raise HostError(f"crun {words[0]}: {errors.decode(errors='replace').strip()}")
+
+
+def _require(*programs: str) -> None:
+    """Raise HostError unless these programs are installed."""
+    missing = [each for each in programs if not shutil.which(each, path=_ENVIRONMENT["PATH"])]
+    if missing:
+        raise HostError(
+            f"cannot find {' or '.join(missing)}: install the packages conmon and crun on this host"
+        )
 
 
 class ConmonProcess:
