@@ -349,7 +349,7 @@ def _examples() -> dict[str, list[bytes]]:
     service.task.container.stop_grace_period.seconds = 10
     service.task.networks.add(target=NETWORK, aliases=["x"])
     service.task.placement.constraints.append("node.role==worker")
-    service.task.resources.reservations.memory_bytes = 100 << 20
+    service.task.resources.reservations.memory_bytes = 1 << 31
     service.task.restart.max_attempts = 3
     service.update.parallelism, service.update.max_failure_ratio = 1, 0.5
     service.endpoint.ports.add(target_port=80, published_port=90)
@@ -359,7 +359,7 @@ def _examples() -> dict[str, list[bytes]]:
     network.ipam.configs.add(subnet="10.9.0.0/24", gateway="10.9.0.1")
     description = types_pb2.NodeDescription(hostname="o")
     description.platform.os = "linux"
-    description.resources.memory_bytes = 100 << 20
+    description.resources.memory_bytes = 1 << 31
     description.engine.plugins.add(type="Network", name="overlay")
     attachment = types_pb2.NetworkAttachmentConfig(target=NETWORK, addresses=["10.0.1.9"])
     calls: dict[str, Any] = {
