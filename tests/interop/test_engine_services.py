@@ -255,23 +255,20 @@ def test_a_drained_engine_is_left_and_another_takes_over(
             if line.split()[1] == "Running"
         )
 
-    try:
-        for wanted, order in ((["d1", "d2"], "drain"), (["d2", "d2"], "active")):
-            wait_until(
-                lambda wanted=wanted: spread() == wanted,  # type: ignore[misc]
-                seconds=40,
-                what=lambda: cluster.swarm("m1", "service", "ps", "--no-trunc", "mover"),
-                pause=0.3,
-            )
-            cluster.swarm("m1", "node", "update", "--availability", order, "d1")
+    for wanted, order in ((["d1", "d2"], "drain"), (["d2", "d2"], "active")):
         wait_until(
-            lambda: "mover" not in mixed["d1"].docker("ps", "--format", "{{.Names}}"),
-            seconds=20,
-            what=lambda: "the drained engine keeps its container",
+            lambda wanted=wanted: spread() == wanted,  # type: ignore[misc]
+            seconds=40,
+            what=lambda: cluster.swarm("m1", "service", "ps", "--no-trunc", "mover"),
+            pause=0.3,
         )
-    finally:
-        for host in ("d1", "d2"):
-            cluster.swarm("m1", "node", "update", "--label-rm", "kind", host)
+        cluster.swarm("m1", "node", "update", "--availability", order, "d1")
+    wait_until(
+        lambda: "mover" not in mixed["d1"].docker("ps", "--format", "{{.Names}}"),
+        seconds=20,
+        what=lambda: "the drained engine keeps its container",
+    )
+    # The labels stay: without them, the tasks would have to leave their nodes.
     mixed.idle("w1", "follower", network)
     mixed.eventually_pings("w1", "follower", "tasks.mover")
     with cluster.lab.client("m1") as client:
