@@ -45,7 +45,7 @@ swarm=("$root$home/bin/python" -P -m swarmctl.cli.main)
 mkdir "$root/DEBIAN"
 install -m755 deploy/debian/{postinst,prerm,postrm} "$root/DEBIAN"
 minor=$("$python" -c 'import sys; print(sys.version_info.minor)')
-depends="python3 (>= 3.$minor), python3 (<< 3.$((minor + 1))), catatonit, conmon, crun, iproute2, libnftables1, tini"
+depends="python3 (>= 3.$minor), python3 (<< 3.$((minor + 1))), conmon, crun, iproute2, libnftables1, tini"
 sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$(dpkg --print-architecture)/" -e "s/@DEPENDS@/$depends/" \
   -e "s/@SIZE@/$(du -sk "$root" | cut -f1)/" deploy/debian/control > "$root/DEBIAN/control"
 mkdir -p "$output"

@@ -37,8 +37,6 @@ for group in "$@"; do
       need conmon program conmon
       need crun program crun
       need tini program tini-static
-      # Holds the network namespaces of tasks with images.
-      need catatonit program catatonit
       need python3-venv "${PYTHON:-python3}" -c 'import venv, ensurepip'
       ;;
     engine)
@@ -53,6 +51,8 @@ for group in "$@"; do
     podman)
       need podman program podman
       need containerd program ctr
+      # For podman run --init.
+      need catatonit program catatonit
       # crun refuses some hosts.
       need runc program runc
       need busybox-static static_busybox

@@ -283,7 +283,7 @@ class Manager:
                 authorize=authorize,
                 on_fatal=self._fail,
                 forwarder=forwarder,
-                turns=dispatcher.pacer,
+                pacer=dispatcher.pacer,
             )
             servers.append(rpc.build(services, limits))
             check_unix_path(socket).unlink(missing_ok=True)

@@ -95,7 +95,7 @@ class RpcServer:
     on_fatal: Callable[[InvariantError], None]
     forwarder: Forwarder | None = None
     quota: Quota = field(default_factory=Quota)
-    turns: Pacer = field(default_factory=Pacer)
+    pacer: Pacer = field(default_factory=Pacer)
     """Calls of workers and strangers begin one by one, because thousands can arrive at once. Heartbeats do not wait:
     they take little time, and a node that gets no answer gives up its session."""
 
@@ -171,7 +171,7 @@ class RpcServer:
         identity = caller.peer.identity
         worker = identity is not None and identity.role is Role.WORKER
         if identity is None or (worker and caller.call != HEARTBEAT):
-            await self.turns.next()
+            await self.pacer.next()
         if identity is None or not worker:
             yield
             return
@@ -191,7 +191,7 @@ class RpcServer:
         if isinstance(error, SwarmError) and not isinstance(error, InvariantError):
             log.debug("rpc.failed", rpc=method.full_name, code=error.status, detail=str(error))
             if method.server_streaming:  # thousands of streams end with a leader's term
-                await self.turns.next()
+                await self.pacer.next()
             metadata = [(FROM_MANAGER_KEY, str(isinstance(error, LEADER_CHANGED)).lower())]
             if isinstance(error, BusyError):
                 metadata.append((RETRY_AFTER_KEY, f"{error.retry_after:.1f}"))

@@ -159,7 +159,7 @@ async def test_heartbeats_do_not_wait_for_other_work_of_nodes(directory: Path) -
     identity = Identity(node_id="n1", cluster_id="c1", role=Role.WORKER)
     peer = PeerIdentity(address="192.0.2.1:1", identity=identity)
     server = RpcServer(
-        authorize=lambda access, _, metadata: Caller(peer=peer), on_fatal=_never, turns=_NoTurns()
+        authorize=lambda access, _, metadata: Caller(peer=peer), on_fatal=_never, pacer=_NoTurns()
     )
     descriptor = dispatcher_pb2.DESCRIPTOR.services_by_name["Dispatcher"]
     running = server.build([RpcService(descriptor=descriptor, handler=_Heartbeats())])
