@@ -552,7 +552,8 @@ class TestLife:
             await report(swarm, engine, session, task.id, state)
         request = control_pb2.ListServiceStatusesRequest(services=[web.id])
         (status,) = (await swarm.control.ListServiceStatuses(request)).statuses
-        assert (status.desired_tasks, status.running_tasks, status.completed_tasks) == (1, 1, 1)
+        # As in SwarmKit, only the tasks of jobs count as completed.
+        assert (status.desired_tasks, status.running_tasks, status.completed_tasks) == (1, 1, 0)
         await session.close()
 
 
