@@ -178,7 +178,10 @@ class SigningCA:
     def _signer(self) -> tuple[PrivateKey, x509.Certificate]:
         if self.key_pem is None:
             raise PreconditionError("this process does not have the private key of the root CA")
-        signer = load_key(self.key_pem)
+        try:
+            signer = load_key(self.key_pem)
+        except ValueError as error:
+            raise PreconditionError(f"the root CA is damaged: {error}") from error
         wanted = public_key_der(signer.public_key())
         for pem in filter(None, (self.cert_pem, self.intermediates_pem)):
             for cert in certificates_untrusted(pem):
