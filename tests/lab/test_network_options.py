@@ -217,7 +217,7 @@ def test_dsr_is_taken_and_explained(net: Net) -> None:
         "m1", "network", "create", "--attachable", "--opt", "dsr", net.name
     )
     assert result.returncode == 0, result.stderr
-    assert "their clients' own addresses" in result.stderr
+    assert "always see the client's address" in result.stderr
     net.run("w1", "a")
 
 
