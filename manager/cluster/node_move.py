@@ -16,7 +16,7 @@ from manager.cluster.network_keys import KEY_BYTES
 from manager.store import Transaction, View
 from swarm.contract import KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM
 from swarm.errors import InvalidArgumentError
-from swarm.model import EncryptionKey, Node, NodeAvailability, Service, Task, TaskState
+from swarm.model import EncryptionKey, Node, NodeAvailability, NodeSpec, Service, Task, TaskState
 
 AVAILABILITY_LABEL: Final = "overswarm.migrate.availability"
 """Label of a node that is being moved: its availability before."""
@@ -46,6 +46,19 @@ def resume(tx: Transaction, node_id: str) -> None:
     labels = dict(node.spec.annotations.labels)
     before = labels.pop(AVAILABILITY_LABEL, "").upper()
     _update(tx, node, NodeAvailability.__members__.get(before, node.spec.availability), labels)
+
+
+def overrule(old: NodeSpec, new: NodeSpec) -> NodeSpec:
+    """Return an administrator's update such that the node cannot undo the availability that it sets.
+
+    An update that changes nothing confirms the current availability, as when a moving node is drained again.
+    """
+    if new != old and new.availability is old.availability:
+        return new
+    labels = {
+        key: value for key, value in new.annotations.labels.items() if key != AVAILABILITY_LABEL
+    }
+    return replace(new, annotations=replace(new.annotations, labels=labels))
 
 
 def rewind_keys(tx: Transaction, earlier: Sequence[EncryptionKey]) -> bool:

@@ -13,6 +13,7 @@ import structlog
 
 from manager.cluster.addresses import assign_load_balancer
 from manager.cluster.cluster import refuse_certificate
+from manager.cluster.node_move import overrule
 from manager.raft import MAX_VOTERS
 from manager.store import Transaction
 from swarm.contract import AGENT_VERSION_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
@@ -135,7 +136,7 @@ def update_node(
             check_quorum_without(
                 node.id, managers, quorum, "attempting to demote the last manager of the swarm"
             )
-    tx.update(replace(node, spec=spec))
+    tx.update(replace(node, spec=overrule(node.spec, spec)))
 
 
 def remove_node(

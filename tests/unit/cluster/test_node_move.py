@@ -9,6 +9,7 @@ import pytest
 
 from manager.cluster.network_keys import with_first_keys, with_rotated_keys
 from manager.cluster.node_move import AVAILABILITY_LABEL, drain_step, resume, rewind_keys
+from manager.cluster.nodes import update_node
 from swarm.contract import GOSSIP_KEYS
 from swarm.errors import InvalidArgumentError
 from swarm.model import (
@@ -104,3 +105,22 @@ def test_keys_go_back_in_steps_that_an_engine_can_follow(replicas, rotations):
         assert old[1] in new
     with pytest.raises(InvalidArgumentError, match="needs 3 keys"):
         replicas.transact(lambda tx: rewind_keys(tx, dockers[1:]))
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"availability": DRAIN}, DRAIN),
+        ({"availability": PAUSE}, PAUSE),
+        ({"annotations": Annotations(labels={AVAILABILITY_LABEL: "active", "a": "b"})}, ACTIVE),
+    ],
+)
+def test_a_node_cannot_undo_the_availability_that_an_administrator_has_set(
+    replicas, change, expected
+):
+    build(replicas, ACTIVE, "w1")
+    step(replicas)
+    node = replicas.view.nodes.require("w1")
+    replicas.transact(lambda tx: update_node(tx, node, replace(node.spec, **change), {}, int))
+    replicas.transact(lambda tx: resume(tx, "w1"))
+    assert replicas.view.nodes.require("w1").spec.availability is expected
