@@ -21,11 +21,15 @@ from swarm.lookup import lookup
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
-from swarmctl.engineapi.request import Call, answer
+from swarmctl.engineapi.request import Call, answer, warn_of_other_keys
 
 ENGINE_DRIVER: Final = "overswarm"
 """Driver of the networks through which an engine's containers join those of the swarm."""
 
+_CREATE_KEYS: Final = (
+    *("name", "checkduplicate", "driver", "scope", "options", "labels", "ipam", "internal"),
+    *("enableipv4", "enableipv6", "attachable", "ingress", "configonly", "configfrom"),
+)
 _WORKER: Final = (
     "Cannot create a multi-host network from a worker node. Please create the network from a manager"
     " node."
@@ -132,7 +136,8 @@ async def create(call: Call) -> web.Response:
         if error.code == 403:  # dockerd makes these checks before it calls the manager
             raise RefusedError(403, error.detail) from error
         raise
-    return answer({"Id": made.network.id, "Warning": ""}, status=201)
+    warnings = warn_of_other_keys("NetworkCreate", body, _CREATE_KEYS)
+    return answer({"Id": made.network.id, "Warning": "; ".join(warnings)}, status=201)
 
 
 async def prune(call: Call) -> web.Response:

@@ -132,11 +132,19 @@ def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
 
     Such keys are not refused, because dockerd ignores them and clients send their own bookkeeping along.
     """
-    spec = from_json(kind, data)
-    keys = [key[:128] for key in unknown_keys(kind, data)[:MAX_WARNINGS]]
+    return from_json(kind, data), _warnings(kind.DESCRIPTOR.name, unknown_keys(kind, data))
+
+
+def warn_of_other_keys(request: str, body: Json, known: Collection[str]) -> list[str]:
+    """Do the same for a request that is not a spec; ``known`` are its keys in lower case."""
+    return _warnings(request, [key for key in body if body[key] and key.lower() not in known])
+
+
+def _warnings(request: str, unknown: list[str]) -> list[str]:
+    keys = [key[:128] for key in unknown[:MAX_WARNINGS]]
     if keys:
-        log.warning("request.keys.ignored", spec=kind.DESCRIPTOR.name, keys=keys)
-    return spec, [f"{key} is not a field of this API and was ignored" for key in keys]
+        log.warning("request.keys.ignored", spec=request, keys=keys)
+    return [f"{key} is not a field of this API and was ignored" for key in keys]
 
 
 def labels_of(texts: Collection[str]) -> dict[str, str]:

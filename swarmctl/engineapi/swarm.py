@@ -17,7 +17,21 @@ from swarm.identity.unlock import format_unlock_key
 from swarmctl.engineapi.daemon import CALL_TIMEOUT, JOIN_TIMEOUT
 from swarmctl.engineapi.errors import IN_SWARM, NOT_IN_SWARM, RefusedError
 from swarmctl.engineapi.objects import cluster_json, tokens_json
-from swarmctl.engineapi.request import Call, answer, read_spec
+from swarmctl.engineapi.request import Call, answer, read_spec, warn_of_other_keys
+
+_NODE_KEYS: Final = ("listenaddr", "advertiseaddr", "datapathaddr", "availability")
+_JOIN_KEYS: Final = (*_NODE_KEYS, "remoteaddrs", "jointoken")
+_INIT_KEYS: Final = (
+    *_NODE_KEYS,
+    *(
+        "spec",
+        "forcenewcluster",
+        "autolockmanagers",
+        "datapathport",
+        "defaultaddrpool",
+        "subnetsize",
+    ),
+)
 
 _NAME: Final = "default"
 
@@ -29,6 +43,7 @@ async def inspect(call: Call) -> web.Response:
 
 async def init(call: Call) -> web.Response:
     values = fields(await call.body())
+    warn_of_other_keys("InitRequest", values, _INIT_KEYS)
     force = bool(values.get("forcenewcluster"))
     if (await call.daemon.info()).node_id and not force:
         raise RefusedError(503, IN_SWARM)
@@ -80,6 +95,7 @@ async def join(call: Call) -> web.Response:
     values = fields(await call.body())
     if (await call.daemon.info()).node_id:
         raise RefusedError(503, IN_SWARM)
+    warn_of_other_keys("JoinRequest", values, _JOIN_KEYS)
     if not values.get("remoteaddrs"):
         raise RefusedError(400, "at least 1 RemoteAddr is required to join")
     request = _build(
