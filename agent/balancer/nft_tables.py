@@ -122,7 +122,7 @@ def _create_in_scratch(
     try:
         nft.run(text)
         for table, replacement in scratch.items():
-            chains |= _list_chains(table, nft.list_table(*replacement.split()) or [])
+            chains |= _list_chains(table, nft.list_rules(*replacement.split()))
     finally:
         nft.run("\n".join(delete))
     return chains

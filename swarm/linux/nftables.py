@@ -89,9 +89,13 @@ class Nftables:
         """Return what a ``list`` command shows.
 
         Raises:
-            NftablesError: it was rejected, for example because the object does not exist.
+            NftablesError: it was rejected, for example because the object does not exist, or
+                the library's answer is damaged.
         """
-        listed: Listing = json.loads(self._run(command))["nftables"]
+        try:
+            listed: Listing = json.loads(self._run(command))["nftables"]
+        except json.JSONDecodeError as error:
+            raise NftablesError(f"libnftables gave invalid JSON for '{command}'") from error
         return [item for item in listed if "metainfo" not in item]
 
     def text(self, command: str) -> str:
@@ -110,6 +114,20 @@ class Nftables:
             if "No such file or directory" in str(error):
                 return None
             raise
+
+    def list_rules(self, family: str, name: str) -> Listing:
+        """Return only the chains and rules of a table; none if there is no such table.
+
+        Use this for a dormant table: libnftables 1.0.6 reads freed memory when it describes a table
+        with one flag as JSON, so :meth:`list_table` would fail at random.
+        """
+        chains = [item["chain"] for item in self.query(f"list chains {family}") if "chain" in item]
+        return [
+            item
+            for chain in chains
+            if chain["table"] == name
+            for item in self.query(f"list chain {family} {name} {chain['name']}")
+        ]
 
     def chains(self, family: str, name: str) -> set[str]:
         """Return the names of a table's chains; none if there is no such table."""

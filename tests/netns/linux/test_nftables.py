@@ -42,6 +42,20 @@ def test_a_rejected_transaction_leaves_nothing_behind(netns: str) -> None:
         assert nft.query("list tables") == []
 
 
+def test_the_rules_of_a_dormant_table_are_listed_without_the_table(netns: str) -> None:
+    with in_netns(netns), Nftables() as nft:
+        nft.run(
+            "add table ip t\nadd chain ip t c { type filter hook input priority 0; }\n"
+            "add chain ip t empty\nadd rule ip t c tcp dport { 1, 2 } accept\n"
+            "add table ip other\nadd chain ip other c"
+        )
+        table, *contents = nft.list_table("ip", "t")
+        assert "table" in table
+        nft.run("add table ip t { flags dormant; }")
+        assert sorted(nft.list_rules("ip", "t"), key=str) == sorted(contents, key=str)
+        assert nft.list_rules("ip", "missing") == []
+
+
 def test_a_syntax_error_is_explained(netns: str) -> None:
     with in_netns(netns), Nftables() as nft, pytest.raises(NftablesError, match="syntax error"):
         nft.run("add nonsense")

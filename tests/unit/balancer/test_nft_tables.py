@@ -45,7 +45,11 @@ class FakeNft:
         self.commands: list[str] = []
 
     def list_table(self, _family: str, name: str) -> list[dict[str, Any]] | None:
+        assert name != SCRATCH, "libnftables cannot safely list a dormant table"
         return self.tables[name]
+
+    def list_rules(self, _family: str, name: str) -> list[dict[str, Any]]:
+        return self.tables[name] or []
 
     def run(self, commands: str) -> None:
         assert "inet t" not in commands, "only the scratch table may be changed"
