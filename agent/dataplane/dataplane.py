@@ -33,7 +33,7 @@ from agent.dataplane.monitor import HOST, Topic
 from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.path_probe import PathProber, PathResult
-from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.reconciler import Reconciler, missing_address
 from agent.dataplane.runner import CheckResult
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PathFacts, PeerFacts, ProbeFacts
@@ -101,6 +101,11 @@ class Dataplane:
         self._unanswered: Counter[IPAddress] = Counter()  # probes since the last answer
         self._destroying = False
         self.problem = ""
+
+    @property
+    def lacks_address(self) -> bool:
+        """Whether ``problem`` is that no interface has the data path address."""
+        return self.problem == missing_address(self._settings)
 
     # --- life cycle --------------------------------------------------------------------------
 

@@ -59,6 +59,11 @@ MAX_EXAMINED: Final = 1024
 T = TypeVar("T")
 
 
+def missing_address(settings: DataplaneSettings) -> str:
+    """Return the problem of a host that lacks the data path address."""
+    return f"no interface has the data path address {settings.source}: restore it, or choose another one"
+
+
 class Reconciler:
     """The wanted state of one node.
 
@@ -89,9 +94,9 @@ class Reconciler:
 
     def problem(self) -> str:
         """Return why no network can work; empty if nothing is wrong."""
-        device, address = self._kernel.underlay(), self._settings.source
+        device = self._kernel.underlay()
         if device is None:
-            return f"no interface has the data path address {address}: restore it, or choose another one"
+            return missing_address(self._settings)
         if not device.up:
             return f"interface {device.name}, which carries the data path, is down: run 'ip link set {device.name} up'"
         return self._tunnel_problem

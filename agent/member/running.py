@@ -220,7 +220,11 @@ class RunningMember:
     def problem(self) -> str:
         """Why this node cannot run tasks, and what to do; empty if it can."""
         found = self._address_problem() or self.failure or self._gossip_error or self._nat.problem
-        return found or ("" if self.dataplane is None else self.dataplane.problem)
+        # The data plane is the first to notice a lost address, but only the member knows whether
+        # another one takes its place, and which option to change if not.
+        if found or self.dataplane is None or self.dataplane.lacks_address:
+            return found
+        return self.dataplane.problem
 
     @property
     def session_error(self) -> str:

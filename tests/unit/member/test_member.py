@@ -15,10 +15,14 @@ from typing import Any, ClassVar
 
 import pytest
 
+from agent.dataplane.dataplane import Dataplane
+from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.reconciler import missing_address
 from agent.member import follow
 from agent.member import member as module
 from agent.member.address import Addresses, HostAddress
 from agent.member.member import Lifecycle, Member
+from agent.member.running import RunningMember
 from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, StateDirectory
 from agent.session.events import SessionPhase
@@ -174,3 +178,28 @@ async def test_lost_certificates_are_reported(tmp_path: Path) -> None:
     async with restarted(tmp_path, manager=False, role=None) as member:
         await until(lambda: member.lifecycle is Lifecycle.ERROR)
         assert "leave the swarm with --force and join again" in member.error
+
+
+async def test_only_the_member_reports_a_lost_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.member.running.routes_label", str)
+    reason = ""
+    running = RunningMember(
+        MemberSettings(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
+        INFO,
+        credentials(Role.WORKER),
+        dns=None,
+        runtime=None,
+        plugins=None,
+        install=None,
+        address_problem=lambda: reason,
+    )
+    settings = DataplaneSettings(vtep=ipaddress.ip_address("192.0.2.1"), run_dir=tmp_path / "run")
+    running.dataplane = Dataplane(settings)
+    running.dataplane.problem = "eth0 is down"
+    assert running.problem == "eth0 is down"
+    running.dataplane.problem = missing_address(settings)
+    assert running.problem == ""
+    reason = "192.0.2.1 is gone"
+    assert running.problem == reason
