@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.cluster import Cluster
-from support.labs import clean_lab
+from support.labs import clean_lab, shared_lab
 from support.majority import await_managers, statuses
 from support.nodes import await_active, await_info, await_status, await_traffic, info
 
@@ -32,9 +32,14 @@ def readdress(cluster, host):
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    with clean_lab("addr") as lab:
-        yield formed(lab, ["m1", "w1"])
+def current_lab(request):
+    with shared_lab("addr", lambda lab: formed(lab, ["m1", "w1"]), request.session) as current:
+        yield current
+
+
+@pytest.fixture
+def cluster(current_lab):
+    return Cluster(current_lab())
 
 
 def test_worker_follows_its_host(cluster):
