@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from swarm.linux.nftables import Nftables
+from swarm.linux.nftables import Listing, Nftables
 
 Elements = Mapping[str, Mapping[str, str]]
 """Keys and values by set or map, such as ``inet overswarm-mesh nodes``; in a set the values are empty."""
@@ -122,10 +122,25 @@ def _create_in_scratch(
     try:
         nft.run(text)
         for table, replacement in scratch.items():
-            chains |= _list_chains(table, nft.list_rules(*replacement.split()))
+            chains |= _list_chains(table, list_dormant(nft, *replacement.split()))
     finally:
         nft.run("\n".join(delete))
     return chains
+
+
+def list_dormant(nft: Nftables, family: str, name: str) -> Listing:
+    """Return the chains and rules of a dormant table.
+
+    libnftables 1.0.6 reads freed memory when it describes a table with one flag as JSON, so listing
+    the table itself would fail at random.
+    """
+    chains = [item["chain"] for item in nft.query(f"list chains {family}") if "chain" in item]
+    return [
+        item
+        for chain in chains
+        if chain["table"] == name
+        for item in nft.query(f"list chain {family} {name} {chain['name']}")
+    ]
 
 
 def _list_chains(table: str, listing: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:

@@ -115,20 +115,6 @@ class Nftables:
                 return None
             raise
 
-    def list_rules(self, family: str, name: str) -> Listing:
-        """Return only the chains and rules of a table; none if there is no such table.
-
-        Use this for a dormant table: libnftables 1.0.6 reads freed memory when it describes a table
-        with one flag as JSON, so :meth:`list_table` would fail at random.
-        """
-        chains = [item["chain"] for item in self.query(f"list chains {family}") if "chain" in item]
-        return [
-            item
-            for chain in chains
-            if chain["table"] == name
-            for item in self.query(f"list chain {family} {name} {chain['name']}")
-        ]
-
     def chains(self, family: str, name: str) -> set[str]:
         """Return the names of a table's chains; none if there is no such table."""
         listing = self.list_table(family, name) or ()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.balancer.nft_tables import list_dormant
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables, NftablesError
 from swarmctl.lab.processes import wait_until
@@ -52,8 +53,8 @@ def test_the_rules_of_a_dormant_table_are_listed_without_the_table(netns: str) -
         table, *contents = nft.list_table("ip", "t")
         assert "table" in table
         nft.run("add table ip t { flags dormant; }")
-        assert sorted(nft.list_rules("ip", "t"), key=str) == sorted(contents, key=str)
-        assert nft.list_rules("ip", "missing") == []
+        assert sorted(list_dormant(nft, "ip", "t"), key=str) == sorted(contents, key=str)
+        assert list_dormant(nft, "ip", "missing") == []
 
 
 def test_a_syntax_error_is_explained(netns: str) -> None:

@@ -48,8 +48,14 @@ class FakeNft:
         assert name != SCRATCH, "libnftables cannot safely list a dormant table"
         return self.tables[name]
 
-    def list_rules(self, _family: str, name: str) -> list[dict[str, Any]]:
-        return self.tables[name] or []
+    def query(self, command: str) -> list[dict[str, Any]]:
+        scratch = self.tables[SCRATCH] or []
+        chains = [{**item["chain"], "table": SCRATCH} for item in scratch if "chain" in item]
+        if command == "list chains inet":
+            return [{"chain": each} for each in chains]
+        name = command.removeprefix(f"list chain inet {SCRATCH} ")
+        rules = [item for item in scratch if item.get("rule", {}).get("chain") == name]
+        return [*({"chain": each} for each in chains if each["name"] == name), *rules]
 
     def run(self, commands: str) -> None:
         assert "inet t" not in commands, "only the scratch table may be changed"
