@@ -66,9 +66,8 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
     state = status.state if status else UpdateState.UNKNOWN
     same_tasks = (spec.task, spec.endpoint) == (current.task, current.endpoint)
     if spec == current:
-        updated = replace(
-            service, spec_version=service.meta.version
-        )  # clients expect a new version
+        # Clients expect a new version.
+        updated = replace(service, spec_version=_next_spec_version(service))
     elif (
         same_tasks
         and state in {UpdateState.UPDATING, UpdateState.PAUSED}
@@ -77,7 +76,7 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
         # The update is unfinished. If it fails, the service must go back to what worked, in its new size.
         previous = replace(service.previous_spec, replicated=spec.replicated)
         updated = replace(
-            service, spec=spec, spec_version=service.meta.version, previous_spec=previous
+            service, spec=spec, spec_version=_next_spec_version(service), previous_spec=previous
         )
     else:
         updated = _with_spec(service, spec)
@@ -135,10 +134,21 @@ def _with_spec(service: Service, spec: ServiceSpec) -> Service:
     return replace(
         service,
         spec=spec,
-        spec_version=service.meta.version,
+        spec_version=_next_spec_version(service),
         previous_spec=service.spec,
         previous_spec_version=service.spec_version,
     )
+
+
+def _next_spec_version(service: Service) -> Version:
+    """Return a version that no earlier spec has, because tasks with the service's version count as up to date.
+
+    As in Docker, it is the version of the service before the change. That alone can repeat: all writes of a log entry
+    have the same version.
+    """
+    earlier = (service.spec_version, service.previous_spec_version)
+    after = [version.index + 1 for version in earlier if version is not None]
+    return Version(index=max([service.meta.version.index, *after]))
 
 
 def _has_outdated_task(view: View, service: Service) -> bool:
