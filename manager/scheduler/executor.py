@@ -91,10 +91,10 @@ def write_slots(
     return outcome
 
 
-def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> None:
-    """Record how the update of a service has ended, or start its rollback."""
+def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> bool:
+    """Record how the update of a service has ended, or start its rollback; False if the service has changed."""
     if tx.services.get(service.id) != service:
-        return
+        return False
     if status.state is UpdateState.ROLLBACK_STARTED:
         try:
             with tx.part():
@@ -105,8 +105,9 @@ def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> Non
             message = f"update paused, because it cannot be rolled back: {error}"
             status = replace(status, state=UpdateState.PAUSED, message=message)
         else:
-            return
+            return True
     tx.update(replace(service, update_status=status))
+    return True
 
 
 def hand_over(tx: Transaction, task_id: str) -> None:

@@ -185,10 +185,14 @@ class Scheduler:
         created, stopped = plan.created, len(plan.stopped)
         if created or stopped:
             log.info("service.scheduled", service=name, created=created, stopped=stopped)
-        if plan.status is not None and is_complete:
-            await self._store.transact(partial(write_status, service=service, status=plan.status))
+        if plan.status is None or not is_complete:
+            return is_complete
+        is_written = await self._store.transact(
+            partial(write_status, service=service, status=plan.status)
+        )
+        if is_written:
             log.info("service.update_status", service=name, detail=plan.status.message)
-        return is_complete
+        return is_written
 
 
 def _frees_room(change: Change) -> bool:

@@ -14,7 +14,8 @@ from support.managers.scheduling.queries import (
 )
 from support.managers.scheduling.services import constrained, scaled, with_token
 
-from manager.cluster.services import roll_back_service
+from manager.cluster.services import roll_back_service, update_service
+from manager.scheduler.executor import write_status
 from swarm.model import NodeAvailability, TaskState
 
 BOTH_MODES = pytest.mark.parametrize("mode", ["replicated", "global"])
@@ -184,3 +185,47 @@ def test_a_prepared_task_keeps_waiting_if_the_order_changes_to_start_first(world
     world.update("web", lambda _: replace(spec, update=start_first))
     world.run(0.03)
     assert tasks(world)[-1].desired_state is TaskState.READY
+
+
+@pytest.mark.parametrize("then", ["update", "rollback"])
+def test_a_spec_gets_a_new_version_after_two_updates_in_one_log_entry(world, then):
+    """A task with the service's spec version counts as up to date."""
+    deploy(world, world.spec("web"))
+    spec = world.spec("web")
+    world.write(lambda tx: [update_service(tx, tx.services.require("web"), spec) for _ in range(2)])
+    seconds_until(world, lambda: revisions(world) == [1])
+    assert status(world) == "updating"
+    if then == "update":
+        world.update("web", lambda _: world.spec("web"))
+    else:
+        world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
+    world.run(20)
+    assert revisions(world) == [2 if then == "update" else 0]
+
+
+@pytest.mark.parametrize(
+    ("settings", "outcome"),
+    [
+        ({}, "completed"),
+        ({"behaviour": "crashes", "condition": "none"}, "paused"),
+        ({"behaviour": "crashes", "condition": "none", "action": "rollback"}, "rollback_completed"),
+    ],
+)
+def test_an_update_ends_if_the_service_is_written_just_before_its_status(
+    world, monkeypatch, settings, outcome
+):
+    """An update that changes nothing is no reason to plan, but it does invalidate a plan."""
+    transact, overtaken = world.store.transact, []
+
+    async def overtake(build):
+        if getattr(build, "func", None) is write_status and not overtaken:
+            overtaken.append(build)
+            await transact(lambda tx: update_service(tx, service(world), service(world).spec))
+        return await transact(build)
+
+    deploy(world, world.spec("web"))
+    monkeypatch.setattr(world.store, "transact", overtake)
+    world.update("web", lambda _: world.spec("web", **settings))
+    world.run(60)
+    assert overtaken
+    assert status(world) == outcome
