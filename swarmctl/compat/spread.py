@@ -10,13 +10,13 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from swarm.api.docker.swarmkit import specs_pb2
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState
+from swarm.specs import DEFAULT_RESTART_DELAY, placement_of, restart_policy_of, update_config_of
 from swarmctl.compat.mirror import Mirror
 from swarmctl.compat.wrappers import Placement, allows
 
 SECOND: Final = 1_000_000_000
-RESTART_DELAY: Final = 5 * SECOND
+RESTART_DELAY: Final = DEFAULT_RESTART_DELAY
 """Pause before a task that ended is followed by another, when its service does not say."""
 
 LONGEST_DELAY: Final = 60 * SECOND
@@ -84,7 +84,7 @@ def plan(
             for task in slots[slot]
             if task.desired_state < TaskState.REMOVE and (slot[0] or _goes(cluster, task))
         ]
-    update = specs_pb2.UpdateConfig.FromString(service.spec.update or b"")
+    update = update_config_of(service.spec)
     budget = (update.parallelism if service.spec.update else 1) or len(wanted)
     chooser = _Chooser(cluster, service, nodes)
     states = [_Slot(cluster, service, slots.get(slot, ())) for slot in wanted]
@@ -96,7 +96,7 @@ def plan(
             if budget <= 0:
                 continue
             budget -= 1
-            if update.order != specs_pb2.UPDATE_ORDER_START_FIRST:
+            if not update.start_first:
                 draft.shutdown += [task.id for task in state.stale]
                 continue
         elif state.stale and state.fresh is not None:
@@ -184,8 +184,7 @@ class _Chooser:
     """Picks the node with the fewest tasks of the service, then of all."""
 
     def __init__(self, cluster: Mirror, service: Service, nodes: Iterable[Node]) -> None:
-        placement = specs_pb2.Placement.FromString(service.spec.task.placement or b"")
-        self._limit = placement.max_replicas
+        self._limit = placement_of(service.spec.task).max_replicas
         alive = [
             task
             for task in cluster.tasks.values()
@@ -235,19 +234,11 @@ def _due(service: Service, ended: list[Task]) -> int | None:
     """Return when the next task of a slot may start; None for never."""
     if not ended:
         return 0
-    restart = service.spec.task.restart
-    policy = specs_pb2.RestartPolicy.FromString(restart or b"")
-    condition = policy.condition if restart is not None else specs_pb2.RESTART_CONDITION_ANY
-    last = ended[-1]
-    if condition == specs_pb2.RESTART_CONDITION_NONE:
-        return None
-    if (
-        condition == specs_pb2.RESTART_CONDITION_ON_FAILURE
-        and last.status.state is TaskState.COMPLETE
-    ):
+    policy, last = restart_policy_of(service.spec.task), ended[-1]
+    succeeded = last.status.state is TaskState.COMPLETE
+    if not (policy.after_success if succeeded else policy.after_failure):
         return None
     if policy.max_attempts and len(ended) > policy.max_attempts:
         return None
-    delay = policy.delay.ToNanoseconds() if policy.HasField("delay") else RESTART_DELAY
-    delay = min(delay << min(len(ended) - 1, 16), max(delay, LONGEST_DELAY))
+    delay = min(policy.delay << min(len(ended) - 1, 16), max(policy.delay, LONGEST_DELAY))
     return (last.status.timestamp or last.meta.updated_at or 0) + delay
