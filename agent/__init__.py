@@ -1,11 +1,13 @@
 """The agent: the process on every node that connects its containers to the cluster's networks.
 
-- ``daemon`` starts everything, ``metrics`` shows it to Prometheus;
+- ``daemon`` starts everything, ``config`` reads its options, and ``metrics`` exports Prometheus metrics;
 - ``api``: the local API, used by the command line;
-- ``member``: this node's place in its cluster; ``session``: its connection to a manager;
+- ``member``: this node's cluster membership; ``session``: its connection to a manager;
 - ``networks``: attaches containers to networks, with ``dataplane`` (the kernel), ``gossip`` (endpoints of other
   nodes), ``dns`` and ``balancer`` (services);
-- ``runtime`` runs containers, ``tasks`` the tasks of services in them.
+- ``runtime`` runs containers, and ``tasks`` runs service tasks in them;
+- ``engines``: network plugins for Docker, Podman and other container engines;
+- ``diagnostics``: answers diagnostic queries; ``processes``: tracks processes that outlive the agent.
 
 ``docs/architecture.md`` follows a command through these packages.
 """

@@ -26,7 +26,7 @@ MAX_FILE_SIZE: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The options of ``swarm daemon``, whose help explains them. Flags and keys have ``-`` for ``_``."""
+    """The options of ``swarm daemon``; see its help. Flags and keys use ``-`` instead of ``_``."""
 
     state_dir: Path = Path(STATE_DIR)
     run_dir: Path = Path(RUN_DIR)

@@ -1,6 +1,6 @@
 """The daemon process: starts every part of the agent and stops with them.
 
-If a part fails for good, the daemon exits with one clear error and its service manager starts it again.
+If a part fails permanently, the daemon exits with one clear error and its service manager starts it again.
 Containers, networks and their traffic go on without it.
 """
 

@@ -1,4 +1,4 @@
-"""Processes beside the agent that outlive it; the next agent finds them through their pid files."""
+"""Helper processes that outlive the agent; the next agent finds them through their pid files."""
 
 from __future__ import annotations
 

@@ -7,6 +7,6 @@
 - ``streams``: input and output of a container's command.
 - ``proxy``: RPCs that only a manager answers, forwarded to the manager process.
 - ``docker``: the socket of the Docker API. ``keeper`` and ``standby`` keep it open while no daemon runs, and ``redirect``
-  makes the engine's usual path lead to it.
+  points the engine's default socket path to it.
 - ``errors``: exceptions as gRPC statuses.
 """

@@ -1,4 +1,4 @@
-"""Containers with their networks, and network namespaces of other programs."""
+"""Manages containers and their networks, and attaches external network namespaces."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ log = structlog.get_logger(component="containers")
 
 
 class Containers:
-    """Containers of this host and their endpoints. The texts of all errors are for the user.
+    """This host's containers and their endpoints. All error messages are user-facing.
 
     Args:
         runtime: runs the containers; its ``on_exit`` is set here.
-        member: has the networks.
-        rng: for names.
+        member: provides the networks.
+        rng: used to generate names.
     """
 
     def __init__(self, runtime: Runtime, member: Member, rng: Random) -> None:
@@ -62,9 +62,9 @@ class Containers:
         if len(networks) > MAX_NETWORKS:
             raise InvalidArgumentError(f"a container can be on at most {MAX_NETWORKS} networks")
         if len({request.target for request in networks}) != len(networks):
-            raise InvalidArgumentError("a network is named twice")
+            raise InvalidArgumentError("a network is specified twice")
         if publish and not networks:
-            raise PreconditionError("ports are published with a network: name one")
+            raise PreconditionError("publishing ports requires a network: specify one")
         for text in publish:
             HostPort.parse(text)
         if networks:
@@ -80,7 +80,7 @@ class Containers:
         workload = self._runtime.get(reference)
         spec = workload.spec
         if workload.state is not State.CREATED:
-            raise PreconditionError(f"container {spec.name} was started before")
+            raise PreconditionError(f"container {spec.name} has already been started")
         requests = [from_json(AttachRequest, json.loads(text)) for text in spec.networks]
         attached: list[Attachment] = []
         try:
@@ -145,7 +145,7 @@ class Containers:
             network: name, id or beginning of the id; empty means all networks.
         """
         if not reference:
-            raise InvalidArgumentError("no endpoint was named")
+            raise InvalidArgumentError("no endpoint was specified")
         networks = self._member.networks()
         foreign = [entry for entry in networks.attachments() if entry.foreign]
         found = [entry for entry in foreign if entry.container_name == reference]

@@ -166,7 +166,7 @@ def netns_path(request: local_pb2.AttachNamespaceRequest) -> str:
         return f"/proc/{request.pid}/ns/net"
     if where == "netns_path" and request.netns_path.startswith("/"):
         return request.netns_path
-    raise InvalidArgumentError("give a process id, or the absolute path of a namespace")
+    raise InvalidArgumentError("specify a process id or the absolute path of a namespace")
 
 
 # -- responses -------------------------------------------------------------------------------

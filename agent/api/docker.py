@@ -42,13 +42,13 @@ class DockerSocket:
     """Serves ``docker.sock`` in the run directory: call ``open()``, ``run()`` and ``close()``.
 
     Args:
-        run_dir: for the socket and the pid file.
+        run_dir: directory for the socket and the pid file.
         daemon: the daemon's own socket.
-        engines: possible sockets of this host's container engine.
-        log_level: of the process.
-        group: may use the socket, too. It is the group of the daemon's own socket, so that the ``swarm`` command can use
-            both.
-        remote: address for clients with a certificate on other hosts; None for none.
+        engines: candidate sockets of this host's container engine.
+        log_level: log level of the API process.
+        group: a group that may also use the socket. It is the group of the daemon's own socket, so that the ``swarm``
+            command can use both.
+        remote: listen address for remote clients with a certificate; None to disable remote access.
         names: additional names for the certificate that these clients check.
     """
 

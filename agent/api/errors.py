@@ -1,4 +1,4 @@
-"""Exceptions of RPC handlers as gRPC statuses."""
+"""Maps exceptions in RPC handlers to gRPC statuses."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Keeps a listening unix socket open from one daemon to the next.
 
 A container that mounts a socket holds on to its inode, and no new socket can be bound to that. So a *keeper* process
-shares the listener. While the daemon runs, it is only a shell that waits for the end of a pipe; then it becomes
+shares the listener. While the daemon runs, it is only a shell that waits for EOF on a pipe; then it becomes
 :mod:`agent.api.standby`.
 """
 

@@ -43,9 +43,9 @@ class ManagerProxy(grpc.GenericRpcHandler):
     """Forwards requests and responses as bytes.
 
     Args:
-        run_dir: has the socket of the manager process.
+        run_dir: contains the manager process's socket.
         require_manager: raises unless this node is a manager.
-        problem: returns why the manager does not serve, if it has said so.
+        problem: returns why the manager is not serving, if it has reported a reason.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Makes the engine's usual socket path lead to our API (``replace-docker-socket``).
+"""Redirects the engine's default socket path to our API (``replace-docker-socket``).
 
 Unix sockets are found by inode, so the engine keeps serving under a second name, without a restart or any change to
 its configuration. Its usual name becomes a symbolic link.

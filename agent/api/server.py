@@ -27,13 +27,13 @@ log = structlog.get_logger(component="api")
 
 
 class ApiServer:
-    """Serves the local API and forwards what only a manager answers.
+    """Serves the local API and forwards manager RPCs.
 
     Args:
-        path: of the socket; its mode is 0660.
+        path: socket path; its mode is 0660.
         service: answers the RPCs of the local API.
         proxy: forwards the others.
-        group: may use the socket beside root, if this host has such a group.
+        group: a group that may use the socket in addition to root, if it exists on this host.
     """
 
     def __init__(

@@ -3,8 +3,8 @@
 It hands the listener to the next daemon that connects to the control socket. If none comes in time, it runs the API
 process (``COMMAND``) for waiting clients, so that the engine stays usable. It ends when the socket's file is gone.
 
-It imports only the standard library, to stay small. The next daemon may be of another release, so the hand-over must
-not change: one byte with the descriptor, and one byte back when the daemon has a keeper of its own.
+It imports only the standard library, to stay small. The next daemon may be from a different release, so the hand-over
+must not change: one byte with the descriptor, and one byte back when the daemon has a keeper of its own.
 """
 
 from __future__ import annotations

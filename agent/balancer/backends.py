@@ -1,6 +1,6 @@
 """Which backends each service has, and which of them receive new connections. Pure.
 
-A service is known by its *frontend*: a virtual address, or a published port of this host. It has a list
+A service is identified by its *frontend*: a virtual address, or a published port of this host. It has a list
 of *slots*, and a new connection takes one of them at random. A backend has as many slots as its weight,
 and keeps them while others come and go, so that few rules change.
 
@@ -78,8 +78,8 @@ class Backend:
         tier: it receives none while a backend of a lower tier is serving.
         weight: its share of the connections, up to :data:`swarm.balancing.MAX_WEIGHT`.
         sticky: the service has session affinity.
-        gateway: of the target's subnet, if the target is on this node. When it connects to itself through
-            its service, this is the source address: it would drop packets from its own.
+        gateway: gateway of the target's subnet, if the target is on this node. It is the source address when the target
+            connects to itself through its service, because the target would drop packets from its own address.
     """
 
     frontend: Frontend
@@ -116,7 +116,7 @@ def backend_of_record(
 
 @dataclass(frozen=True, slots=True)
 class Slots:
-    """The targets for new connections; ``sticky``: the client's address selects one, not chance."""
+    """The targets for new connections. If ``sticky``, one is chosen by the client's address instead of at random."""
 
     targets: tuple[Target, ...] = ()
     sticky: bool = False

@@ -191,7 +191,7 @@ class Balancer:
             network.routed -= removed
         rejected = await self._write(network_id, network, services)
         if rejected == services.keys() and rejected:
-            raise HostError("the kernel accepts none of the changed services")
+            raise HostError("the kernel rejected all changed services")
         # The router accepts packets for an address only when there are rules for it.
         added = {vip for vip in vips - network.routed - rejected if services[vip] is not None}
         if added:

@@ -24,7 +24,7 @@ _OWN_PORTS: Final = {("tcp", MANAGER_PORT), ("tcp", GOSSIP_PORT), ("udp", GOSSIP
 
 
 class HostListeners:
-    """The ports on which programs of this host listen, as protocol and number.
+    """The ports that host processes listen on, as (protocol, number).
 
     Attributes:
         on_loopback: the ports of those that listen on 127.0.0.1 or ::1, each with the time it was last seen.

@@ -1,6 +1,6 @@
-"""Ports that are published on one host only: of containers, and of services in host mode.
+"""Ports published on a single host, for containers and for services in host mode.
 
-Each port is reserved by a bound socket on which nobody listens: no other program can use it, and a port that
+Each port is reserved by a socket that is bound but not listening: no other program can use it, and a port that
 another program uses is refused. Connections are sent to the container's outbound interface
 (:mod:`agent.dataplane.outbound`), in the IP versions that this interface has.
 """
@@ -180,7 +180,7 @@ class HostPorts:
             HostError: the host cannot reserve a port.
         """
         if len(ports) > MAX_PORTS:
-            raise InvalidArgumentError(f"a container publishes at most {MAX_PORTS} ports")
+            raise InvalidArgumentError(f"a container can publish at most {MAX_PORTS} ports")
         self.withdraw(key)
         container = self._containers[key] = _Container()
         backends: dict[str, Backend] = {}

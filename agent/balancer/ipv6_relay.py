@@ -1,6 +1,6 @@
 """Lets IPv6 clients reach published ports whose tasks have no IPv6 address.
 
-The kernel cannot translate between the IP versions, so the agent accepts these connections and repeats them to
+The kernel cannot translate between the IP versions, so the agent accepts these connections and relays them to
 127.0.0.1. Unlike all other traffic, they hide the client's address and end with the agent.
 """
 

@@ -68,7 +68,7 @@ class _Ingress:
         """The VNI of the subnet that has this node's address."""
         subnet = self.network.subnet_of(self.addresses[0].ip)
         if subnet is None:
-            raise HostError(f"{self.addresses[0]} is in no subnet of the ingress network")
+            raise HostError(f"{self.addresses[0]} is not in any subnet of the ingress network")
         return self.network.vni_of(subnet)
 
     @property
@@ -112,12 +112,12 @@ class RoutingMesh:
     """Publishes ports of services on this node.
 
     Args:
-        dataplane: has the router of the ingress network.
+        dataplane: provides the ingress network's router.
         balancer: distributes connections to the ports.
         routers: directory of the routers' network namespaces.
         vtep: this node's tunnel address.
         taken: returns whether a port (protocol, number) is published on this host only.
-        check_interval: seconds between two checks for changes by others, besides those after a notification.
+        check_interval: seconds between periodic checks for external changes; notifications trigger additional checks.
 
     Attributes:
         error: why published ports do not work; empty if they do.

@@ -1,8 +1,8 @@
-"""Links and routes of the routing mesh: what the host and the ingress router need, and its repair.
+"""Creates and repairs the routing mesh's links and routes, on the host and in the ingress router.
 
 A veth pair connects the host with the router of the ingress network. The host's routes to that network are in a
 table of their own, which only marked packets use: those of connections to published ports. So the ingress subnet
-never hides a network of the site from the host. The router has routes into the overlay for replies that leave
+never shadows a site network on the host. The router has routes into the overlay for replies that leave
 through another node (:mod:`agent.balancer.mesh_rules`).
 
 The functions that change something act on the network namespace of the calling thread, and raise HostError if the

@@ -82,8 +82,8 @@ class MeshNode:
         vtep: its tunnel address.
         address: its IPv4 address on the ingress network.
         number: see :func:`node_number`.
-        mac: of its VXLAN device in the subnet of its ingress address.
-        macs: of all its VXLAN devices on the ingress network.
+        mac: MAC of its VXLAN device in the subnet of its ingress address.
+        macs: MACs of all its VXLAN devices on the ingress network.
     """
 
     vtep: IPAddress

@@ -1,7 +1,7 @@
 """Deletes tracked connections that outlive a change of a service.
 
-Only a connection's first packet meets the NAT rules, and a UDP client that keeps sending from the same port stays
-one connection for good. The functions act on the calling thread's network namespace, and return how many entries
+Only a connection's first packet traverses the NAT rules, and a UDP client that keeps sending from the same port stays
+one connection indefinitely. The functions act on the calling thread's network namespace, and return how many entries
 they deleted.
 """
 

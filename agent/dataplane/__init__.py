@@ -1,6 +1,6 @@
 """The data plane: overlay networks in the Linux kernel.
 
-The caller says what it wants, and the kernel ends up in that state::
+The caller declares the wanted state, and the kernel converges to it::
 
     wanted state  ->  kernel objects  ->  plan  ->  kernel
 
@@ -21,15 +21,22 @@ changes nothing, and a restarted agent continues with the containers that it fin
         await plane.detach(endpoint.id)
 
 Each network has a router in a network namespace of its own, with a VXLAN device per VNI and a veth pair per local
-container. There is no bridge: each container has a host route, so there is no limit of ports and no flooding.
+container. There is no bridge: each container has a host route, so there is no port limit and no flooding.
 
+- ``dataplane``: the asynchronous interface; ``model``: its arguments and results.
+- ``objects``, ``names``: kernel objects as values, and their names. ``runner`` runs plans, ``kernel`` manages the
+  routers' namespaces, and ``container`` configures the interface inside a container.
 - :mod:`~agent.dataplane.outbound`: how containers reach the world outside the overlay.
-- :mod:`~agent.dataplane.encryption`: encrypted networks stay inside IPsec.
+- :mod:`~agent.dataplane.encryption`: keeps encrypted networks inside IPsec, with ``ipsec``, ``ipsec_keys`` and
+  ``xfrm``. ``senders`` accepts VXLAN packets from cluster members only.
 - :mod:`~agent.dataplane.monitor`: notices changes by other programs, which are then repaired.
-- :mod:`~agent.dataplane.host_routes`: what the host reaches, which our addresses must not hide.
-- :mod:`~agent.dataplane.features`: what the kernel has to support.
-- :mod:`~agent.dataplane.firewall`: all nftables tables.
-- :mod:`~agent.dataplane.path_probe`: what the paths to other nodes carry.
+- :mod:`~agent.dataplane.host_routes`: the host's routes, which our addresses must not shadow.
+- ``forwarding``, ``host_forwarding``: IP forwarding on the host.
+- :mod:`~agent.dataplane.features`: the required kernel features. ``preflight`` checks the host.
+- :mod:`~agent.dataplane.firewall`: the nftables tables. ``iptables`` and ``firewalld`` open the host's firewall.
+- :mod:`~agent.dataplane.path_probe`: probes the paths to other nodes; ``underlay`` and ``mtu`` derive the MTU and the
+  checksum settings.
+- ``examination``, ``drops``: find out where packets are lost.
 
 More in ``docs/dataplane.md``.
 """

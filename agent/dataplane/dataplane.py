@@ -64,13 +64,13 @@ log = structlog.get_logger(component="agent.dataplane")
 
 
 class Dataplane:
-    """Carries the networks of one node. See the package's documentation.
+    """Implements one node's overlay networks. See the package documentation.
 
     A call that fails changes nothing. Each can raise HostError (the kernel refused), and those about a network
     NotFoundError (it is not on this node).
 
     Args:
-        settings: of the node.
+        settings: the node's settings.
         gone: called in the event loop with the ids of endpoints whose containers have ended without being
             detached. They are already forgotten.
         routes_changed: called in the event loop when the host reaches a subnet that it did not reach before.

@@ -1,7 +1,7 @@
 """Finds the firewall rule of this host that drops VXLAN packets, with the kernel's packet tracing.
 
-A table marks the packets between this node and some others, and the kernel then reports every rule that decides
-about them, also those of other programs. Rules of iptables-legacy are not reported.
+A table marks the packets between this node and some others, and the kernel then reports every rule that
+matches them, including those of other programs. Rules of iptables-legacy are not reported.
 
 Source: nft(8), ``nftrace``; Linux ``include/uapi/linux/netfilter/nf_tables.h``, ``enum nft_trace_attributes``.
 """

@@ -1,4 +1,4 @@
-"""Compares what a packet passes on its way to an address with the wanted state, and says in words what differs. Pure."""
+"""Compares the kernel objects on the path to an address with the wanted state, and describes the differences. Pure."""
 
 from __future__ import annotations
 

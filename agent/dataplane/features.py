@@ -1,4 +1,4 @@
-"""The kernel features that the agent uses, each tried in a temporary network namespace."""
+"""The kernel features that the agent uses, each tested in a temporary network namespace."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ table                              namespace              purpose
 Address translation of services is in tables of its own (:mod:`agent.balancer`), because a NAT chain switches
 connection tracking on, which costs a router without services 5 to 10 % of its throughput.
 
-A packet spends about 50 ns on each rule that it meets, so rules are in chains that only the affected packets pass.
+A packet spends about 50 ns on each rule, so rules are in chains that only the affected packets traverse.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _VXLAN, _PORT = f'iifname "{VXLAN_PREFIX}*"', f'iifname "{PORT_PREFIX}*"'
 
 
 class Chain(NamedTuple):
-    """A chain with its hook and rules, as nft's text."""
+    """A chain with its hook and rules, in nft syntax."""
 
     hook: str
     rules: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""Our interfaces in firewalld, which rejects forwarded packets of interfaces that it does not trust.
+"""Registers our interfaces with firewalld, which rejects packets forwarded from untrusted interfaces.
 
 They are in its zone "trusted" until firewalld is reloaded. :mod:`agent.dataplane.monitor` notices that, and they are
 added again.

@@ -1,4 +1,4 @@
-"""Lets the host forward the packets of containers, beside the host's other firewalls.
+"""Lets the host forward container traffic alongside its other firewalls.
 
 A host that did not forward before must not become a router: what its interfaces exchange is dropped, except for our
 packets. Bridges that appear later belong to container engines and virtual machines, which expect a forwarding host.

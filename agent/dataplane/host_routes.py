@@ -1,4 +1,4 @@
-"""The host's own routes: what our addresses must not hide. Reads the calling thread's network namespace."""
+"""The host's own routes: our addresses must not shadow them. Reads the calling thread's network namespace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys of encrypted networks, and what follows from them: SPIs, associations and policies. Pure.
+"""Keys of encrypted networks, and the SPIs, associations and policies derived from them. Pure.
 
 The managers distribute three keys. Ordered by lamport time, the second one encrypts and all three decrypt, so a
 new key is known everywhere before anybody encrypts with it. All nodes derive the same associations from the

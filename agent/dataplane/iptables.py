@@ -1,7 +1,7 @@
 """Our rules in the host's own iptables firewall.
 
 ``dockerd``, ``ufw`` and others set the policy of iptables' FORWARD chain to DROP, which drops our packets, too. Our
-rules are at the end of that chain, so that everybody else's rules come first. What they accept, our own tables check.
+rules are at the end of that chain, so that everybody else's rules come first. Our own tables filter what they accept.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the data plane is asked for, and what it answers.
+"""The data plane's inputs and results.
 
 All values are validated when they are created, so a plan never contains an address outside its subnet or an
 interface name that the kernel would truncate.
@@ -90,7 +90,7 @@ class OverlayNetwork:
         id: cluster-wide id.
         name: for errors and logs.
         subnets: at least one of them has a VNI.
-        mtu: of the containers' interfaces, bytes; 0 for the default. It is reduced to what the underlay carries.
+        mtu: MTU of the containers' interfaces in bytes; 0 for the default. It is capped at what the underlay allows.
         encrypted: whether packets leave the node only inside IPsec.
         internal: whether containers have no outbound access through it.
         l2: whether it needs a bridge instead of a router.
@@ -157,7 +157,7 @@ class IpsecKey:
     key: bytes = field(repr=False)
 
     def __post_init__(self) -> None:
-        _require(len(self.key) == 16, "an IPsec key has 16 bytes")
+        _require(len(self.key) == 16, "an IPsec key must be 16 bytes long")
         _require(0 <= self.lamport < 1 << 64, f"{self.lamport} is not a lamport time")
 
     @property
@@ -172,7 +172,7 @@ class LocalEndpoint:
 
     Attributes:
         id: 64 hex digits; the same after a restart of the agent.
-        network_id: of the network that it is attached to.
+        network_id: the network that it is attached to.
         container: name, for errors and logs.
         netns: path of the container's network namespace. Empty: the interface waits in the host's namespace, where
             the container's engine takes it from.
@@ -180,7 +180,7 @@ class LocalEndpoint:
         mac: unicast address, unique in the network.
         addresses: with the prefix length of their subnet.
         default_route: whether the container has outbound access through this endpoint.
-        mesh_protocols: of the ports that the routing mesh sends to this endpoint, such as ``tcp``.
+        mesh_protocols: protocols of the ports that the routing mesh sends to this endpoint, such as ``tcp``.
     """
 
     id: str
@@ -214,10 +214,10 @@ class RemoteEndpoint:
     """An address of a container on another node, as gossip announces it.
 
     Attributes:
-        network_id: of its network.
-        ip: in the overlay.
-        prefixlen: of its subnet.
-        mac: of the container's interface.
+        network_id: its network.
+        ip: its overlay address.
+        prefixlen: prefix length of its subnet.
+        mac: MAC of the container's interface.
         vtep: the node's tunnel address.
     """
 
@@ -339,9 +339,9 @@ class PreflightFinding:
     """A result of the preflight check.
 
     Attributes:
-        name: of the feature or limit.
-        level: ``raised``: a limit was too low, and is not any more; ``warning``: somebody has to act.
-        text: one sentence, with the command that helps.
+        name: the feature or limit.
+        level: ``raised``: a limit was too low and has been raised; ``warning``: the operator must act.
+        text: one sentence, including the command that fixes it.
     """
 
     name: str
@@ -360,7 +360,7 @@ class DataplaneStats:
         drift: operations that these found necessary, because another program has changed our objects.
         failures: calls that ended with an error.
         attach_seconds: duration of the latest attach.
-        path_mtu: of the path with the smallest MTU, bytes; 0 if all carry what the device does.
+        path_mtu: smallest path MTU in bytes; 0 if all paths support the device's MTU.
         software_checksums: whether checksums are computed in software, because the hardware's are wrong.
     """
 
@@ -382,7 +382,7 @@ class EncryptionStatus:
 
     Attributes:
         keys: number of known keys; None before the managers have sent any.
-        vnis: of encrypted networks.
+        vnis: VNIs of the encrypted networks.
         peers: tunnel addresses of the nodes that encrypted packets can be sent to.
         associations: number of IPsec associations.
         dropped_in: packets of encrypted networks that arrived outside IPsec.

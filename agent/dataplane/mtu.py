@@ -1,4 +1,4 @@
-"""How large a packet fits into the tunnel."""
+"""Computes the MTU inside the tunnel."""
 
 from __future__ import annotations
 

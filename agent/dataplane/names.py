@@ -1,6 +1,6 @@
 """Names and numbers by which the data plane recognises its kernel objects.
 
-They follow from ids alone, so that a restarted agent finds what the previous one created.
+They are derived from ids alone, so that a restarted agent finds what the previous one created.
 """
 
 from __future__ import annotations

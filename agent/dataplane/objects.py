@@ -32,7 +32,7 @@ Key = tuple[Hashable, ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KernelObject:
-    """The base class of all of them.
+    """Base class of all kernel objects.
 
     Attributes:
         identifiers: attributes that the key consists of. Two objects with the same key replace each other.
@@ -118,7 +118,7 @@ class VethPort(KernelObject):
     Attributes:
         endpoint_id: read from the interface's alias, which is set last: a port without it was left
             incomplete by a crash, and is created anew.
-        netns, peer_name, peer_mac: of the container's end, to create it; without ``netns`` it is in the host's
+        netns, peer_name, peer_mac: describe the container's end, for creating it; without ``netns`` it is in the host's
             namespace.
     """
 
@@ -142,12 +142,12 @@ class ContainerInterface(KernelObject):
     """The container's end of a veth pair, with its configuration.
 
     Attributes:
-        ifname: of the other end.
+        ifname: name of the other end.
         netns: path of the container's network namespace.
-        name, mac, mtu: of the interface.
+        name, mac, mtu: the interface's name, MAC and MTU.
         addresses: the wanted ones, or all that were observed: users may add their own.
         routes: (target, next hop) of our routes.
-        ipv6: whether IPv6 is enabled. Without it, the interface has not even a link-local address.
+        ipv6: whether IPv6 is enabled. Without it, the interface does not even have a link-local address.
         reply_routes: (source, next hop) of replies to clients of the routing mesh.
         udp_replies: whether such replies in UDP get their source address corrected.
         gateway_mac: MAC of the other end, the IPv6 next hop: no packet waits for neighbour discovery.
@@ -229,10 +229,10 @@ class Table(KernelObject):
     """An nftables table with its chains and rules; see :mod:`agent.dataplane.firewall`.
 
     Attributes:
-        digest: of the commands that create it, stored in the name of an empty chain.
+        digest: digest of the commands that create it, stored in the name of an empty chain.
         chains: names of its chains, each with the number of its rules.
         devices: interfaces of the same scope that its chains are attached to.
-        commands: that create it, without elements.
+        commands: the commands that create it, without elements.
     """
 
     identifiers: ClassVar = ("family", "name")
@@ -304,7 +304,7 @@ class AcceptRule(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrustedInterface(KernelObject):
-    """Interfaces of ours that firewalld lets pass; ``interface`` is a name or, with a plus sign, a prefix."""
+    """Our interfaces that firewalld trusts; ``interface`` is a name or, with a plus sign, a prefix."""
 
     identifiers: ClassVar = ("interface",)
     interface: str
@@ -318,8 +318,8 @@ class IpsecPolicy(KernelObject):
     Attributes:
         local, remote: tunnel endpoints; None for the policy that applies to all others.
         port: UDP destination port of the VXLAN packets.
-        version: of IP.
-        spi: of the association that encrypts the packets; None: they are dropped.
+        version: IP version.
+        spi: SPI of the association that encrypts the packets; None if they are dropped.
     """
 
     identifiers: ClassVar = ("local", "remote", "port", "version")
@@ -378,7 +378,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete the object; it is no error if there is none."""
+    """Delete the object if it exists."""
 
     object: KernelObject
 

@@ -66,7 +66,7 @@ class OutboundAccess:
 
     Attributes:
         endpoints: those with an outbound interface, by id.
-        mtu: of the interfaces, bytes.
+        mtu: MTU of the interfaces in bytes.
         host_routes: what new addresses must avoid.
     """
 

@@ -1,12 +1,12 @@
-"""Finds out what arrives at other nodes: how large a packet, and whether with checksums from the hardware.
+"""Probes the paths to other nodes for their MTU, and for whether offloaded checksums arrive intact.
 
 Some networks silently drop packets above a size that the interface does not know of (VLANs of hosting
 companies), and some network cards write wrong checksums into VXLAN packets (vmxnet3). Connections between
-containers then hang for good. The data plane finds both within 7 s after it has heard of a node (2 s for the
+containers then hang indefinitely. The data plane finds both within 7 s after it has heard of a node (2 s for the
 probes of a bad path), or within 10 minutes if a path changes later. It adapts the MTU or computes checksums itself.
 
 Each node has a VXLAN device with a VNI of its own in a namespace of its own, with the tunnel address inside as
-well as outside, and an echo service behind it. Docker engines do not answer; nothing follows from that.
+well as outside, and an echo service behind it. Docker engines do not answer, so silence proves nothing.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class ProbeDevice:
     """The VXLAN device for probes and its sockets; created and changed in the worker thread.
 
     Attributes:
-        mtu: of the device, the size of the largest probe.
+        mtu: the device's MTU, which is the size of the largest probe.
         echo: answers the probes of other nodes.
         offloaded: sends probes whose checksum the hardware computes.
         plain: sends probes without checksum.
@@ -150,11 +150,11 @@ def _disable_checksum(sock: socket.socket, version: int) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PathResult:
-    """What a path to another node carries.
+    """The result of probing the path to another node.
 
     Attributes:
         mtu: size of the largest IP packet inside the tunnel that arrives, bytes.
-        checksum_offload: whether packets arrive whose checksum the hardware computed.
+        checksum_offload: whether packets with offloaded checksums arrive.
     """
 
     mtu: int

@@ -1,4 +1,4 @@
-"""Checks whether the host has what the data plane needs, by trying it, and raises limits that are too low."""
+"""Tests whether the host meets the data plane's requirements, and raises limits that are too low."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[Pre
     if underlay is None:
         yield _finding(
             "vtep",
-            f"no interface has the tunnel address {settings.source}: give --data-path-addr an address of this host",
+            f"no interface has the tunnel address {settings.source}: set --data-path-addr to an address of this host",
             warning=True,
         )
     else:
@@ -113,7 +113,7 @@ def check_limits(*, raise_them: bool) -> Iterator[PreflightFinding]:
         if value >= minimum:
             yield _finding(name, f"{name} is {value}")
         elif raise_them and _write(file, minimum):
-            text = f"{name} was {value}, and is {minimum} now"
+            text = f"{name} was {value}, and is now {minimum}"
             yield PreflightFinding(name=name, level="raised", text=text)
         else:
             text = (

@@ -1,4 +1,4 @@
-"""Holds the wanted state of this node, and brings the kernel into it. Synchronous, for one worker thread.
+"""Holds the wanted state of this node, and reconciles the kernel with it. Synchronous, for one worker thread.
 
 Each call validates its arguments, changes the kernel, and then remembers the new state. If the kernel refuses, the
 change is undone and nothing is remembered. A caller that is cancelled only loses the answer.
@@ -67,7 +67,7 @@ def missing_address(settings: DataplaneSettings) -> str:
 class Reconciler:
     """The wanted state of one node.
 
-    Methods without a description do what the method of the same name of :class:`Dataplane` says.
+    Undocumented methods behave like the :class:`Dataplane` methods of the same name.
     """
 
     def __init__(self, settings: DataplaneSettings, kernel: Kernel) -> None:
@@ -299,7 +299,7 @@ class Reconciler:
                 continue
             if names.router_name(other.id) == names.router_name(requested.id):
                 raise ConflictError(
-                    f"the ids of networks {other.id} and {requested.id} begin alike"
+                    f"the ids of networks {other.id} and {requested.id} have the same prefix"
                 )
             if used := other.vnis & requested.vnis:
                 raise ConflictError(f"VNI {min(used)} belongs to network {other.name}")
@@ -412,7 +412,9 @@ class Reconciler:
         if (existing := self._network_of(endpoint.id)) is not None:
             if existing.endpoints[endpoint.id] == endpoint:
                 return
-            raise ConflictError(f"endpoint {endpoint.id[:12]} is attached with other settings")
+            raise ConflictError(
+                f"endpoint {endpoint.id[:12]} is already attached with different settings"
+            )
         network.check_endpoint(endpoint)
         before, after = self._with_endpoint(network, endpoint)
         try:

@@ -31,7 +31,7 @@ class PlanRunner:
     """Runs plans.
 
     Attributes:
-        kernel: that executes them.
+        kernel: executes the plans.
         operations: number executed so far.
         fault_point: called before each operation; tests end the process there.
     """

@@ -1,7 +1,7 @@
 """Accepts VXLAN packets from members of the cluster only.
 
-VXLAN has no authentication: whoever reaches the port could send frames into every network that is not encrypted.
-So a set in the kernel has the addresses that packets are accepted from. It holds without this process.
+VXLAN has no authentication: anyone who can reach the port could send frames into every network that is not encrypted.
+So a set in the kernel has the addresses that packets are accepted from. It remains in effect without this process.
 
 The addresses are the tunnel addresses of all remote endpoints, and those at which gossip reaches the members: the
 first packet of a new member may arrive before the records of its endpoints.
@@ -69,7 +69,9 @@ class Senders:
         """Create the rules, before the first VXLAN device; raise HostError if that fails."""
         _, failures = self.repair(vteps)
         if failures:
-            raise HostError(f"this node cannot reject VXLAN packets of strangers: {failures[0]}")
+            raise HostError(
+                f"this node cannot reject VXLAN packets from unknown hosts: {failures[0]}"
+            )
 
     def repair(self, vteps: Iterable[IPAddress]) -> tuple[int, list[str]]:
         """Bring the kernel into the wanted state; return the number of differences, and what failed."""

@@ -1,4 +1,4 @@
-"""The network under the tunnels: how large packets may be, and who computes their checksums."""
+"""The underlay network: its MTU, and whether checksums can be offloaded."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Underlay:
     """What is known about the device with the tunnel address, and about the paths to other nodes.
 
     Attributes:
-        path_mtus: of the paths that carry less than the device, by tunnel endpoint.
+        path_mtus: path MTUs below the device's MTU, by tunnel endpoint.
         checksum_offload: whether the device's checksums arrive intact.
     """
 

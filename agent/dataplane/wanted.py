@@ -1,4 +1,4 @@
-"""What one network needs on this node: its endpoints, and the kernel objects that follow from them. Pure.
+"""What one network needs on this node: its endpoints, and the kernel objects derived from them. Pure.
 
 IPv4 and IPv6 share all code paths; only the objects differ.
 """
@@ -75,8 +75,8 @@ class WantedNetwork:
 
     Attributes:
         requested: the network as requested.
-        mtu: what the underlay allows of the requested MTU, bytes.
-        settings: of the node.
+        mtu: the requested MTU in bytes, capped at what the underlay allows.
+        settings: the node's settings.
         checksum_offload: whether the hardware may compute checksums.
         endpoints: local ones by id.
         owners: id of the local endpoint that has an address, a MAC or a port's name.

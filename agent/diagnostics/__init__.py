@@ -2,4 +2,8 @@
 
 The questions come from the daemon's socket, or from other nodes through a manager (:mod:`~agent.diagnostics.listener`).
 ``diagnostics.proto`` documents them.
+
+- ``answers`` handles the questions.
+- ``connections`` tests reachability with real packets, and ``listeners`` lists a container's listening sockets.
+- ``kernel`` tests kernel features in a separate process.
 """

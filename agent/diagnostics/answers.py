@@ -52,7 +52,7 @@ T = TypeVar("T")
 class Answers:
     """Answers questions about this node; all but those about the node itself need a cluster.
 
-    The texts of all errors are for the user.
+    All error messages are user-facing.
     """
 
     def __init__(self, member: Member, runtime: Runtime) -> None:
@@ -74,7 +74,7 @@ class Answers:
             return Facts(node=await self._node())
         if question.status is not None:
             return Facts(status=await self._status())
-        raise InvalidArgumentError("this node does not know the question: update its agent")
+        raise InvalidArgumentError("this node does not support this query: update its agent")
 
     # -- endpoints ---------------------------------------------------------------------------
 
@@ -139,7 +139,7 @@ class Answers:
         for each in self._member.networks().attachments():
             if each.endpoint_id == endpoint_id and each.netns and not each.waiting:
                 return each
-        raise NotFoundError("the container does not run on this node, or not yet")
+        raise NotFoundError("the container is not running on this node, or has not started yet")
 
     # -- paths -------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Tries to reach something from a container, or from the host, with real packets."""
+"""Tests reachability from a container or from the host, with real packets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``python -m agent.diagnostics.kernel`` tries the kernel's features and prints the results as JSON.
+"""``python -m agent.diagnostics.kernel`` tests the kernel's features and prints the results as JSON.
 
 ``swarm doctor`` runs it, because it must also work while the daemon is down.
 """

@@ -1,4 +1,4 @@
-"""Which sockets accept connections or datagrams in a container, and whose they are."""
+"""Lists the listening sockets in a container, and the processes that own them."""
 
 from __future__ import annotations
 

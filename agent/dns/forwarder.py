@@ -1,4 +1,4 @@
-"""Forwards queries to other DNS servers.
+"""Forwards queries to upstream DNS servers.
 
 If a server is slow, the next one is asked as well, and the first good reply is used. Servers that failed
 recently come last. Every query has its own socket, hence a random source port, and a random message id.

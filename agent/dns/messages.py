@@ -1,4 +1,4 @@
-"""DNS messages: queries are read, replies are written.
+"""Parses DNS queries and builds replies.
 
 Source: RFC 1035 (messages), RFC 6891 (EDNS), RFC 2308 (negative answers).
 """

@@ -27,13 +27,13 @@ class NameRecord:
     """The names of one endpoint on one network.
 
     Attributes:
-        name: of the container, also returned for reverse lookups; may be empty.
-        addresses: of the endpoint, IPv4 and IPv6.
+        name: the container's name, also returned for reverse lookups; may be empty.
+        addresses: the endpoint's IPv4 and IPv6 addresses.
         service_name: empty for a container that belongs to no service.
         service_id: likewise.
-        virtual_ips: of the service; without any, its name returns all tasks (DNS round robin).
-        aliases: further names of the service.
-        task_aliases: further names of this container.
+        virtual_ips: the service's virtual IPs; without any, its name resolves to all tasks (DNS round robin).
+        aliases: additional names of the service.
+        task_aliases: additional names of this container.
         disabled: the task is shutting down. Its own names are gone; the virtual address stays until
             the last backend is removed.
     """

@@ -4,8 +4,8 @@ The sockets are created in the container's network namespace, on random ports of
 nftables table ``overswarm_dns`` translates port 53 to them. So the container can run a DNS server of its
 own on port 53.
 
-Docker does the same in its containers, with a chain of priority -100. Ours comes before it. What we do not know is
-for Docker's server, and is sent to it from the container's namespace, with a mark that our chain lets pass.
+Docker does the same in its containers, with a chain of priority -100. Ours comes before it. Names that we do not know
+are forwarded to Docker's server from the container's namespace, with a mark that our chain lets pass.
 
 Podman and others add the host's name servers to the container's, and some C libraries ask all of them and take the
 first answer. So queries to other addresses can be translated, too.

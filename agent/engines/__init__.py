@@ -1,4 +1,4 @@
-"""Container engines on this host: their containers use our networks.
+"""Connects the containers of this host's container engines to our networks.
 
 Docker calls a *network driver* when it connects a container. The agent is this driver, under the name ``overswarm``::
 
@@ -6,12 +6,12 @@ Docker calls a *network driver* when it connects a container. The agent is this 
 
 - :mod:`~agent.engines.detect`: finds the engine.
 - :mod:`~agent.engines.plugins`: serves the sockets in every state of the node. Start reading here.
-- :mod:`~agent.engines.docker_plugin`: runs the parts for Docker, and follows its restarts.
+- :mod:`~agent.engines.docker_plugin`: runs the Docker integration, and handles engine restarts.
 - :mod:`~agent.engines.networks`: creates and removes Docker's copies of the swarm's networks.
 - :mod:`~agent.engines.restarts`: starts containers that Docker gave up on while no manager answered.
 - :mod:`~agent.engines.plugin`: the HTTP server that dockerd calls.
-- :mod:`~agent.engines.driver`: carries out the calls.
-- :mod:`~agent.engines.docker`: what we ask Docker: names of containers, and its list of networks.
+- :mod:`~agent.engines.driver`: implements the driver calls.
+- :mod:`~agent.engines.docker`: queries Docker for container names and networks.
 - :mod:`~agent.engines.cni`: the same for Podman, containerd and others, which run a plugin program instead.
 
 More in ``docs/docker-engines.md``.

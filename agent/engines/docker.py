@@ -1,4 +1,4 @@
-"""What we ask Docker: which containers are on our networks, and what they are called."""
+"""Queries Docker for the containers on our networks and their names."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Docker:
         try:
             return read(answer)
         except (LookupError, TypeError, ValueError, AttributeError) as error:
-            raise EngineError(200, f"the engine's answer to {path} is not understood") from error
+            raise EngineError(200, f"cannot parse the engine's response to {path}") from error
 
     # -- containers ----------------------------------------------------------------------------
 

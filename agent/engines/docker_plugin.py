@@ -31,9 +31,9 @@ class DockerPlugin:
     """Our networks in one Docker engine.
 
     Args:
-        path: of the engine's socket.
-        gate: has the networks of this node while they run.
-        state_dir: of the daemon.
+        path: path of the engine's socket.
+        gate: provides this node's networks while they are running.
+        state_dir: the daemon's state directory.
         inherited: the driver's socket, if systemd holds it.
     """
 

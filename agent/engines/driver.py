@@ -1,4 +1,4 @@
-"""Carries out dockerd's calls to its network driver and to its IPAM driver.
+"""Implements the network driver and the IPAM driver that dockerd calls.
 
 To connect a container, dockerd calls ``RequestAddress`` for each IP version, ``CreateEndpoint`` and ``Join``. The
 container's namespace may not exist before ``Join`` is answered. So the answer names an interface of the host, which
@@ -102,7 +102,7 @@ class Driver:
     """The driver ``overswarm`` of one engine.
 
     Args:
-        gate: has the networks of this node while they run. Only new addresses need them.
+        gate: provides this node's networks while they are running. Only new addresses need them.
         joining: returns id and name of a container that is being connected, given the ids of Docker's network
             and endpoint; empty if they are not known yet.
         settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
@@ -153,7 +153,7 @@ class Driver:
         if not network_id or not pool:
             raise InvalidArgumentError(
                 "create the network with 'swarm network create --attachable' on a manager; "
-                "every engine knows it then"
+                "it is then available on every engine"
             )
         return {"PoolID": f"{network_id}/{pool}", "Pool": pool, "Data": {}}
 

@@ -91,7 +91,7 @@ class EngineNetworks:
             if taken is not None and not (outdated and await self._remove(taken)):
                 if not is_overlay(network):
                     raise ConflictError(
-                        f"Docker on this node has a network {name} of its own: remove it, or rename the swarm's"
+                        f"Docker on this node already has a local network {name}: remove it, or rename the swarm's"
                     )
                 name = f"{name}.{secrets.token_hex(3)}"
             await self._create(network, name)

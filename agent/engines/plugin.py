@@ -1,7 +1,7 @@
 """The HTTP server that dockerd calls for its network driver ``overswarm``.
 
 Each call is a POST request to ``/NetworkDriver.Join`` and the like, with JSON in both directions. dockerd repeats a call
-for 15 s if nobody answers, and waits without a limit once it is accepted.
+for 15 s if nobody answers, and waits indefinitely once it is accepted.
 
 Source: moby ``libnetwork/docs/remote.md``, ``libnetwork/drivers/remote/api``, ``libnetwork/ipams/remote/api``.
 """

@@ -1,6 +1,7 @@
 """The sockets through which container engines reach the agent. They are served in every state of the node.
 
-An engine waits without a limit for a call that was accepted, so a socket that nobody serves would keep Docker from starting.
+An engine waits indefinitely for a call that was accepted, so a socket that nobody serves would keep Docker from
+starting.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ class Plugins:
     """Docker's network driver and the CNI plugin's server.
 
     Args:
-        run_dir: of the daemon.
-        state_dir: of the daemon.
+        run_dir: the daemon's run directory.
+        state_dir: the daemon's state directory.
         engine: socket of the container engine; None to look for one.
         problem: returns why the node's networks do not run, as the end of a sentence.
     """

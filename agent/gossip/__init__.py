@@ -2,7 +2,7 @@
 
 Both protocols are those of stock Docker engines: SWIM with Lifeguard, as in memberlist
 (:mod:`agent.gossip.swim`), and NetworkDB on top of it (:mod:`agent.gossip.networkdb`). Neither has I/O or a
-clock of its own. :class:`~agent.gossip.node.GossipNode` joins them, and :class:`Gossip` adds sockets and time::
+clock of its own. :class:`~agent.gossip.node.GossipNode` combines them, and :class:`Gossip` adds sockets and time::
 
     gossip = Gossip(GossipConfig(advertise_host="192.0.2.10"), keys=keys, rng=rng, on_change=print)
     async with asyncio.TaskGroup() as tasks:
@@ -15,7 +15,12 @@ clock of its own. :class:`~agent.gossip.node.GossipNode` joins them, and :class:
         await gossip.leave(timeout=5.0)
         running.cancel()
 
-:mod:`agent.gossip.records` has the values of the tables. See ``docs/gossip.md``.
+- ``service`` defines :class:`Gossip`, ``streams`` handles its TCP connections, and ``timers`` schedules the node's
+  deadlines.
+- ``records``: the values stored in the tables; ``config``: settings.
+- ``status``, ``rejects``: what operators see, and why input is rejected.
+
+See ``docs/gossip.md``.
 """
 
 from __future__ import annotations

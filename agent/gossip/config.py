@@ -1,4 +1,4 @@
-"""Settings of gossip."""
+"""Gossip settings."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """How fast gossip works; times in seconds. Members may have different values.
+    """Gossip timing, in seconds. Members may use different values.
 
     Attributes:
         probe_interval: one member is probed per interval; the time to detect a failure scales with it.
@@ -38,7 +38,7 @@ class Timing:
         node_age: failed and left nodes are forgotten after this time.
         rejoin_interval: pause between two checks that all seeds are members.
         rejoin_jitter: each attempt to join a seed is delayed by up to this time.
-        reannounce_delay: several reasons to announce everything again within it have one announcement.
+        reannounce_delay: requests to announce everything again are coalesced within this time.
         republish_backoff: first pause between two repairs of a network's entries that a peer lacks;
             doubles while entries keep getting lost, up to ``republish_max``.
         republish_max: see above.

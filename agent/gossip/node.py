@@ -1,4 +1,4 @@
-"""One gossip node without sockets and clock: SWIM, NetworkDB, and the seeds to join.
+"""One gossip node without sockets or a clock: SWIM, NetworkDB, and the seeds to join.
 
 The caller passes in everything that arrives, with the time, then takes what the node wants to send::
 

@@ -1,7 +1,7 @@
 """Values of the two tables that every engine writes: endpoints and peers.
 
 As in libnetwork, ``endpoint_ip`` has a prefix length in a peer record and none in an endpoint record, and a missing
-virtual address is the text ``<nil>``.
+virtual address is the string ``<nil>``.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ class EndpointRecord:
     """The names of an endpoint, and the service it belongs to.
 
     Attributes:
-        name: of the container; its address resolves to it.
+        name: the container's name, also used for reverse lookups.
         service_name: DNS name of the service; empty if there is none.
         service_id: empty if there is no service.
-        virtual_ip: of the service, without prefix length; "" if it has none.
+        virtual_ip: the service's virtual IP, without prefix length; "" if it has none.
         endpoint_ip: without prefix length.
         ingress_ports: only in records on the ingress network.
-        aliases: further names of the service on this network.
-        task_aliases: further names of this endpoint.
+        aliases: additional names of the service on this network.
+        task_aliases: additional names of this endpoint.
         service_disabled: draining: it gets no new connections, but still exists.
         balancing: None for the default; engines neither write nor read it.
     """

@@ -333,7 +333,7 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         datagrams.close()
         if error.errno == errno.EADDRINUSE:
             raise HostError(
-                f"address {host}:{port} is in use: stop the program that has it; if that is Docker, run 'docker swarm leave' or 'swarm migrate'"
+                f"address {host}:{port} is in use: stop the program that is using it; if that is Docker, run 'docker swarm leave' or 'swarm migrate'"
             ) from error
         raise HostError(f"cannot listen on {host}:{port}: {error.strerror}") from error
     return streams, datagrams

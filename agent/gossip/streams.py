@@ -1,7 +1,7 @@
 """Streams (TCP): one request per connection, and at most one reply.
 
-Nothing is known about a sender before its whole frame has arrived and was decrypted. These limits keep members
-served whatever unknown hosts do, which are those where no member or seed is or was recently:
+Nothing is known about a sender before its whole frame has arrived and was decrypted. These limits keep unknown
+hosts (those with no current or recent member or seed) from starving members:
 
 - each host has at most ``MAX_STREAMS_PER_HOST`` connections;
 - unknown hosts have at most ``MAX_UNREAD_UNKNOWN`` connections without a complete request; one more closes the

@@ -1,8 +1,8 @@
 """This node's membership in its cluster.
 
-- ``member``: :class:`Member`, over the life of the daemon: init, join, leave, restart, changes of role and address.
+- ``member``: :class:`Member`, for the daemon's lifetime: init, join, leave, restart, changes of role and address.
 - ``running``: what runs while the node is in a cluster: session, networks, tasks, gossip.
-- ``cleanup``: removes the kernel objects of a node that leaves while that does not run.
+- ``cleanup``: removes the kernel objects of a node that leaves while its data plane is down.
 - ``manager``, ``manager_client``: the manager process of a manager node, and requests to it.
 - ``join``, ``certificate``, ``renewal``: getting a certificate, and keeping it valid.
 - ``address``, ``follow``, ``nat``: choosing addresses, following the host's, and detecting NAT.

@@ -1,7 +1,7 @@
 """The addresses a node listens on, advertises and sends VXLAN from.
 
-Rules and texts are those of dockerd's ``--listen-addr``, ``--advertise-addr`` and ``--data-path-addr``. An advertise or
-data path address that the host does not have is taken for its public address behind 1:1 NAT.
+Rules and messages are those of dockerd's ``--listen-addr``, ``--advertise-addr`` and ``--data-path-addr``. An advertise
+or data path address that the host does not have is assumed to be its public address behind 1:1 NAT.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The encryption of backups with a passphrase.
 
-A backup contains the private key of the cluster's CA, so it must never be stored in clear.
+A backup contains the private key of the cluster's CA, so it must never be stored in plaintext.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def seal(state: bytes, passphrase: str) -> bytes:
     """
     passphrase = _normalize(passphrase)
     if len(passphrase) < MIN_PASSPHRASE:
-        raise InvalidArgumentError(f"the passphrase needs at least {MIN_PASSPHRASE} characters")
+        raise InvalidArgumentError(f"the passphrase must have at least {MIN_PASSPHRASE} characters")
     salt, nonce = os.urandom(_SALT), os.urandom(_NONCE)
     sealed = AESGCM(_key(passphrase, salt)).encrypt(nonce, zlib.compress(state), _HEADER)
     if len(state) > MAX_STATE or len(sealed) > MAX_MESSAGE - 1024:
@@ -55,7 +55,7 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
         PermissionDeniedError: the passphrase is wrong, or the backup is damaged.
     """
     if not backup.startswith(_HEADER):
-        raise InvalidArgumentError("this is not a file that 'swarm backup' wrote")
+        raise InvalidArgumentError("this file was not created by 'swarm backup'")
     body = memoryview(backup)[len(_HEADER) :]
     salt, nonce, sealed = body[:_SALT], body[_SALT : _SALT + _NONCE], body[_SALT + _NONCE :]
     if len(sealed) < 16:

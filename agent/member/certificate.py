@@ -114,7 +114,7 @@ async def request_certificate(
     # Ignore ``node_membership``: Docker engines reset it to pending at every ``docker node update``.
     node_id: str = answer.node_id
     if not 0 < len(node_id) <= 64:
-        raise WireError(f"manager {target} gave no usable node id")
+        raise WireError(f"manager {target} returned an invalid node id")
     try:
         async with asyncio.timeout(ISSUE_TIMEOUT):
             while (  # noqa: ASYNC110  # the manager must be polled
@@ -122,7 +122,7 @@ async def request_certificate(
             ) is None:
                 await asyncio.sleep(_POLL_INTERVAL)
     except TimeoutError as error:
-        raise DeadlineError(f"manager {target} issued no certificate in time") from error
+        raise DeadlineError(f"manager {target} did not issue a certificate in time") from error
     return node_id, cert_pem, key_pem
 
 

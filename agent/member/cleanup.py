@@ -1,4 +1,4 @@
-"""Removes the kernel objects of a node whose data plane does not run: it has failed, or the node is locked or damaged."""
+"""Removes the kernel objects of a node whose data plane is not running: it has failed, or the node is locked or damaged."""
 
 from __future__ import annotations
 

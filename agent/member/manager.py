@@ -99,7 +99,7 @@ class ManagerProcess:
         configure: brings ``manager.json`` up to date before each start; raises HostError.
 
     Attributes:
-        pid: of the process, None while there is none.
+        pid: its process id; None while it is not running.
         status: what the manager last reported, or how it ended.
         locked: the manager needs its unlock key and is not restarted before :meth:`unlock`.
         starts: number of processes started, not counting one that was already running.
@@ -146,7 +146,7 @@ class ManagerProcess:
                 await self._settled.wait()
         except TimeoutError as error:
             raise DeadlineError(
-                f"the manager did not get ready within {within:.0f} s"
+                f"the manager did not become ready within {within:.0f} s"
                 + (f" (it says: {self.status})" if self.status else "")
             ) from error
         if not self._serving:
@@ -269,7 +269,7 @@ class ManagerProcess:
                 self.status = ""  # what it said when it was ready does not explain its end
             if code and not self.status:
                 how = f"with status {code}" if code > 0 else f"by signal {-code}"
-                self.status = f"the manager was ended {how}"
+                self.status = f"the manager was terminated {how}"
             self._serving = False
             self._settled.set()
             log.info("manager.ended", pid=process.pid, code=code, status=self.status)

@@ -115,7 +115,7 @@ class Lifecycle(Enum):
 class Member:
     """This node as a member of a cluster, or of none. ``run()`` owns all tasks.
 
-    The texts of all errors are for the user. An init or join that fails leaves no file, process or kernel
+    All error messages are user-facing. An init or join that fails leaves no file, process or kernel
     object behind.
 
     Attributes:

@@ -1,8 +1,8 @@
-"""Finds out whether NAT keeps other nodes from reaching this one.
+"""Detects whether NAT prevents other nodes from reaching this one.
 
 There is NAT if the node advertises an address that its host does not have, or if a manager sees its connections come
-from such an address. That alone is no fault: the NAT may be 1:1, or the nodes may reach each other through a VPN. So a
-manager is asked to connect to the gossip port at the advertised address.
+from such an address. That alone is not a problem: the NAT may be 1:1, or the nodes may reach each other through a VPN.
+So a manager is asked to connect to the gossip port at the advertised address.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def explain(addresses: Addresses, source: str) -> str:
         )
     if source == addresses.local_advertise:
         return (
-            f"this node advertises {advertise}, which it does not have, and no NAT leads from there to it: "
+            f"this node advertises {advertise}, which is neither its own address nor forwarded to it by NAT: "
             f"run 'swarm node set-address --advertise-addr {source}' on this node"
         )
     return (
@@ -55,7 +55,7 @@ class NatCheck:
     """Checks this node after each new session, and until a fault is corrected.
 
     Args:
-        addresses: of this node.
+        addresses: this node's addresses.
         state_dir: keeps the result, so that a restart does not make the node look healthy.
         dialer: connects to managers.
         managers: returns the other managers as ``host:port``.

@@ -93,12 +93,12 @@ class RunningMember:
     If they fail, the session stays, so that the managers learn why.
 
     Args:
-        settings: of the daemon.
+        settings: the daemon's settings.
         info: identity, role and addresses of this node.
         credentials: certificate of this node.
         dns: name server of the containers.
         runtime: containers of the daemon.
-        plugins: through which container engines use the networks.
+        plugins: connect container engines to the networks.
         install: stores a renewed certificate and follows a change of role.
         address_problem: returns which of its addresses the host has lost, if any.
         accepted: on the first run after init or join, resolved once a manager has accepted this node and

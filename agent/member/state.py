@@ -2,7 +2,7 @@
 
 =============================  ==========================================================================
 ``<state>/node.json``          identity and addresses; exists only while the node is in a cluster
-``<state>/origin.json``        where the addresses come from; apart, so that release 0.1.0 can read ``node.json``
+``<state>/origin.json``        where the addresses come from; separate, so that release 0.1.0 can read ``node.json``
 ``<state>/state.json``         the known managers, in dockerd's format
 ``<state>/certificates/``      see ``swarm.identity.keystore``
 ``<state>/manager.json``       configuration of the manager process, on manager nodes
@@ -83,7 +83,7 @@ class SavedSession:
 
 
 class StateDirectory:
-    """Every method raises HostError if a file cannot be read or written."""
+    """The state directory. Every method raises HostError if a file cannot be read or written."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -229,7 +229,7 @@ class StateDirectory:
 
 
 class RunDirectory:
-    """Damaged files count as missing, because the cluster sends their content again."""
+    """The run directory. Damaged files count as missing, because the cluster sends their content again."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -17,6 +17,10 @@ A detach does the same in reverse. The last endpoint of a network removes the ne
 What other nodes publish arrives in ``exchange``, which passes it to ``network``; ``remote`` decides which
 remote endpoints the data plane gets. ``ingress`` keeps every node on the ingress network. ``records``
 converts an endpoint into gossip records, ``operations`` completes what a disconnected client has started.
+
+For container engines, ``gate`` provides the networks while they are running, ``leases`` holds addresses that have no
+endpoint yet, and ``expected`` holds the endpoints of tasks that are about to start. ``service_names`` adds services
+without tasks to the name table. ``networks`` defines :class:`Networks`.
 """
 
 from agent.networks.attachment import Attachment, AttachRequest, ServiceConfig, Stage

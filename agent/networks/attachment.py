@@ -24,7 +24,7 @@ MAX_NAME: Final = 253
 
 
 class Stage(StrEnum):
-    """The life of a service task's endpoint."""
+    """The lifecycle stage of a service task's endpoint."""
 
     STARTING = "starting"
     """Connected, but its command does not listen yet: not announced."""
@@ -43,11 +43,11 @@ class ServiceConfig:
         virtual_ips: its addresses on this network, without prefix length. Empty: DNS round robin.
         aliases: further DNS names of the service on this network.
         ports: published in ingress mode, as ``PUBLISHED:TARGET/PROTOCOL``; on the ingress network only.
-        stage: of this backend.
+        stage: this backend's lifecycle stage.
         weight: its share of new connections.
         sticky: a client's connections all go to the same backend.
         prefer_local: prefer backends on the client's own node.
-        ipv4_only: the command does not listen on IPv6, so its IPv6 address is no backend of published ports.
+        ipv4_only: the command does not listen on IPv6, so its IPv6 address is not a backend for published ports.
     """
 
     service_id: str = ""
@@ -75,8 +75,8 @@ class AttachRequest:
         ipv4: the address to allocate. Empty: any.
         ipv6: likewise.
         aliases: further DNS names of the container.
-        mac: of the interface. Empty: derived from its address.
-        foreign: another program made the namespace.
+        mac: the interface's MAC. Empty: derived from its address.
+        foreign: another program created the namespace.
         endpoint_id: 64 hex digits, if a Docker engine owns the endpoint and moves the interface into the
             namespace itself (:mod:`agent.engines`). Empty: a new id.
         outbound: the container may get its default route through this network. False if it has one already.
@@ -107,12 +107,14 @@ class AttachRequest:
 
     def __post_init__(self) -> None:
         if not self.target:
-            raise InvalidArgumentError("no network was named")
+            raise InvalidArgumentError("no network was specified")
         if len(self.aliases) > MAX_ALIASES:
             raise InvalidArgumentError(f"there are more than {MAX_ALIASES} aliases")
         for name in (self.container_name, *self.aliases):
             if not 0 < len(name) <= MAX_NAME:
-                raise InvalidArgumentError(f"names and aliases have 1 to {MAX_NAME} characters")
+                raise InvalidArgumentError(
+                    f"names and aliases must have 1 to {MAX_NAME} characters"
+                )
         for text, kind in ((self.ipv4, ipaddress.IPv4Address), (self.ipv6, ipaddress.IPv6Address)):
             try:
                 if text:
@@ -128,7 +130,7 @@ class Attachment:
     Attributes:
         endpoint_id: 64 hex digits; also the key of its gossip records.
         attachment_id: id of the task in the managers' store.
-        network_id: of its network.
+        network_id: its network.
         target: the network as the caller named it.
         container_id: see :class:`AttachRequest`, as for all fields that are not described here.
         mac: lower-case colon form.

@@ -1,4 +1,4 @@
-"""Access to this node's networks for servers that run before, between and after them."""
+"""Gives servers that outlive this node's networks access to them while they are running."""
 
 from __future__ import annotations
 

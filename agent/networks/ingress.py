@@ -25,7 +25,7 @@ log = structlog.get_logger(component="networks")
 
 
 class Ingress:
-    """Joins and leaves the ingress network as managers say.
+    """Joins and leaves the ingress network as directed by the managers.
 
     Attributes:
         node: this node's object as last received from a manager.

@@ -65,10 +65,10 @@ class Networks:
 
     Args:
         vtep: this node's tunnel address.
-        session: with a manager.
-        dataplane: is ready.
-        dns: is ready.
-        run_dir: for what a restarted agent takes over.
+        session: the session with a manager.
+        dataplane: the data plane, which must be ready.
+        dns: the DNS service, which must be ready.
+        run_dir: holds the state that a restarted agent takes over.
         node: this node's object as last received from a manager.
     """
 
@@ -791,7 +791,7 @@ class Networks:
             InvalidArgumentError: the prefix is ambiguous.
         """
         if not reference:
-            raise InvalidArgumentError("no network was named")
+            raise InvalidArgumentError("no network was specified")
         networks = self._networks.values()
         found = lookup("network", reference, networks, lambda network: (network.id, network.name))
         if found is None:

@@ -1,4 +1,4 @@
-"""Operations that run to their end, even if their caller is cancelled because a client disconnected."""
+"""Operations that run to completion, even if their caller is cancelled because a client disconnected."""
 
 from __future__ import annotations
 

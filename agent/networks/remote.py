@@ -1,4 +1,4 @@
-"""The endpoints of a network on other nodes, as their gossip records say. Pure.
+"""A network's endpoints on other nodes, according to their gossip records. Pure.
 
 Several records may name the same address, for example after an endpoint has moved. The first one is used
 until it is deleted, then the next one, as in Docker engines.

@@ -1,8 +1,8 @@
-"""Containers for programs of this host: what ``swarm run``, ``exec``, ``ps``, ``logs`` and ``rm`` use.
+"""Runs host programs in containers, for ``swarm run``, ``exec``, ``ps``, ``logs`` and ``rm``.
 
 Each container has its own network, process, mount, IPC and host name namespaces, a private root file
 system with the host's programs, and the restrictions of a Docker container. ``crun`` creates it, and
-``conmon`` holds it while the agent restarts.
+``conmon`` supervises it while the agent restarts.
 
 :class:`~agent.runtime.runtime.Runtime` is the entry point::
 
@@ -18,7 +18,8 @@ system with the host's programs, and the restrictions of a Docker container. ``c
 
 ``bundle`` writes a container's files and configuration, ``confinement`` says what it may do, ``oci``
 calls ``conmon`` and ``crun``, ``session`` and ``logs`` carry input and output. ``shims`` adopts the containers
-of the first release.
+of the first release. ``spec`` defines a container's spec and state, ``messages`` converts SwarmKit's mounts and limits,
+``user`` resolves users, and ``naming`` generates names.
 
 Exit codes are Docker's: 125 for a failure of the daemon, 126 if the command cannot be executed, 127 if
 it does not exist, and 128 + n if signal n ended it.

@@ -1,4 +1,4 @@
-"""A container's log, as ``conmon`` writes it: one line per piece of output.
+"""A container's log, as ``conmon`` writes it: one line per chunk of output.
 
 ``2026-12-17T09:11:28.961073831+00:00 stdout F text``; ``F`` is a full line, and after ``P`` the line
 break does not belong to the output.

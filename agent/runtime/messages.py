@@ -1,4 +1,4 @@
-"""Mounts and limits of SwarmKit's messages, for containers without an engine."""
+"""Converts the mounts and limits in SwarmKit's messages, for containers without an engine."""
 
 from __future__ import annotations
 

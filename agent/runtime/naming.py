@@ -1,4 +1,4 @@
-"""Names for containers that were given none: an adjective and a noun, easy to say and to type."""
+"""Generates names for unnamed containers: an adjective and a noun, easy to say and to type."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Containers through ``crun``, each held by a ``conmon`` process that outlives the agent.
+"""Runs containers with ``crun``, each supervised by a ``conmon`` process that outlives the agent.
 
-``conmon`` keeps the container's log, serves those who attach, and writes the exit code to a file.
+``conmon`` keeps the container's log, serves attached clients, and writes the exit code to a file.
 Source: conmon(8), crun(1), OCI runtime specification ``runtime.md``.
 """
 
@@ -85,7 +85,7 @@ class OciRuntime:
                 report = await _first_line(reader)  # closes the pipe, also after a timeout
                 await process.wait()
         except TimeoutError as error:
-            raise DeadlineError("the container runtime does not answer") from error
+            raise DeadlineError("the container runtime is not responding") from error
         finally:
             if process.returncode is None:
                 process.kill()
@@ -124,7 +124,7 @@ class OciRuntime:
             async with asyncio.timeout(COMMAND_TIMEOUT):
                 _, errors = await process.communicate()
         except TimeoutError as error:
-            raise DeadlineError(f"crun {words[0]} does not end") from error
+            raise DeadlineError(f"crun {words[0]} timed out") from error
         finally:
             if process.returncode is None:
                 process.kill()

@@ -234,7 +234,7 @@ class Runtime:
             # Exclusively, so that only one caller starts it.
             (path / "started").touch(exist_ok=False)
         except FileExistsError as error:
-            raise PreconditionError("the container was started before") from error
+            raise PreconditionError("the container has already been started") from error
         self._refresh(container)
         if (failure := _read_failure(path)) is not None:
             container.started.set()
@@ -286,7 +286,7 @@ class Runtime:
             except TimeoutError:
                 continue
         name = container.current.spec.name
-        raise DeadlineError(f"container {name} does not end even when killed")
+        raise DeadlineError(f"container {name} did not exit after being killed")
 
     async def kill(self, reference: str, signal: int) -> None:
         """Send a signal to the command.
@@ -389,7 +389,7 @@ class Runtime:
             raise PreconditionError(f"container {current.spec.name} is not running")
         refuse_if_adopted(container.path)
         if container.execs >= MAX_EXECS:
-            raise PreconditionError(f"container {current.spec.name} runs too many commands")
+            raise PreconditionError(f"container {current.spec.name} is running too many commands")
         terminal = {"TERM": "xterm"} if tty else {}
         variables = environment(current.spec) | terminal | dict(env or {})
         directory = cwd or current.spec.cwd
@@ -559,7 +559,7 @@ def read_state(current: Container, path: Path, *, monitored: bool) -> Container:
             message="out of memory" if (path / "oom").exists() else "",
         )
     if (path / "dead").exists():
-        message = "the container's monitor was killed" if started else "killed before its start"
+        message = "the container's monitor was killed" if started else "killed before it started"
         finished = _modified(path / "dead")
         return replace(
             now, state=State.DEAD, pid=0, exit_code=KILLED, finished_at=finished, message=message

@@ -167,7 +167,7 @@ class AttachSession(CommandSession):
 
 
 class ExecSession(CommandSession):
-    """Attached to a further command, run by a process of the runtime that belongs to this session."""
+    """Attached to an additional command, run by a runtime process that this session owns."""
 
     def __init__(self, on_close: Callable[[], None]) -> None:
         super().__init__()

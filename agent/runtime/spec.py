@@ -1,4 +1,4 @@
-"""What a container is asked to be, and what has become of it."""
+"""Container specs and states."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class CommandError(InvalidArgumentError):
 
 
 class State(enum.Enum):
-    """Where a container is in its life."""
+    """A container's lifecycle state."""
 
     CREATED = "created"
     RUNNING = "running"
@@ -48,7 +48,7 @@ class State(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mount:
-    """A file or directory of the host that a container sees, or without a source, an empty directory in memory."""
+    """A host file or directory mounted into a container or, without a source, an empty tmpfs."""
 
     source: str
     target: str
@@ -61,7 +61,7 @@ class Mount:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What a container may use at most; 0 for no limit."""
+    """A container's resource limits; 0 for no limit."""
 
     memory: int = 0
     """Bytes."""
@@ -111,7 +111,7 @@ class ContainerSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Container:
-    """A container at one moment."""
+    """A snapshot of a container's state."""
 
     spec: ContainerSpec
     state: State
@@ -133,7 +133,7 @@ def validate(spec: ContainerSpec) -> None:
         InvalidArgumentError: says what is wrong with it.
     """
     if not _ID.fullmatch(spec.id):
-        raise InvalidArgumentError("a container id has 64 hex digits")
+        raise InvalidArgumentError("a container id must have 64 hex digits")
     if not _NAME.fullmatch(spec.name):
         raise InvalidArgumentError(
             f"invalid container name {spec.name!r}: letters, digits, '_', '.' and '-' only, at most 128"
@@ -145,15 +145,15 @@ def validate(spec: ContainerSpec) -> None:
     if not spec.cwd.startswith("/"):
         raise InvalidArgumentError(f"the working directory {spec.cwd!r} is not an absolute path")
     if any("\0" in text for text in (*spec.argv, spec.cwd, *spec.env.values())):
-        raise InvalidArgumentError("a command line cannot hold a null character")
+        raise InvalidArgumentError("a command line cannot contain a null character")
     for name in spec.env:
         if not name or "=" in name or "\0" in name:
             raise InvalidArgumentError(f"invalid environment variable {name!r}")
     for word in (*spec.dns_search, *spec.dns_options, *(a for a, _ in spec.extra_hosts)):
         if not _WORD.fullmatch(word):
-            raise InvalidArgumentError(f"{word!r} cannot stand in resolv.conf or hosts")
+            raise InvalidArgumentError(f"{word!r} is not allowed in resolv.conf or hosts")
     if any("\n" in names or "\0" in names for _, names in spec.extra_hosts):
-        raise InvalidArgumentError("a line of the hosts file cannot hold a line break")
+        raise InvalidArgumentError("a line of the hosts file cannot contain a line break")
     if 0 < spec.limits.memory < MIN_MEMORY:
         raise InvalidArgumentError(f"the minimum memory limit is {MIN_MEMORY >> 20}m")
     for mount in spec.mounts:
@@ -161,7 +161,7 @@ def validate(spec: ContainerSpec) -> None:
             raise InvalidArgumentError(f"invalid mount path {mount.target!r}: it must be absolute")
         if mount.source and not mount.source.startswith("/"):
             raise InvalidArgumentError(
-                f"the source of a mount is an absolute path, not {mount.source!r:.80}"
+                f"the source of a mount must be an absolute path, not {mount.source!r:.80}"
             )
     if len(encode_spec(spec)) > MAX_SPEC:
         raise InvalidArgumentError("command line and environment are too long")

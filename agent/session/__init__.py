@@ -1,4 +1,4 @@
-"""This node's session with a manager: tasks, keys and managers arrive, task states and heartbeats are sent.
+"""This node's session with a manager: receives tasks, keys and the manager list, and sends task states and heartbeats.
 
 - ``core``: the session as a state machine; ``events``: its inputs and outputs.
 - ``assignments``: the tasks of this node; ``managers``: which manager to contact.

@@ -155,14 +155,14 @@ class KeysChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodesRemoved:
-    """Other nodes were removed from the cluster lately; they had these addresses."""
+    """Other nodes were recently removed from the cluster; they had these addresses."""
 
     addresses: frozenset[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RootOffered:
-    """The manager sent other trusted roots than before, not yet verified."""
+    """The manager sent new trusted roots, which are not verified yet."""
 
     root_pem: bytes
 

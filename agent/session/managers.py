@@ -1,4 +1,4 @@
-"""The known managers and the choice among them.
+"""Tracks the known managers and chooses one.
 
 A manager's weight starts at what the cluster says (usually 10), and drops with failures and rises with
 successes. Managers are chosen at random in proportion to their weights, so that nodes spread over all of them

@@ -219,7 +219,7 @@ class Session:
             answer = await stub.AttachNetwork(request, timeout=ATTACH_TIMEOUT)
         attachment_id: str = answer.attachment_id
         if not 0 < len(attachment_id) <= wire.MAX_ID:
-            raise WireError("the manager gave no usable attachment id")
+            raise WireError("the manager returned an invalid attachment id")
         return attachment_id
 
     async def detach_network(self, attachment_id: str) -> None:
@@ -240,7 +240,7 @@ class Session:
             stub = networks_pb2_grpc.AttachableNetworksStub(channel)
             async for message in stub.WatchNetworks(networks_pb2.WatchNetworksRequest()):
                 yield wire.networks_untrusted(message)
-        raise UnavailableError("the manager ended the list of networks")
+        raise UnavailableError("the manager closed the network stream")
 
     @contextlib.contextmanager
     def channel(self) -> Iterator[grpc.aio.Channel]:
@@ -386,7 +386,7 @@ class Session:
         async for message in stub.Assignments(request):
             update = wire.assignments_untrusted(message)
             self._inputs.put_nowait(partial(self._core.on_assignments, connection.epoch, update))
-        raise WireError("the manager ended the assignments")
+        raise WireError("the manager closed the assignments stream")
 
     async def _send_heartbeat(self, connection: _Connection) -> None:
         request = dispatcher_pb2.HeartbeatRequest(session_id=self.session_id)

@@ -1,4 +1,4 @@
-"""Messages of a manager, checked and converted.
+"""Validates and converts messages from a manager.
 
 Every size is limited, because a manager is authenticated but may be faulty or another implementation.
 """
@@ -49,7 +49,7 @@ def session_untrusted(message: dispatcher_pb2.SessionMessage) -> SessionUpdate:
     """
     session_id = _text("session id", message.session_id, MAX_ID)
     if not session_id:
-        raise WireError("the manager gave no session id")
+        raise WireError("the manager sent no session id")
     _count("managers", len(message.managers), MAX_MANAGERS)
     _count("keys", len(message.network_bootstrap_keys), MAX_KEYS)
     if len(message.root_ca) > MAX_PEM:

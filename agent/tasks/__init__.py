@@ -1,4 +1,4 @@
-"""The tasks of services on this node.
+"""Runs the service tasks assigned to this node.
 
 A manager assigns tasks to the node. :class:`TaskRunner` starts a :class:`~agent.tasks.task.ServiceTask` for
 each, which runs the task's command or image as a container on the task's networks and reports its states::
@@ -7,13 +7,13 @@ each, which runs the task's command or image as a container on the task's networ
         `----------`----> REJECTED
 
 - ``runner``: one ``ServiceTask`` for each assigned task.
-- ``task``: the life of a task. ``ServiceTask.run`` reads from top to bottom.
+- ``task``: the task lifecycle. ``ServiceTask.run`` reads from top to bottom.
 - ``container``: what a task needs of its container. ``process`` provides it for commands (:mod:`agent.runtime`), and
   ``images`` and ``image`` for images, with the host's container engine (``host``).
 - ``image_spec``: what the engine is asked to create. ``wiring`` has it connect the container, ``secrets`` writes its files.
 - ``spec``, ``endpoints``: the command, names, ports and load balancing options of a task.
 - ``logs``: sends output to ``service logs``; ``engine_logs`` parses an engine's.
-- ``listening``: whether a command accepts connections; only then the task is announced.
+- ``listening``: whether a command accepts connections; only then is the task announced.
 
 Containers are labelled with the id of their task, so a restarted agent finds running tasks.
 

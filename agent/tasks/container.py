@@ -1,4 +1,4 @@
-"""What a service task needs of its container, whatever runs it."""
+"""The interface between a service task and its container, for any runtime."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from swarm.model import PortConfig, Task
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
-    """A container at one moment.
+    """A snapshot of a container's state.
 
     Attributes:
         container_id: as its runtime knows it.
-        pid: of its command; 0 unless it runs.
+        pid: pid of its command; 0 unless it is running.
         message: why the command could not be started, or has ended.
         healthy: False before the first successful health check, and after too many that failed.
         unhealthy: too many health checks have failed; the task has to be replaced.
-        ports: that its runtime publishes on this host.
+        ports: the ports that its runtime publishes on this host.
     """
 
     state: State
@@ -39,8 +39,8 @@ class LogOptions:
 
     Attributes:
         follow: continue until the command ends.
-        tail: number of the last lines to begin with; None for all.
-        since: nothing older, in seconds since the epoch.
+        tail: number of lines to show from the end; None for all.
+        since: skip older lines; seconds since the epoch.
     """
 
     follow: bool = False
@@ -54,7 +54,7 @@ class LogLine(NamedTuple):
     Attributes:
         stream: ``stdout`` or ``stderr``.
         seconds: since the epoch.
-        nanos: of that second.
+        nanos: nanoseconds within that second.
         attributes: what the log driver adds, by name.
     """
 

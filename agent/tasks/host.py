@@ -1,4 +1,4 @@
-"""The container engine of this host, as all image tasks share it."""
+"""This host's container engine, shared by all image tasks."""
 
 from __future__ import annotations
 

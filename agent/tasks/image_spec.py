@@ -1,4 +1,4 @@
-"""What an engine is asked to create for a task with an image. Pure.
+"""Builds the engine's container configuration for a task with an image. Pure.
 
 Source: moby ``daemon/cluster/executor/container/container.go``.
 """
@@ -46,7 +46,7 @@ class NetworkSettings:
         endpoints: settings by the name of the engine's network, beginning with that of ``mode``.
         publishes: whether the engine publishes the host-mode ports.
         name_server: replaces those of the service, and forwards to them. Docker does this itself.
-        hosts: further lines for ``/etc/hosts``.
+        hosts: additional lines for ``/etc/hosts``.
     """
 
     mode: str = "default"

@@ -1,6 +1,6 @@
 """Tasks with an image, on a host that may have no container engine.
 
-The HTTP library is loaded with the first such task, so that other hosts do without it.
+The HTTP library is loaded with the first such task, so that other hosts never load it.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ class Images:
     """See :class:`agent.tasks.container.TaskRuntime`.
 
     Attributes:
-        run_dir: of the daemon.
-        state_dir: of the daemon.
-        node_id: of this node.
-        hostname: of this node.
-        session: has the secrets and configs of tasks.
-        networks: of this node.
-        plugins: through which the engine uses them.
+        run_dir: the daemon's run directory.
+        state_dir: the daemon's state directory.
+        node_id: this node's id.
+        hostname: this node's host name.
+        session: provides the tasks' secrets and configs.
+        networks: this node's networks.
+        plugins: connect the engine to these networks.
         engine: socket of the container engine; None to look for one.
     """
 

@@ -1,4 +1,4 @@
-"""Sends what this node's service tasks write to managers that ask for it.
+"""Sends the output of this node's service tasks to managers that subscribe to it.
 
 Source: SwarmKit ``agent/worker.go``.
 """
@@ -41,8 +41,8 @@ class LogPublisher:
     """Listens while there is a session.
 
     Args:
-        session: with a manager.
-        containers: returns the tasks that have a container, with it.
+        session: the session with a manager.
+        containers: returns the tasks that have a container, each with its container.
     """
 
     def __init__(

@@ -31,11 +31,11 @@ class TaskRunner:
     """Runs service tasks.
 
     Args:
-        session: with a manager.
-        networks: of this node.
-        runtime: for commands. It has to know the containers of an earlier agent already.
-        images: for images.
-        timing: of the life of a task.
+        session: the session with a manager.
+        networks: this node's networks.
+        runtime: runs commands. It must already have recovered the containers of an earlier agent.
+        images: runs images.
+        timing: timeouts of the task lifecycle.
     """
 
     def __init__(

@@ -24,7 +24,7 @@ class TaskFiles:
     """The files of one task.
 
     Args:
-        run_dir: of the daemon.
+        run_dir: the daemon's run directory.
         key: identifies the task on this host.
         read: returns the data of a secret or config; None if managers have not sent it.
     """

@@ -38,7 +38,7 @@ log = structlog.get_logger(component="tasks")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskTiming:
-    """Times of a task's life in seconds.
+    """Timeouts and intervals of the task lifecycle, in seconds.
 
     Attributes:
         listen: a task that does not listen is announced after this time. Less would announce slow

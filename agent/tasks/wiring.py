@@ -104,7 +104,9 @@ class Wiring:
         names = [each.network.spec.annotations.name for each in self._through_engine]
         for assigned, name in zip(self._through_engine, names, strict=True):
             if assigned.driver_attachment_opts:
-                raise UnimplementedError(f"Podman takes no driver options for network {name}")
+                raise UnimplementedError(
+                    f"Podman does not support driver options for network {name}"
+                )
             if is_overlay(assigned.network):
                 continue
             labels = assigned.network.spec.annotations.labels

@@ -1,4 +1,4 @@
-"""Containers of Podman, containerd, nerdctl, CRI-O and Nomad on our networks.
+"""Connects Podman, containerd, nerdctl, CRI-O and Nomad containers to our networks.
 
 ::
 
@@ -6,10 +6,10 @@
 
 - ``plugin``: the file that the runtimes run. It imports nothing of ours, and only forwards.
 - ``requests``: reads what the plugin forwards, and writes the answers. Pure.
-- ``server``: answers the plugin.
-- ``files``: installs the plugin, and writes a configuration for each network.
+- ``server``: handles the plugin's requests.
+- ``files``: installs the plugin, and writes a configuration for each network; ``service`` keeps these up to date.
 
-``docs/podman.md`` is for users.
+The user guide is ``docs/podman.md``.
 
 Source: the CNI specification 1.1; netavark ``src/network/plugin.rs`` and ``types.rs``.
 """

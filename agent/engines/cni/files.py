@@ -1,4 +1,4 @@
-"""The files by which container runtimes know our networks: the plugin, and one configuration for each network.
+"""Installs the plugin and one configuration file per network for container runtimes.
 
 Runtimes disagree about their directories, so those that exist tell which runtimes a host has. Blocks; call it in a
 worker thread.
@@ -69,14 +69,14 @@ log = structlog.get_logger(component="cni")
 
 
 class RuntimeFiles:
-    """What other runtimes on this host read.
+    """The files that other runtimes on this host read.
 
     A daemon with a run directory of its own, such as that of a lab, keeps these files there, in the directory
     ``runtimes``: other daemons may use the host's.
 
     Args:
-        run_dir: of the daemon.
-        socket: on which it answers the plugin.
+        run_dir: the daemon's run directory.
+        socket: the socket on which the daemon serves the plugin.
     """
 
     def __init__(self, run_dir: Path, socket: Path) -> None:

@@ -50,7 +50,7 @@ class Request:
 
     Attributes:
         command: ``ADD``, ``DEL``, ``CHECK``, ``GC`` or ``STATUS``, as in CNI; or netavark's ``create``.
-        version: of CNI; empty for netavark.
+        version: the CNI version; empty for netavark.
         container_id: 64 hex digits.
         interface: its name in the container.
         attach: only for ``ADD``.

@@ -40,7 +40,7 @@ class CniServer:
     """Connects the containers of other runtimes.
 
     Args:
-        path: of the socket.
+        path: socket path.
         gate: provides the node's networks while they are running.
     """
 

@@ -5,5 +5,6 @@ wins everywhere. Node and network events are piggybacked on SWIM's messages, tab
 the nodes of a network, and bulk syncs repair what gossip lost.
 
 Wire compatible with Docker 19.03 to 29.7. ``core`` applies events, ``publisher`` keeps this node's own entries
-in force, ``broadcast`` gossips, ``bulk_sync`` repairs; ``state``, ``tables`` and ``nodes`` are the data.
+published, ``broadcast`` gossips, ``bulk_sync`` repairs; ``state``, ``tables`` and ``nodes`` hold the data, and ``wire``
+encodes the messages.
 """

@@ -71,7 +71,7 @@ def in_slices(events: Iterable[bytes], process: Callable[[bytes], None]) -> Iter
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class PendingSync:
-    """A bulk sync whose reply is awaited.
+    """A bulk sync that is waiting for its reply.
 
     Attributes:
         joining: networks that are in sync once all their first bulk syncs are done.

@@ -142,7 +142,7 @@ class Publisher:
         _check_name(table)
         _check_name(key, MAX_KEY)
         if len(value) > MAX_VALUE:
-            raise InvalidArgumentError(f"a table entry has at most {MAX_VALUE} bytes")
+            raise InvalidArgumentError(f"a table entry can have at most {MAX_VALUE} bytes")
         local = self._state.joined(network)
         if local is None:
             raise PreconditionError(f"join network {network} before publishing entries on it")

@@ -87,7 +87,7 @@ class ThisNodeNetwork:
 class DeferredEvents:
     """Events that arrived before their node was known or attached to the network.
 
-    Datagrams overtake each other, and engines process theirs last in, first out. An event that is dropped
+    Datagrams can be reordered, and engines process theirs last in, first out. An event that is dropped
     for this reason may never be sent again.
     """
 

@@ -37,7 +37,7 @@ class Suspicion:
     the minimum: a single slow accuser cannot kill, while several that agree need not wait.
 
     Attributes:
-        minimum: of the timeout, in seconds.
+        minimum: the minimum timeout in seconds.
     """
 
     def __init__(self, from_: str, *, now: float, members: int, timing: Timing) -> None:

@@ -1,4 +1,4 @@
-"""Broadcasts that wait for their transmissions."""
+"""The queue of broadcasts waiting to be transmitted."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ def frame_size_untrusted(header: bytes) -> int:
         DecryptionError: not an encrypted frame, or larger than any engine accepts.
     """
     if len(header) != FRAME_HEADER_SIZE:
-        raise DecryptionError("frame header is cut short")
+        raise DecryptionError("frame header is truncated")
     kind, size = _FRAME_HEADER.unpack(header)
     if kind != _ENCRYPTED:
         raise DecryptionError("stream is not encrypted")
@@ -141,5 +141,5 @@ def _validated(keys: Iterable[GossipKey]) -> tuple[GossipKey, GossipKey, GossipK
     ):
         raise InvalidArgumentError("a gossip key set holds the same key or Lamport time twice")
     if any(len(key.key) not in KEY_SIZES for key in ordered):
-        raise InvalidArgumentError("a gossip key has 16, 24 or 32 bytes")
+        raise InvalidArgumentError("a gossip key must be 16, 24 or 32 bytes long")
     return ordered[0], ordered[1], ordered[2]

@@ -59,7 +59,7 @@ Output = Packet | StreamRequest | LogEvent
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A decrypted frame of a stream; its authentication tag tells it from all others."""
+    """A decrypted stream frame, uniquely identified by its authentication tag."""
 
     message: wire.StreamMessage
     tag: bytes

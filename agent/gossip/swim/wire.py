@@ -301,7 +301,7 @@ class _Reader:
     def rest(self, size: int) -> bytes:
         start = self._unpacker.tell()
         if start + size > len(self._data):
-            raise WireError("message is cut short")
+            raise WireError("message is truncated")
         return self._data[start : start + size]
 
 
@@ -430,7 +430,7 @@ class _Unwrapper:
         count = data[1] if len(data) > 1 else 0
         start = 2 + 2 * count
         if len(data) < start or not count:
-            raise WireError("compound message is cut short")
+            raise WireError("compound message is truncated")
         for length in struct.unpack_from(f">{count}H", data, 2):
             if not length or start + length > len(data):
                 self.truncated += 1

@@ -85,6 +85,8 @@ def test_without_the_rules_there_is_no_network(
 
     monkeypatch.setattr(kernel, "apply", refuse)
     reconciler = Reconciler(settings, kernel)
-    with pytest.raises(HostError, match="cannot reject VXLAN packets of strangers: no nftables"):
+    with pytest.raises(
+        HostError, match="cannot reject VXLAN packets from unknown hosts: no nftables"
+    ):
         reconciler.put_network(make.network(1))
     assert kernel.held == {}

@@ -206,7 +206,7 @@ def test_announced_counts_are_limited() -> None:
     ):
         with pytest.raises(WireError):
             wire.decode_stream_untrusted(b"\x06" + msgpack.packb(header))
-    with pytest.raises(WireError, match="cut short"):
+    with pytest.raises(WireError, match="truncated"):
         wire.decode_stream_untrusted(b"\x08" + msgpack.packb({"UserMsgLen": 2}) + b"x")
 
 

@@ -21,7 +21,7 @@ def test_only_the_passphrase_opens_a_backup() -> None:
 def test_short_passphrases_and_other_files_are_rejected() -> None:
     with pytest.raises(InvalidArgumentError, match="at least 8 characters"):
         backup.seal(STATE, "short")
-    with pytest.raises(InvalidArgumentError, match="not a file that 'swarm backup' wrote"):
+    with pytest.raises(InvalidArgumentError, match="not created by 'swarm backup'"):
         backup.unseal(b"PK\x03\x04", "correct horse")
     with pytest.raises(InvalidArgumentError, match="incomplete"):
         backup.unseal(backup.seal(STATE, "correct horse")[:40], "correct horse")
