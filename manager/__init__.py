@@ -2,15 +2,18 @@
 
 Each package imports only those below it:
 
-- ``process``: starts and stops the manager, and runs the duties of the leader;
+- ``process``: starts and stops the manager, and runs the leader's duties;
 - ``rpc``: the gRPC server, access rules, forwarding to the leader, and the handlers of all RPCs;
-- ``dispatcher`` (sessions of the nodes) and ``ca`` (certificates, root rotation);
+- ``dispatcher`` (node sessions), ``scheduler`` (the built-in scheduler) and ``ca`` (certificates, root rotation);
 - ``cluster``: operations on networks, services, tasks and nodes; allocation of addresses and ports;
-- ``store`` (the objects) and ``raft`` or ``etcd`` (replicate them), which meet in ``replication``.
+- ``store`` (the objects) and ``raft`` or ``etcd`` (replicate them), connected by the interfaces in ``replication``.
+
+``daemon`` is the entry point, ``config`` reads the configuration, and ``clock`` provides the time. ``migrate`` is a
+separate program that converts the state of a Docker manager.
 
 How ``swarm network create`` reaches the replicated store; read each file once, in this order:
 
-1. ``rpc/server.py`` checks who calls. A follower forwards the call to the leader
+1. ``rpc/server.py`` authorizes the caller. A follower forwards the call to the leader
    (``rpc/forwarding.py``); the leader parses the request and calls the handler.
 2. ``rpc/control.py``: ``Control.CreateNetwork`` runs the operation in a transaction.
 3. ``cluster/networks.py``: ``create_network`` checks the spec, allocates VNIs and subnets, and adds

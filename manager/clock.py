@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clock:
-    """Wall-clock time for people and certificates, monotonic time for deadlines; nanoseconds."""
+    """Wall-clock time for display and certificates, monotonic time for deadlines; both in nanoseconds."""
 
     wall: Callable[[], int] = time.time_ns
     monotonic: Callable[[], int] = time.monotonic_ns

@@ -1,7 +1,7 @@
-"""The log that replicates the store to all managers, as the rest of the managers sees it.
+"""The log that replicates the store to all managers, as seen by the rest of the manager.
 
-A log delivers the same commands in the same order to the state machine of every manager, and says who
-manages and who leads. ``manager.raft`` implements it with the managers' own disks,
+A log delivers the same commands in the same order to the state machine of every manager, and reports the
+members and the leader. ``manager.raft`` implements it with the managers' own disks,
 ``manager.etcd`` with an etcd cluster; ``manager.store`` is the state machine. They meet only here.
 """
 

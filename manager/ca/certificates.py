@@ -1,4 +1,4 @@
-"""Who gets which node certificate.
+"""Authorizes and issues node certificates.
 
 Source: SwarmKit ``ca/server.go``.
 """

@@ -111,7 +111,7 @@ def issue_server_certificate(
     if not 0 < len(names) <= MAX_NAMES:
         raise InvalidArgumentError(f"a server certificate must have 1 to {MAX_NAMES} names")
     if reserved := {ROOT_NAME, *Role} & set(names):
-        raise InvalidArgumentError(f"a server cannot be called {min(reserved)}")
+        raise InvalidArgumentError(f"invalid server name {min(reserved)}")
     return signing_ca(cluster).issue(
         csr,
         node_id=cn,

@@ -6,12 +6,13 @@ and changes the objects; nothing takes effect until the transaction is committed
     await store.transact(lambda tx: create_network(tx, spec, network_id=new_id()))
 
 - ``networks``, ``services``, ``tasks``, ``nodes``, ``secrets``, ``cluster``: create, update and remove objects;
+- ``ingress``: the ingress network of a new swarm; ``node_move``: nodes that switch between Docker and our agent;
 - ``placement``: tasks that a scheduler places on nodes;
 - ``subnets``, ``addresses``, ``endpoints``: allocation of subnets, VNIs, IP addresses, virtual IPs and published ports;
 - ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``: validation;
 - ``service_status``: which tasks of a service are running and up to date;
 - ``network_keys``: the keys of gossip and IPsec;
-- ``changes``: for loops that follow the store.
+- ``changes``: helpers for loops that watch the store; ``errors``: errors that Docker engines expect.
 
 ``docs/allocation.md`` lists the rules of allocation.
 """

@@ -1,4 +1,4 @@
-"""Checks of names and labels."""
+"""Validation of names and labels."""
 
 from __future__ import annotations
 

@@ -215,7 +215,7 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
         mtu = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else -1
         if mtu and not minimum <= mtu <= MAX_MTU:
             raise InvalidArgumentError(
-                f"{MTU_OPTION}={text:.20} is not an MTU of the underlay: give a number of bytes in"
+                f"{MTU_OPTION}={text:.20} is not a valid underlay MTU: specify a number of bytes in"
                 f" {minimum}-{MAX_MTU}, or omit the option to detect it"
             )
     if options.get(LAYER2_OPTION, "false").lower() not in NO:

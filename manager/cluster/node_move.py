@@ -1,9 +1,9 @@
-"""What the managers do for nodes that change between Docker's swarm mode and our agent.
+"""Manager support for nodes that switch between Docker's swarm mode and our agent.
 
 An ordinary drain stops all tasks of the node at once, and with them every service whose replicas all run there. So the
 node is only paused at first, and drained once each such service has a replica running elsewhere.
 
-The node asks for the drain and for its end itself. It gains nothing by that: it only gets back the availability that it had.
+The node itself requests the drain and ends it. This grants no privilege: it only regains its previous availability.
 """
 
 from __future__ import annotations

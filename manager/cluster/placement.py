@@ -113,7 +113,7 @@ def set_desired_state(tx: Transaction, task_id: str, state: TaskState) -> Refusa
         return Refusal(
             reason=RefusalReason.STATE_BACKWARDS,
             message=f"the desired state of task {task_id} is already {task.desired_state.name.lower()}",
-            help="create a new task; a desired state never goes back",
+            help="create a new task; the desired state cannot move backwards",
             task_id=task_id,
             node_id=task.node_id,
             service_id=task.service_id,
@@ -432,7 +432,7 @@ def _annotations(placement: TaskPlacement, service: Service, task_id: str) -> An
     if len(given.name) > MAX_NAME * 4:
         raise InvalidArgumentError("the name of a task is too long")
     if not given.name.startswith(prefix):
-        raise InvalidArgumentError(f"the name of a task of this service begins with {prefix}")
+        raise InvalidArgumentError(f"task names of this service must begin with {prefix}")
     return given
 
 

@@ -117,7 +117,7 @@ def check_networks(configs: Sequence[NetworkAttachmentConfig]) -> None:
     seen = set()
     for config in configs:
         if not config.target:
-            raise InvalidArgumentError("a network attachment names no network")
+            raise InvalidArgumentError("a network attachment must specify a network")
         if config.target in seen:
             raise InvalidArgumentError(f"network {config.target[:MAX_TEXT]} is given twice")
         seen.add(config.target)

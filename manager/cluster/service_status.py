@@ -1,4 +1,4 @@
-"""What lists of services and tasks report.
+"""The status shown in service and task lists.
 
 Source: SwarmKit ``manager/controlapi/service.go`` and ``task.go``.
 """

@@ -1,4 +1,4 @@
-"""Subnets and VNIs of networks: the first ones, and further ones when a network is full.
+"""Subnets and VNIs of networks: allocated at creation, and again when a network is full.
 
 Source: libnetwork ``cnmallocator`` and ``drivers/overlay/ovmanager``; IPv6 subnets and growth are ours.
 """

@@ -1,4 +1,4 @@
-"""Tasks: containers attached to networks, and the end of tasks of every kind.
+"""Tasks: containers attached to networks, and the termination of all kinds of tasks.
 
 A container that an engine runs itself (``docker run --network``) is represented by an attachment
 task, which holds its addresses. Tasks of services are created in ``manager.cluster.placement``.

@@ -1,7 +1,7 @@
-"""Opens sessions a few at a time, and asks nodes to come later when too many call at once.
+"""Opens sessions a few at a time, and asks nodes to retry later when too many call at once.
 
 After a change of leader, all nodes return within a second. Without a limit, the manager would work on all sessions at the
-same time until every node has given up, and begin again. Whoever has a session is not affected.
+same time until every node has given up, and then start over. Existing sessions are not affected.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Admission:
         """
         if self._longest_wait() > MAX_WAIT:
             seconds = self._rng.uniform(*RETRY_SECONDS)
-            text = f"too many nodes connect at the same time; try again in {seconds:.0f} seconds"
+            text = f"too many nodes are connecting at the same time; try again in {seconds:.0f} seconds"
             raise BusyError(text, retry_after=seconds)
         ticket = object()
         self._waiting[ticket] = self._now()

@@ -135,7 +135,7 @@ class _Streams:
 
 
 class Dispatcher:
-    """Serves the nodes while this manager leads."""
+    """Serves the nodes while this manager is the leader."""
 
     def __init__(
         self,

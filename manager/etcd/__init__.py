@@ -1,11 +1,11 @@
 """Etcd as the managers' log, for organisations that already run it.
 
-Implements :class:`manager.replication.Log`. Managers keep only their identity and the access to etcd; the
+Implements :class:`manager.replication.Log`. Managers keep only their identity and etcd credentials; the
 store is the same as with Raft. Everything in etcd is sealed with a key that only managers have.
 
 - ``log`` is the log, made of ``replica`` (entries and snapshots) and ``group`` (members, leases, leader).
 - ``layout`` has the keys and the transactions that change them.
-- ``client`` speaks etcd's protocol, ``access`` is what a manager needs for it, ``sealing`` encrypts.
+- ``client`` speaks etcd's protocol, ``access`` holds the address and credentials, and ``sealing`` encrypts.
 
 How to use it::
 

@@ -127,12 +127,14 @@ class EtcdAccess:
         try:
             return _access(json.loads(data))
         except (ValueError, TypeError) as error:
-            raise InvalidArgumentError(f"the access to the log is malformed: {error}") from error
+            raise InvalidArgumentError(
+                f"the log's access settings are malformed: {error}"
+            ) from error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdState:
-    """What a manager has on disk: who it is, and its access to the log."""
+    """What a manager stores on disk: its identity and its credentials for the log."""
 
     identity: LogIdentity
     access: EtcdAccess
@@ -169,7 +171,7 @@ class EtcdState:
                 identity=LogIdentity(**content["identity"]), access=_access(content["access"])
             )
         except SealError as error:
-            raise LockedError("the unlock key does not fit this manager") from error
+            raise LockedError("the unlock key is not valid for this manager") from error
         except (ValueError, TypeError, KeyError) as error:
             raise HostError(
                 f"{path} is damaged: restore it from a backup, or remove it and join again"
@@ -184,7 +186,7 @@ def is_locked(directory: Path) -> bool:
 def _access(content: Any) -> EtcdAccess:
     access = EtcdAccess(**content)
     if not all(isinstance(each, str) for each in asdict(access).values()):
-        raise TypeError("a value is not a text")
+        raise TypeError("a value is not a string")
     if len(access.key) != KEY_BYTES:
         raise ValueError("the log's key has the wrong length")
     try:

@@ -60,7 +60,7 @@ T = TypeVar("T")
 
 
 class EtcdUnavailableError(UnavailableError):
-    """No member of etcd has answered. What was asked for may still happen."""
+    """No etcd member responded. The request may still take effect."""
 
 
 class EtcdRefusedError(PreconditionError):
@@ -86,7 +86,7 @@ class _Member:
 
 
 class EtcdClient:
-    """Asks one member after the other until one answers.
+    """Tries each member in turn until one responds.
 
     A call may therefore reach etcd several times; callers only make calls for which this is harmless.
     """
@@ -258,7 +258,7 @@ def _reason(error: grpc.aio.AioRpcError) -> str:
         ("Connection refused", "connection refused"),
         ("no leader", "it has no leader"),
         ("TLS handshake", "the TLS handshake failed"),
-        ("socket closed", "it closes the connection, perhaps because it requires TLS"),
+        ("socket closed", "it closed the connection, perhaps because it requires TLS"),
         ("DNS resolution", "its name cannot be resolved"),
         ("failed to connect", "it cannot be reached"),
     ):

@@ -44,18 +44,18 @@ log = structlog.get_logger(__name__)
 
 
 class Group:
-    """Keeps track of the managers, and leads them if nobody else does.
+    """Tracks the managers, and takes over leadership if there is no leader.
 
     Args:
-        client: of etcd.
-        layout: of the swarm.
-        raft_id: of this manager.
+        client: the etcd client.
+        layout: the swarm's key layout.
+        raft_id: this manager's raft id.
         catch_up: applies everything that was committed; called before this manager leads.
         has_ended: watches the manager at an address. Returns whether its process ended after it had answered.
-        changed: called when something of the status has changed.
+        changed: called when the status has changed.
 
     Attributes:
-        control: what etcd said last.
+        control: the control keys as last read from etcd.
         term: the term in which this manager leads, or None.
         trouble: why etcd cannot be used now; empty if it can.
     """

@@ -1,4 +1,4 @@
-"""A log in etcd, as the rest of the managers uses it."""
+"""The etcd implementation of the managers' log."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class EtcdLog:
 
     Args:
         state: identity and access; :meth:`lock` writes it to ``directory``.
-        directory: of the state.
+        directory: where the state is stored.
         addr: ``host:port`` of this manager.
         machine: applies the entries.
         has_ended: see :class:`manager.etcd.group.Group`.
@@ -117,7 +117,7 @@ class EtcdLog:
         """See :meth:`manager.replication.Log.ready`."""
         await self._ready.wait()
         if self._stopped is not None:
-            raise UnavailableError("The log is not open any more.") from self._stopped
+            raise UnavailableError("The log is no longer open.") from self._stopped
 
     async def stop_gracefully(self) -> None:
         """See :meth:`manager.replication.Log.stop_gracefully`."""
@@ -223,7 +223,7 @@ class EtcdLog:
     def status(self) -> LogStatus:
         """See :attr:`manager.replication.Log.status`."""
         group = self._group
-        reason = group.trouble or "the managers are choosing one"
+        reason = group.trouble or "an election is in progress"
         return LogStatus(
             id=self._member.raft_id,
             term=group.control.leader.term if group.control.leader else 0,
@@ -287,7 +287,7 @@ class EtcdLog:
 
     def _check_running(self) -> None:
         if self._stopped is not None:
-            raise UnavailableError("The log is not open any more.") from self._stopped
+            raise UnavailableError("The log is no longer open.") from self._stopped
 
 
 async def check_etcd(access: EtcdAccess) -> None:

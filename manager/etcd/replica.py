@@ -41,7 +41,7 @@ class _Proposal:
 
 
 class Replica:
-    """Attributes: ``position`` is how far the state machine has applied the log."""
+    """Applies the log to the state machine; ``position`` is how far it has got."""
 
     def __init__(
         self, client: EtcdClient, layout: Layout, key: bytes, machine: StateMachine

@@ -1,4 +1,4 @@
-"""Encryption of what leaves this manager: AES-256-GCM, bound to the place where the data belongs."""
+"""Encrypts data that leaves this manager with AES-256-GCM, bound to the location where it is stored."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TAG_BYTES: Final = 16
 
 
 class SealError(Exception):
-    """The data was sealed with another key or for another place, or it was changed."""
+    """The data was sealed with a different key or for a different location, or was modified."""
 
 
 def seal(key: bytes, place: bytes, data: bytes) -> bytes:

@@ -1,7 +1,7 @@
-"""Converts the files of a Docker manager to a state that our managers restore.
+"""Converts the files of a Docker manager to a state that our managers can restore.
 
-``swarm migrate`` runs this package as a process of its own (``__main__``), so that its libraries are loaded for nothing
-else. It only reads. From the bottom up:
+``swarm migrate`` runs this package as a process of its own (``__main__``), so that no other process loads its
+libraries. It only reads. From the bottom up:
 
 - ``sealing``: the encryption of records, and the keys in the node's key file;
 - ``wal``: the framing and the checksums of the log;

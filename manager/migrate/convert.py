@@ -1,4 +1,4 @@
-"""Puts the objects of a Docker swarm into our store, and finds out which of them do not fit. No I/O.
+"""Imports the objects of a Docker swarm into our store, and reports the incompatible ones. No I/O.
 
 There is no list of unsupported features here. Each object passes the checks that the managers apply when a user creates
 it, and then the store's own checks for conflicts. At the end, the scheduler plans for the result without acting.
@@ -356,7 +356,9 @@ class _Conversion:
             advice = f"wait until it has finished: see 'docker service ps {name}'"
         elif count := self._tasks_to_stop(service):
             code, problem = Code.UNSETTLED, f"our scheduler would stop {count} of its tasks"
-            advice = f"try again in a moment; if this remains: docker service update --force {name}"
+            advice = (
+                f"try again in a moment; if this persists: docker service update --force {name}"
+            )
         elif status is not None and status.state in _PAUSED:
             code, problem = Code.DIFFERENT, "its last update has failed, and remains paused"
             advice = "update it again or roll it back, before or after the migration"

@@ -45,8 +45,8 @@ class DockerState:
     """A swarm as one of its Docker managers has stored it.
 
     Attributes:
-        node_id: of that manager.
-        index: of the last entry that was applied.
+        node_id: that manager's node id.
+        index: index of the last applied entry.
         objects: encoded objects by kind, such as ``service``, and id.
         members: the members of the Raft group by Raft id.
         torn: see :class:`manager.migrate.wal.Wal`.
@@ -98,7 +98,7 @@ class DockerState:
             self._change_members(parse_untrusted(raft_pb2.MemberChange, data))
             return
         if entry_type != _REQUEST:
-            raise WireError(f"it has the unknown type {entry_type}; {_NEWER}")
+            raise WireError(f"it has unknown type {entry_type}; {_NEWER}")
         for action in parse_untrusted(raft_pb2.Request, data).actions:
             kind = action.WhichOneof("target")
             if kind is None or action.type not in {_CREATE, _UPDATE, _REMOVE}:

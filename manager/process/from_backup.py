@@ -1,7 +1,7 @@
 """A new manager with the state of a cluster from a backup (``swarm restore``) or from Docker (``swarm migrate``).
 
 It is the only manager. The former ones become workers, as after ``swarm init --force-new-cluster``, because they may
-still run.
+still be running.
 """
 
 from __future__ import annotations

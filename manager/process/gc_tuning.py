@@ -1,8 +1,8 @@
 """Keeps the pauses of Python's garbage collector short, because Raft sends no heartbeats during them.
 
-The sessions of 5000 nodes are a million objects, and searching them all for cycles takes almost as long as an election
-timeout. It is also futile: sessions and stored objects have no cycles. So young objects are searched often, and old ones
-only when the process has grown more than its nodes explain.
+The sessions of 5000 nodes are a million objects, and scanning them all for cycles takes almost as long as an election
+timeout. It is also futile: sessions and stored objects have no cycles. So young objects are scanned often, and old ones
+only when the process has grown more than the number of nodes accounts for.
 """
 
 from __future__ import annotations

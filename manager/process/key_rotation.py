@@ -1,4 +1,4 @@
-"""Rotates the network keys every twelve hours, and when a node was removed that knows them.
+"""Rotates the network keys every twelve hours, and after a node that knows them is removed.
 
 The cluster object does not say when the keys were last rotated. Every manager therefore records it
 in a file, so that neither a restart nor a change of leader postpones the next rotation.

@@ -1,4 +1,4 @@
-"""Runs the duties of the leader while this manager leads."""
+"""Runs the leader's duties while this manager is the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gives new managers their vote in the Raft group; runs on the leader.
+"""Promotes new managers to voters in the Raft group; runs on the leader.
 
 A new manager joins as a learner. It becomes a voter when it has caught up.
 """

@@ -38,7 +38,7 @@ from swarm.net.dialer import TlsDialer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenedLog:
-    """A log, and what its kind needs beside it."""
+    """An open log, with the supporting objects that its backend needs."""
 
     log: Log
     identity: LogIdentity

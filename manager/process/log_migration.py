@@ -4,9 +4,9 @@
    (``manager.rpc.log_access``). This is the last change in the old log: the store rejects all later ones.
 2. Every manager then has the same state, with which the next log begins. For etcd, the leader writes it there.
    For Raft, every manager writes it to its own disk.
-3. Every manager opens the next log. Whoever was down finds it when it starts.
+3. Every manager opens the next log. A manager that was down finds it when it starts.
 
-If etcd fails for good after step 1, ``swarm init --force-new-cluster`` continues with embedded Raft.
+If etcd fails permanently after step 1, ``swarm init --force-new-cluster`` continues with embedded Raft.
 """
 
 from __future__ import annotations

@@ -6,10 +6,10 @@ Bridging Theory and Practice" (2014). Why this is our own implementation: ``docs
 
 - ``core`` is the algorithm, without I/O. ``leader``, ``log``, ``membership``, ``progress``,
   ``snapshots`` and ``validation`` are its parts.
-- ``messages``, ``ready``, ``events`` and ``config`` contain its data types and limits.
+- ``messages``, ``ready``, ``events`` and ``config`` contain its data types and limits, and ``errors`` its exceptions.
 - ``node`` runs the core, with ``storage`` and ``keys`` (the disk), ``transport``, ``codec`` and ``streams``
   (the network).
-- ``thread`` runs the node apart from the rest of the manager.
+- ``thread`` runs the node in its own thread.
 
 How to use it::
 

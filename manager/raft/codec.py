@@ -69,7 +69,7 @@ def from_wire_untrusted(wire: pb.RaftMessage) -> m.RaftMessage:
         WireError: a text is too long, or the body is missing or malformed.
     """
     if len(wire.cluster) > MAX_TEXT_BYTES or len(wire.reply_to) > MAX_TEXT_BYTES:
-        raise WireError("A raft message contains a text that is too long.")
+        raise WireError("A raft message contains a string that is too long.")
     name = wire.WhichOneof("body")
     if name is None:
         raise WireError("A raft message has no body, or one of a newer version.")

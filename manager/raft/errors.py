@@ -17,13 +17,13 @@ class ConfChangeRejection(enum.Enum):
     REMOVED = "this raft id was removed for good; join again to get a new one"
     UNKNOWN = "no member has this raft id"
     NOT_LEARNER = "the member votes already"
-    NOT_VOTER = "the member does not vote yet"
+    NOT_VOTER = "the member is not a voter yet"
     NOT_CAUGHT_UP = "the learner has not caught up with the log yet"
     LAST_VOTER = "the last voting manager cannot be removed"
     QUORUM = "too few of the remaining managers answer; the change would lose the quorum"
-    FULL = "the group has as many managers as it may have"
+    FULL = "the group already has the maximum number of managers"
     TRANSFERRING = "leadership is being transferred"
-    NO_TARGET = "no other voting manager answers"
+    NO_TARGET = "no other voting manager is reachable"
 
 
 class ConfChangeRejectedError(PreconditionError):
@@ -50,7 +50,7 @@ class CorruptStateError(StorageError):
 def remedy(path: Path) -> str:
     """Say what to do about a damaged file of the Raft state."""
     return (
-        f"If other managers run, delete {path.parent}, and this one joins them again. "
+        f"If other managers are running, delete {path.parent}, and this one joins them again. "
         "If it is the only one, run 'swarm leave --force' and then 'swarm restore' with a backup."
     )
 

@@ -1,6 +1,6 @@
 """The key file, which contains the data keys that seal the Raft state.
 
-With autolock off, it contains them in clear and only its owner may read it. With autolock on, they
+With autolock off, it contains them in plaintext and only its owner may read it. With autolock on, they
 are encrypted with the operator's unlock key. While the state is re-sealed from an old to a new data
 key, the file contains both.
 """

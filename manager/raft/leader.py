@@ -1,4 +1,4 @@
-"""What only a leader knows and does. The core creates a RaftLeader for each term that it leads.
+"""Leader-only state and logic. The core creates a RaftLeader for each term that it leads.
 
 It replicates the log, commits entries, confirms linearisable reads, checks membership changes and
 transfers leadership.
@@ -65,7 +65,7 @@ class Transfer:
 
 
 class RaftLeader:
-    """The state of one leadership.
+    """The leader's state for one term.
 
     Attributes:
         progress: what is known about each other member in the membership in force.

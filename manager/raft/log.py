@@ -1,6 +1,6 @@
-"""The log in memory: a snapshot, the entries after it, and how far each entry has come.
+"""The log in memory: a snapshot, the entries after it, and the progress of each entry.
 
-The core never reads the disk, because all stored entries are also in memory. These relations always
+The core never reads the disk, because all stored entries are also in memory. These invariants always
 hold::
 
     first_index - 1 <= snapshot.index         some older entries are kept for slow followers

@@ -13,7 +13,7 @@ ENTRY_OVERHEAD_BYTES = 32
 
 
 class EntryKind(enum.IntEnum):
-    """The numbers are used on disk and on the wire."""
+    """The kind of a log entry. The numbers are used on disk and on the wire."""
 
     COMMAND = 1
     NOOP = 2

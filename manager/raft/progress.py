@@ -29,7 +29,7 @@ class ProgressState(enum.Enum):
 
 @dataclass(slots=True)
 class FollowerProgress:
-    """Always ``match < next``. In REPLICATE, the entries between them are in flight."""
+    """A follower's progress. ``match < next`` always holds; in REPLICATE, the entries between them are in flight."""
 
     next: int
     """Index of the next entry to send."""

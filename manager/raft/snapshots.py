@@ -1,4 +1,4 @@
-"""How a snapshot travels from the leader to a follower: in chunks, with a window of unconfirmed ones."""
+"""Transfers a snapshot from the leader to a follower in chunks, with a window of unacknowledged ones."""
 
 from __future__ import annotations
 

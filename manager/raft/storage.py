@@ -1,12 +1,12 @@
 """The Raft state on disk: an SQLite database whose records are sealed with AES-256-GCM.
 
 Each write batch is one synced transaction, so term, vote, entries and snapshot always belong
-together. A record's seal covers what it is and where it belongs, so records can be neither read nor
-changed nor exchanged. A state record, written with every batch, says where the log begins and ends,
+together. A record's seal covers what it is and where it belongs, so records cannot be read,
+modified or swapped. A state record, written with every batch, says where the log begins and ends,
 so missing entries are noticed.
 
 The journal mode is TRUNCATE, not WAL. WAL is faster (0.5 ms per batch instead of 0.9 ms on the same
-disk), but SQLite takes a damaged byte in a WAL for its end, and silently drops all later
+disk), but SQLite treats a damaged byte in a WAL as its end, and silently drops all later
 transactions, even acknowledged ones. A member that forgets what it has confirmed endangers the
 group; one that refuses to start does not.
 

@@ -276,4 +276,4 @@ def _essence(status: RaftStatus) -> object:
 
 
 def _not_running() -> UnavailableError:
-    return UnavailableError("The raft node does not run.")
+    return UnavailableError("The raft node is not running.")

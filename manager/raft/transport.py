@@ -1,7 +1,7 @@
 """Raft messages between managers: one outgoing stream to every other manager, and one incoming from each.
 
 Nothing here waits for a slow peer. Each peer has a limited queue and its own task. Messages that do
-not fit or cannot be delivered are dropped and reported; Raft repeats what it needs.
+not fit or cannot be delivered are dropped and reported; Raft retransmits what it needs.
 
 The first message of each stream says where its sender is. That address is used until the membership has a new one for
 the sender, because committing that change may need the sender's vote.
@@ -58,7 +58,7 @@ Connect: TypeAlias = Callable[[str], contextlib.AbstractAsyncContextManager[Writ
 
 @dataclass(slots=True, eq=False)
 class RaftPeer:
-    """Another manager, with the messages that wait for it."""
+    """Another manager, with its queue of outgoing messages."""
 
     raft_id: int
     addr: str

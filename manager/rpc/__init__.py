@@ -2,9 +2,10 @@
 
 - ``server`` passes every call through ``access`` (who may call what) and ``forwarding`` (to the leader,
   which ``leader`` tracks) to its handler, and turns errors into gRPC statuses;
-- ``services`` lists all services and their handlers: ``control``, ``scheduler`` and ``watch``,
-  ``attachments``, ``dispatcher``, ``ca``, ``events``, ``logs``, ``health`` and others, one module each;
-- ``passwords`` hides them from schedulers, ``quota`` limits what a worker may ask for;
+- ``services`` lists all services. Their handlers are in ``attachments``, ``backups``, ``ca``, ``control``,
+  ``diagnostics``, ``dispatcher``, ``events``, ``health``, ``log_access``, ``logs``, ``membership``, ``networks``,
+  ``node_move``, ``reachability``, ``scheduler``, ``secrets``, ``service_names`` and ``watch``;
+- ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and ``audit`` logs changes;
 - ``requests`` and ``filters`` are shared by the handlers.
 
 To add an RPC, declare it with its access rule in ``proto/`` and add a method with the same name to the

@@ -67,7 +67,7 @@ class Access:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Caller:
-    """Who makes a call.
+    """The origin of a call.
 
     Attributes:
         peer: address (``ip:port``), and verified identity if there is one.
@@ -75,7 +75,7 @@ class Caller:
         forwarded: another manager forwarded the call.
         call: name of the RPC, for the audit log.
         request_id: the same in every attempt of a request; chosen by the client, or random.
-        metadata: of the call.
+        metadata: the call's gRPC metadata.
     """
 
     peer: PeerIdentity

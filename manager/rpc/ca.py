@@ -87,7 +87,7 @@ class CA:
             raise UnavailableError("this manager has not received the cluster's state yet")
         node = view.nodes.get(caller.node_id)
         if node is not None and node.role is NodeRole.WORKER and not caller.local:
-            raise PermissionDeniedError("this node is not a manager any more")
+            raise PermissionDeniedError("this node is no longer a manager")
         response = pb.GetUnlockKeyResponse(unlock_key=unlock_key(clusters[0]) or b"")
         response.version.index = clusters[0].meta.version.index
         return response

@@ -145,4 +145,4 @@ def _not_answering(view: View, node_ids: Iterable[str]) -> Iterator[tuple[str, s
         elif node.status.state is NodeState.DOWN:
             yield node_id, SILENT
         elif not runs_own_agent(node.description):
-            yield node_id, "it runs a Docker engine, which cannot be asked"
+            yield node_id, "it runs a Docker engine, which cannot be queried"

@@ -1,8 +1,8 @@
-"""Forwards calls that only the leader answers, byte for byte and in the caller's name.
+"""Forwards calls that only the leader answers, byte for byte and on the caller's behalf.
 
-A unary call that fails because the leader changes is repeated under its request id, here or at the
+A unary call that fails because the leader changes is retried under its request id, here or at the
 new leader. The store carries out each request once. Streams end with the leader's term and clients
-open new ones; a stream that has not sent anything yet is repeated like a unary call.
+open new ones; a stream that has not sent anything yet is retried like a unary call.
 
 Source: SwarmKit ``ca/forward.go`` and ``protobuf/plugin/raftproxy``.
 """
@@ -49,7 +49,7 @@ log = structlog.get_logger(__name__)
 
 
 class LeaderLostError(StaleError):
-    """The leader to which a call was forwarded is unreachable or does not lead any more.
+    """The leader to which a call was forwarded is unreachable or has stepped down.
 
     ``started``: it had already sent the first message of a stream.
     """

@@ -1,4 +1,4 @@
-"""Which manager leads, as far as this one knows."""
+"""Tracks the current leader, as far as this manager knows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarm.errors import UnavailableError
 
 
 class NoLeaderError(UnavailableError):
-    """No manager leads: there is an election, or the log is out of service."""
+    """There is no leader: an election is in progress, or the log is unavailable."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -59,7 +59,7 @@ class LogService:
         ]
         if missing:
             raise PreconditionError(
-                f"all managers must take part, but these do not answer: {', '.join(missing)}."
+                f"all managers must take part, but these are not responding: {', '.join(missing)}."
                 " Start them, or demote them first"
             )
         managers = tuple(

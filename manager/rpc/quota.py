@@ -1,6 +1,6 @@
-"""How much a worker may ask of a manager, so that one of them cannot slow down the others.
+"""Rate limits for workers, so that one of them cannot slow down the others.
 
-A worker that asks for more has to wait. It can have only so many calls open, so its work does not pile up here.
+A worker that exceeds its limit has to wait. It can have only so many calls open, so its work does not pile up here.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Quota:
             ExhaustedError: the worker has too many.
         """
         if self._streams[node_id] >= STREAMS:
-            raise ExhaustedError(f"node {node_id} has {STREAMS} open streams already")
+            raise ExhaustedError(f"node {node_id} already has {STREAMS} open streams")
         self._streams[node_id] += 1
         try:
             yield

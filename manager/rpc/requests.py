@@ -93,7 +93,7 @@ def required_field(request: Message, field: str) -> Any:
 
 
 class Encoder:
-    """Converts objects to messages, and remembers them: clients ask for the same lists again and again."""
+    """Converts objects to messages and caches them, because clients request the same lists repeatedly."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[StoreObject, Any]] = {}

@@ -244,7 +244,7 @@ def _task_ids_untrusted(task_ids: Sequence[str]) -> list[str]:
     if len(task_ids) > MAX_TASKS:
         raise InvalidArgumentError(f"a request may name at most {MAX_TASKS} tasks")
     if not all(0 < len(each) <= MAX_ID for each in task_ids):
-        raise InvalidArgumentError(f"a task id has 1 to {MAX_ID} characters")
+        raise InvalidArgumentError(f"a task id must have 1 to {MAX_ID} characters")
     return list(dict.fromkeys(task_ids))
 
 

@@ -1,7 +1,7 @@
-"""The watch of the Scheduler API: first everything, then all changes.
+"""The Scheduler API's watch: a full snapshot, then all changes.
 
 A watcher has a position in the store's history, not a queue. If it is too slow, or resumes from too
-old a version, it starts again with everything; it never misses a change without being told.
+old a version, it starts again with a snapshot; it never misses a change without being told.
 """
 
 from __future__ import annotations

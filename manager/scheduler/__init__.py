@@ -1,6 +1,6 @@
 """The built-in scheduler: keeps the tasks of services running, spread over the nodes.
 
-It runs on the leading manager. All that it must remember is in the store, so a new leader continues where the old one
+It runs on the leading manager. All its persistent state is in the store, so a new leader continues where the old one
 stopped. Services and clusters with the label ``overswarm.scheduler`` are left to external schedulers, which use the
 gRPC API (``manager.rpc.scheduler``).
 

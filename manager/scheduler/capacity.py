@@ -34,7 +34,7 @@ def host_ports(endpoint: Endpoint | None) -> HostPorts:
 
 
 class Capacity:
-    """What remains of a node when some tasks have taken their share."""
+    """A node's remaining capacity after its tasks' reservations."""
 
     def __init__(self, node: Node, tasks: Iterable[Task]) -> None:
         total = (node.description.resources if node.description else None) or Resources()

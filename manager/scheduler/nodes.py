@@ -1,6 +1,6 @@
-"""Which node gets a new task of a service, and why none does. No I/O.
+"""Chooses the node for a service's new task, or explains why none is suitable. No I/O.
 
-Source: SwarmKit ``manager/scheduler/filter.go``, also for the words of the explanations.
+Source: SwarmKit ``manager/scheduler/filter.go``, including the wording of the explanations.
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ applied. ``docs/store.md`` explains the guarantees.
 
 The modules, from top to bottom: ``store`` (writes), ``watch``, ``machine`` (what the log drives),
 ``transaction``, ``state`` (all objects), ``log_format``, ``claims``, ``addresses``, ``tables``, ``undo``.
+``next_log`` builds the initial state for a move to another log.
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet

@@ -1,4 +1,4 @@
-"""What an object claims for itself alone: names, VNIs, published ports, subnets and addresses.
+"""What an object holds exclusively: names, VNIs, published ports, subnets and addresses.
 
 These are pure functions of one object. The store checks all claims when a transaction is built, and
 again on every manager when it is applied.

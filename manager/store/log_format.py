@@ -71,7 +71,7 @@ NetworkOf: TypeAlias = Callable[[str], Network | None]
 
 
 class StoreAction(IntEnum):
-    """The numbers are used in the log."""
+    """The kind of a change. The numbers are used in the log."""
 
     CREATE = 1
     UPDATE = 2

@@ -50,7 +50,7 @@ create so many derive the ids from the request."""
 
 
 class RepeatedError(ConflictError):
-    """A request with this id was already carried out; now nothing was done.
+    """A request with this id was already applied, so this one had no effect.
 
     Attributes:
         index: version of the objects that it wrote.
@@ -59,7 +59,7 @@ class RepeatedError(ConflictError):
     """
 
     def __init__(self, request_id: str, index: int, created: tuple[tuple[str, str], ...]) -> None:
-        super().__init__(f"request {request_id} was carried out already, at version {index}")
+        super().__init__(f"request {request_id} was already applied, at version {index}")
         self.index = index
         self.created = created
 
@@ -208,7 +208,7 @@ class StoreMachine:
         else:
             current = old.meta.version.index == change.seen_index
         if not current:
-            raise StaleError(f"update out of sequence: {noun} {change.id} changed meanwhile")
+            raise StaleError(f"update out of sequence: {noun} {change.id} was changed concurrently")
 
     def _remember(self, index: int, transaction: StoreTransaction, *, rejected: str = "") -> None:
         created = tuple(
@@ -311,7 +311,7 @@ class StoreMachine:
             for record in sorted(snapshot.records, key=lambda each: each.table != TableId.NETWORK):
                 new._restore_record(record)
         except SwarmError as error:
-            raise WireError(f"the snapshot contradicts itself: {error}") from error
+            raise WireError(f"the snapshot is inconsistent: {error}") from error
         for saved in snapshot.pools:
             for pool in new.state.pools.get(saved.network_id, ()):
                 if str(pool.subnet) == saved.subnet:

@@ -1,4 +1,4 @@
-"""The state with which the next log begins when the managers move to another one."""
+"""The initial state of the new log when the managers move to another one."""
 
 from __future__ import annotations
 

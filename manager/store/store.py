@@ -130,11 +130,11 @@ class Store:
                 applied, and the errors of :meth:`manager.replication.ReplicatedLog.propose`.
         """
         if self._stopped:
-            raise UnavailableError("this manager does not take writes now")
+            raise UnavailableError("this manager is not accepting writes")
         if len(self._queue) >= MAX_WAITING:
-            raise ExhaustedError(f"{MAX_WAITING} writes are waiting already; try again later")
+            raise ExhaustedError(f"{MAX_WAITING} writes are already waiting; try again later")
         if len(request_id.encode()) > MAX_ID_BYTES:
-            raise InvalidArgumentError(f"a request id may have {MAX_ID_BYTES} bytes")
+            raise InvalidArgumentError(f"a request id may have at most {MAX_ID_BYTES} bytes")
         write: _Write[T] | None = self._requests.get(request_id)
         if write is None:
             done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -171,7 +171,7 @@ class Store:
         finally:
             self._stopped = True
             for write in (*writes, *self._queue):
-                write.finish(UnavailableError("this manager stopped taking writes"))
+                write.finish(UnavailableError("this manager stopped accepting writes"))
             self._queue.clear()
 
     def _build(self, batch: TransactionBatch) -> list[_Write[Any]]:

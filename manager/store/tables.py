@@ -32,7 +32,7 @@ _FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
 
 class TableId(IntEnum):
-    """The numbers are used in the log."""
+    """Identifies a table. The numbers are used in the log."""
 
     CLUSTER = 1
     NODE = 2

@@ -271,7 +271,7 @@ class Transaction(View):
         self._check_open()
         if len(self._drafts) >= MAX_CHANGES:
             raise InvalidArgumentError(
-                f"a transaction may hold {MAX_CHANGES} changes; split it into several"
+                f"a transaction may hold at most {MAX_CHANGES} changes; split it into several"
             )
         self._state.change(old, new, self.now, self._undo)
         item = new or old

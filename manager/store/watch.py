@@ -1,7 +1,7 @@
 """Commits as a stream.
 
 The store keeps a limited history. A watcher is only a position in it, so a slow one costs nothing. If
-the history has moved past its position, it gets StaleError, reads the store again and watches anew.
+the history has moved past its position, it gets StaleError, reads the store again and restarts the watch.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class CommitHistory:
         """
         if index < self._dropped:
             raise StaleError(
-                f"changes after version {index} are kept only from {self._dropped} on; read anew"
+                f"changes after version {index} are kept only from {self._dropped} on; read the state again"
             )
         return self.start + bisect_right(self._commits, index, key=lambda each: each.index)
 
@@ -117,7 +117,7 @@ class CommitHistory:
             StaleError: it was dropped.
         """
         if position < self.start:
-            raise StaleError("the watch fell behind the history of changes; read anew")
+            raise StaleError("the watch fell behind the history of changes; read the state again")
         return self._commits[position - self.start] if position < self.end else None
 
     async def wait(self) -> None:

@@ -169,7 +169,7 @@ def test_the_error_names_the_truncated_file(tmp_path, log):
     ("add", "text"),
     [
         (lambda log: log.record(9, b"?"), "record of the unknown type 9"),
-        (lambda log: log.entry(b"", kind=2), "entry 4: it has the unknown type 2"),
+        (lambda log: log.entry(b"", kind=2), "entry 4: it has unknown type 2"),
         (lambda log: log.add(secret("b"), action=4), "unknown action"),
         (lambda log: log.entry(b"\x12\x05\x08\x01\x62\x01x"), "unknown action or kind of object"),
         (lambda log: log.member(2, "m2", change=3), "unknown change of managers"),
