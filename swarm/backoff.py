@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Backoff:
-    """Pauses between attempts, in seconds: ``first``, then twice as long each time, up to ``longest``."""
+    """Delays between attempts, in seconds: ``first``, then doubling each time, up to ``longest``."""
 
     def __init__(self, first: float, longest: float) -> None:
         self._first = min(first, longest)

@@ -47,7 +47,7 @@ class StaleError(SwarmError):
 
 
 class ExhaustedError(SwarmError):
-    """An address pool, a port range or a queue is used up."""
+    """An address pool or a port range is exhausted, or a queue is full."""
 
     status = "RESOURCE_EXHAUSTED"
 
@@ -58,7 +58,7 @@ class UnavailableError(SwarmError):
 
 
 class BusyError(UnavailableError):
-    """A manager has too much to do; the caller should wait ``retry_after`` seconds."""
+    """A manager is overloaded; the caller should wait ``retry_after`` seconds."""
 
     def __init__(self, text: str, *, retry_after: float = 5.0) -> None:
         super().__init__(text)

@@ -1,6 +1,6 @@
 """Questions to a node about its part of the network, and its answers; ``diagnostics.proto`` documents them.
 
-Facts come from other nodes. Whoever prints them passes them through :func:`swarmctl.text.printable`.
+Facts come from other nodes. Before printing them, pass them through :func:`swarmctl.text.printable`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Small state files, each replaced as a whole: a crash leaves the old or the new content."""
+"""Small state files, each replaced atomically: a crash leaves the old or the new content."""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ class EndpointResolutionMode(IntEnum):
 
 
 class TaskState(IntEnum):
-    """Observed states only rise. REMOVE is only used as a desired state."""
+    """A task's state. Observed states only advance; REMOVE is only used as a desired state."""
 
     NEW = 0
     PENDING = 64

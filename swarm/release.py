@@ -1,7 +1,7 @@
-"""Which releases work together: a release, and those directly before and after it.
+"""Release compatibility: each release works with the ones directly before and after it.
 
 So a cluster can be upgraded one node at a time, from each minor release to the next. Managers and nodes check
-this when they meet. Docker engines have no such version.
+this when they connect. Docker engines have no such version.
 
 A release that needs something new in the log, in gossip or in a call reads it first; only the next one writes it.
 """

@@ -1,4 +1,4 @@
-"""Text as editors and shells on any system save it, and as people paste it."""
+"""Decodes text saved by editors and shells on any platform, or pasted by users."""
 
 from __future__ import annotations
 

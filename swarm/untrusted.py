@@ -1,4 +1,4 @@
-"""JSON from other programs."""
+"""Parses untrusted JSON."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class Engine:
                 return json.loads(data)
             except ValueError as error:
                 raise EngineError(
-                    response.status, f"the engine's answer to {path} is not JSON: {data!r:.80}"
+                    response.status, f"the engine's response to {path} is not JSON: {data!r:.80}"
                 ) from error
 
     async def ping(self) -> Mapping[str, str]:
@@ -151,7 +151,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
         data += chunk
         if len(data) > ANSWER_BYTES:
             raise EngineError(
-                response.status, f"the engine's answer is larger than {ANSWER_BYTES} bytes"
+                response.status, f"the engine's response is larger than {ANSWER_BYTES} bytes"
             )
     return bytes(data)
 

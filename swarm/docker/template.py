@@ -51,7 +51,7 @@ class TemplateError(InvalidArgumentError):
 
 @dataclass(slots=True)
 class Budget:
-    """What rendering may still cost. Several templates can share it."""
+    """The remaining resource budget for rendering. Several templates can share it."""
 
     left: float = MAX_COST
 

@@ -1,6 +1,6 @@
 """The root CA: creates roots and signs node certificates.
 
-Of a certificate request only the public key is used; the CA decides everything else in the certificate.
+Only the public key of a certificate request is used; the CA decides everything else in the certificate.
 
 Source: SwarmKit ``ca/certificates.go``.
 """
@@ -61,7 +61,7 @@ _Extensions = Iterable[tuple[x509.ExtensionType, bool]]
 
 
 class CsrError(InvalidArgumentError):
-    """A certificate request cannot be granted to anybody."""
+    """A certificate request is invalid, regardless of who sent it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -187,7 +187,7 @@ class SigningCA:
             for cert in certificates_untrusted(pem):
                 if public_key_der(cert.public_key()) == wanted:
                     return signer, cert
-        raise PreconditionError("the private key belongs to none of the root CA's certificates")
+        raise PreconditionError("the private key does not match any of the root CA's certificates")
 
 
 def effective_validity(validity: timedelta) -> timedelta:

@@ -203,7 +203,7 @@ def _decrypted(key_pem: bytes, unlock_key: bytes | None) -> bytes:
     try:
         key = serialization.load_pem_private_key(key_pem, base64.b64encode(unlock_key))
     except ValueError as error:
-        raise LockedError("the unlock key does not open this manager") from error
+        raise LockedError("the unlock key is not valid for this manager") from error
     return key_pem_of(key)  # type: ignore[arg-type]  # key_matches rejects other types
 
 

@@ -44,8 +44,8 @@ class Connection:
     """A tracked connection.
 
     Attributes:
-        source, destination, port: of its first packet; packed addresses.
-        backend, backend_port: where it leads: the source of its replies.
+        source, destination, port: taken from its first packet; addresses are packed.
+        backend, backend_port: its actual destination, which is the source of its replies.
         status: IPS_* bits.
         protocol: number in the IP header.
         tcp_state: TCP_CONNTRACK_*; 0 for other protocols.

@@ -1,4 +1,4 @@
-"""File descriptors: how many there may be; low numbers are scarce, since some C libraries use select(2)."""
+"""File descriptor limits. Low numbers are scarce, because some C libraries use select(2)."""
 
 from __future__ import annotations
 

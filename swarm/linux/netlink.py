@@ -89,7 +89,7 @@ class NetlinkError(HostError):
 
     Attributes:
         number: its errno.
-        position: of the request in its batch.
+        position: index of the request in its batch.
     """
 
     def __init__(self, text: str, number: int = 0, position: int = 0) -> None:

@@ -369,7 +369,7 @@ class Link:
     Attributes:
         group: its interface group.
         peer: index of a veth's other end, in that end's namespace.
-        vni, port, local, source_ports: of a VXLAN device.
+        vni, port, local, source_ports: set for VXLAN devices.
         ipv6: whether IPv6 is enabled on it, with a link-local address.
         counters: rx packets, tx packets, rx bytes, tx bytes; only from :meth:`RouteSocket.link`.
     """

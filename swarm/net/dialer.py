@@ -217,7 +217,7 @@ class TlsDialer:
             return
         idle = [key for key, route in self._routes.items() if not route.connections]
         if not idle:
-            raise ExhaustedError(f"there are connections to {MAX_ROUTES} managers already")
+            raise ExhaustedError(f"already connected to {MAX_ROUTES} managers")
         self._close(self._routes.pop(min(idle, key=lambda key: self._routes[key].last_used)))
 
     def _start(self, group: asyncio.TaskGroup, route: _Route) -> None:

@@ -29,8 +29,8 @@ class ConnectionLimits:
 class ConnectionLimiter(Generic[T]):
     """Limits connections per address and subnet. A new client always gets a slot, and may evict another.
 
-    That is the client that has been idle longest: of the same address if that has too many, else of the
-    same subnet, else of the subnet that has most. This host's own processes only count in total.
+    It evicts the client that has been idle longest: from the same address if that is over its limit, else from the same
+    subnet, else from the subnet with the most connections. Local processes count only towards the total.
     """
 
     def __init__(self, limits: ConnectionLimits) -> None:

@@ -157,7 +157,7 @@ class TlsListener:
         limits: the defaults if None.
 
     Attributes:
-        on_busy: called again and again while connections have to wait, because there are too many handshakes.
+        on_busy: called repeatedly while connections are queued because there are too many handshakes.
 
     Raises:
         HostError: the credentials cannot be loaded.

@@ -12,6 +12,8 @@ the node, and explain what they refuse::
         async for update in client.watch():
             cluster.apply(update)
 
+``client`` connects to the managers, ``model`` defines the messages, and ``codec`` converts them. ``state`` keeps a
+local copy of the cluster's objects, and ``constraints`` evaluates placement constraints.
 ``deploy/examples/spread.py`` is a complete scheduler. The managers have one of their own (``manager.scheduler``), which can be
 turned off. See ``docs/scheduler.md``.
 """

@@ -101,8 +101,8 @@ class Refusal:
     """Why a request was not carried out.
 
     Attributes:
-        reason: for programs.
-        message: for users, one sentence.
+        reason: machine-readable reason.
+        message: one sentence for users.
         help: what would make the request succeed, one sentence.
         node_id, service_id, network_id, task_id: the object that is the cause, if any.
         pool: a subnet (CIDR) or an address.

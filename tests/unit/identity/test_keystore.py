@@ -185,7 +185,7 @@ def test_unlock_key_encrypts_the_private_key(store: KeyStore, old: Credentials) 
     assert b"BEGIN ENCRYPTED PRIVATE KEY" in (store.directory / KEY_FILE).read_bytes()
     with pytest.raises(LockedError, match="swarm unlock"):
         store.load()
-    with pytest.raises(LockedError, match="does not open"):
+    with pytest.raises(LockedError, match="not valid for this manager"):
         store.load(bytes(32))
     opened = store.load(bytes(range(32)))
     assert opened is not None
