@@ -3,8 +3,11 @@
 - ``cli``: the ``swarm`` command.
 - ``engineapi``: the API process, which serves Docker's Engine API.
 - ``diagnose``: ``swarm doctor``, ``swarm trace`` and ``swarm connectivity``.
+- ``migrate``: ``swarm migrate``, which takes over a Docker swarm.
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.
+- ``compat``: deprecated parts of the library.
+- ``text``: helpers for user-facing text.
 
 This package imports ``swarm``. It reaches the agent and the managers only through their sockets.
 """

@@ -1,6 +1,9 @@
 """The ``swarm`` command. Where Docker has the same command, it uses Docker's names, options, columns and exit codes.
 
 - ``main`` runs a command and turns errors into messages and exit codes. ``tree`` maps each command to its module.
+- The commands are in ``backup``, ``ca``, ``client_cert``, ``cluster``, ``container``, ``daemon``, ``diagnose``,
+  ``endpoint``, ``gossip``, ``lab``, ``migrate``, ``network``, ``node``, ``secrets_configs``, ``service``,
+  ``service_logs``, ``settings``, ``stack`` and ``ui``.
 - ``views`` has the most common commands, such as ``node ls``. They start without click.
 - Commands for nodes, networks, services, secrets, configs and settings use the Docker API (``api``), which needs no large
   library. The others use gRPC (:mod:`swarm.client`, ``lookup``). ``retry`` repeats an update after a version conflict.

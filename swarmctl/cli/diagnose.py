@@ -139,6 +139,6 @@ def doctor(host: str | None, bundle: Path | None, state_dir: Path, form: str) ->
         print_checks(checks, fixes=True)
         if bundle is not None:
             click.echo(
-                f"\n{bundle} has the state and the log of this host: names and addresses, but no keys."
+                f"\n{bundle} contains this host's state and log: names and addresses, but no keys."
             )
     return int(failure is not None)

@@ -1,4 +1,4 @@
-"""``swarm endpoints``, ``attach``, ``detach``, and of ``network``: ``connect``, ``disconnect``, ``update``."""
+"""``swarm endpoints``, ``attach`` and ``detach``, and ``swarm network connect``, ``disconnect`` and ``update``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups of commands, and what their commands do with several names."""
+"""Command groups, and helpers for commands that take several names."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class Group(click.Group):
     """A group in which ``list`` stands for ``ls`` and ``remove`` for ``rm``, and flags accept ``=true`` and ``=false``.
 
     Args:
-        lazy: names of further commands and where they are, such as ``swarmctl.cli.node:node``. They are imported only
-            when they are used, so that the others start fast.
+        lazy: names of additional commands and where they are, such as ``swarmctl.cli.node:node``. They are imported
+            only when they are used, so that the others start fast.
         settings: as :class:`click.Group`.
     """
 

@@ -38,7 +38,7 @@ RESTART_DOCKER: Final = 3
 SHOWN_STEPS: Final = 12
 
 _COMMON: Final = (
-    option("--engine", "Socket of Docker (default: the one that the daemon uses)", metavar="PATH"),
+    option("--engine", "Docker socket (default: the one that the daemon uses)", metavar="PATH"),
     option(
         "--unlock-key-file, key_file",
         "File with the unlock key of a swarm with autolock, or '-' (default: ask for it)",
@@ -84,7 +84,7 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, **flags: Any) -> in
             ctx.exit(NOT_READY)
         if not record.manager or not host.daemon.info().manager:
             click.echo(
-                f"This node ({record.node_id}) runs on the Swarm daemon now.\n"
+                f"This node ({record.node_id}) now runs on the Swarm daemon.\n"
                 "To see which steps are left, run 'swarm migrate' on the host that took the swarm over."
             )
             return 0
@@ -137,7 +137,7 @@ def check(
 @migrate.command()
 @add_options((*_COMMON, _TIMEOUT))
 @flag("-y, --yes", "Do not ask for confirmation")
-@flag("--force", "Go on although the managers cannot be asked, or tasks have no replacement")
+@flag("--force", "Continue even if the managers are unreachable or tasks have no replacement")
 @click.pass_obj
 def undo(daemon: str | None, /, yes: bool, force: bool, **flags: Any) -> int:
     """Give this host back to Docker, and the swarm too if this host took it over.
@@ -146,7 +146,7 @@ def undo(daemon: str | None, /, yes: bool, force: bool, **flags: Any) -> int:
     """
 
     def confirm(losses: list[str]) -> None:
-        click.echo("Going back to Docker loses:" if losses else "No changes will be lost.")
+        click.echo("Going back to Docker will lose:" if losses else "No changes will be lost.")
         for line in losses:
             click.echo(f"  {printable(line)}")
         if yes:
@@ -188,7 +188,7 @@ def _host(
     with connect(daemon) as client:
         found = client.info().engine
         if not engine and not found:
-            raise HostError("the Swarm daemon finds no Docker engine on this host: start Docker")
+            raise HostError("the Swarm daemon found no Docker engine on this host: start Docker")
         docker = Docker(engine or found)
         journal = Journal(docker.root())
         with journal.locked():
@@ -264,7 +264,7 @@ def _print_findings(report: Report) -> None:
 
 def _print_steps(steps: list[tuple[str, str, str]]) -> None:
     if not steps:
-        click.echo("All nodes run on the Swarm daemon; no step is left.")
+        click.echo("All nodes run on the Swarm daemon; no steps remain.")
         return
     click.echo("\nNext, one at a time, with the Swarm daemon running on each host:\n")
     shown = [(printable(f"on {where}: {command}"), why) for where, command, why in steps]

@@ -185,7 +185,7 @@ class _Count(click.ParamType[int]):
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
         if not re.fullmatch(r"\+?[0-9]{1,18}", str(value).strip()):
-            self.fail(f"{value!r} is not a whole number from 0 up", param, ctx)
+            self.fail(f"{value!r} is not a non-negative integer", param, ctx)
         return int(str(value))
 
 

@@ -1,4 +1,4 @@
-"""Published ports, as docker writes them."""
+"""Published ports in docker's syntax."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def wait_options(command: FunctionT) -> FunctionT:
 
 
 class Progress(NamedTuple):
-    """How far a service is; ``running`` holds the IDs of its running tasks."""
+    """A service's progress; ``running`` holds the IDs of its running tasks."""
 
     text: str
     is_done: bool

@@ -1,7 +1,7 @@
-"""Deprecated parts of the library. Current code never imports this package; :mod:`swarm.aliases` leads old programs here.
+"""Deprecated parts of the library. Current code never imports this package; :mod:`swarm.aliases` sends old imports here.
 
-- ``NAMES`` lists the names that modules have lost.
-- ``mirror``, ``spread``, ``keeper`` and ``wire`` are the modules that ``swarm.scheduler`` has lost.
+- ``NAMES`` lists the names that were removed from modules.
+- ``mirror``, ``spread``, ``keeper`` and ``wire`` are the modules that were removed from ``swarm.scheduler``.
 - ``wrappers`` has the old forms of classes and functions whose signatures have changed.
 - ``command`` is ``swarm scheduler run``.
 

@@ -68,7 +68,7 @@ Placement.__name__ = TaskPlacement.__name__  # the codec finds a class's message
 
 
 class Fault(StrEnum):
-    """Compares equal to :class:`CertFault`, in which three of these are one."""
+    """Compares equal to :class:`CertFault`, which merges three of these members."""
 
     MALFORMED = WEAK = SUBJECT = CertFault.INVALID.value
     PURPOSE = CertFault.PURPOSE.value

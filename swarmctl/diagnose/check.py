@@ -18,10 +18,10 @@ class Status(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """A result.
+    """The result of one check.
 
     Attributes:
-        name: of what was checked.
+        name: what was checked.
         status: whether it works.
         text: what was found.
         fault: the kind of problem, if there is one.

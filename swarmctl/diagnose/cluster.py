@@ -1,4 +1,4 @@
-"""Judges a cluster by what its nodes say about themselves and each other. Pure."""
+"""Evaluates a cluster from what its nodes report about themselves and each other. Pure."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ class Connection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterFacts:
-    """What is known.
+    """What is known about the cluster.
 
     Attributes:
         nodes: as managers see them, by host name; none on a worker.
         problems: why nodes cannot work, as they say themselves, by host name; the caller reports these.
-        answers: of the nodes, by host name.
+        answers: the nodes' answers, by host name.
         skews: how much their clocks are ahead of this one, in nanoseconds.
         errors: why nodes have not answered.
         connections: between this node and all others.
-        probes: of the tunnels, by source and target; in a large cluster only those of this node.
+        probes: tunnel probes, by source and target; in a large cluster only those of this node.
         autolock: None if only managers know.
         has_etcd: whether the swarm's state is in etcd, so that one manager is enough.
         clients: certificates of schedulers and other programs.
@@ -82,7 +82,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     for problems, name, text in (
         (_judge_errors(facts), "agents", f"{count} without errors"),
         (_judge_versions(versions), "versions", f"{count} with version {', '.join(versions)}"),
-        (_judge_clocks(facts), "clocks", f"{count} with the same time"),
+        (_judge_clocks(facts), "clocks", f"{count} with synchronised clocks"),
         (_judge_certificates(facts), "certificates", f"{count} with a valid certificate"),
         (_judge_disks(facts), "disk", f"{count} with enough free space"),
         (_judge_gossip(facts), "gossip", f"{count} in contact with all others"),
@@ -216,7 +216,7 @@ def _judge_certificates(facts: ClusterFacts) -> Iterator[Check]:
             yield judge(
                 "certificates",
                 f"the certificate of {name} {when}, and was not renewed",
-                f"check that {name} reaches a manager on TCP 2377; after the expiry, it has to join again",
+                f"check that {name} reaches a manager on TCP 2377; once it expires, the node must join again",
             )
 
 
@@ -238,7 +238,7 @@ def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
         yield warning(
             "exposure",
             f"{', '.join(public)}: the swarm uses a public address",
-            "let a firewall accept TCP 2377, TCP and UDP 7946, and UDP 4789 from your nodes only",
+            "configure a firewall to accept TCP 2377, TCP and UDP 7946, and UDP 4789 from your nodes only",
         )
 
 
@@ -279,8 +279,8 @@ def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
         elif answer.gossip_health > 2:
             yield warning(
                 "gossip",
-                f"{name} misses many answers (health score {answer.gossip_health})",
-                f"{name} is overloaded, or loses packets: look at its CPU load first",
+                f"{name} is missing many probe replies (health score {answer.gossip_health})",
+                f"{name} is overloaded or losing packets: check its CPU load first",
             )
     keys = {name: set(each.gossip_keys) for name, each in facts.answers.items() if each.gossip_keys}
     if keys and not set.intersection(*keys.values()):

@@ -77,7 +77,7 @@ class Connectivity:
     Attributes:
         nodes: host names of the nodes that were tested.
         skipped: why others were not, by host name.
-        broken: why there should be a container on a node, but is none, by host name.
+        broken: why a node lacks its test container, by host name.
         cause: what is wrong with the first connection that failed, hop by hop.
     """
 

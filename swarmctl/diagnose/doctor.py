@@ -1,4 +1,4 @@
-"""Checks this host and its cluster: asks the daemon, and through it all nodes, and judges the answers."""
+"""Checks this host and its cluster: asks the daemon, and through it all nodes, and evaluates the answers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MAX_ALL_TUNNELS: Final = 50
 
 _STATES: Final = {
     local_pb2.NODE_LIFECYCLE_PENDING: "is not connected to a manager",
-    local_pb2.NODE_LIFECYCLE_ERROR: "has failed, and tries again",
+    local_pb2.NODE_LIFECYCLE_ERROR: "has failed and is retrying",
     local_pb2.NODE_LIFECYCLE_LOCKED: "is locked",
 }
 
@@ -62,7 +62,7 @@ def examine(
         return
     yield from check_host(state_dir, daemon_runs=True)
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
-        text = f"version {info.version} runs; this host is not part of a swarm"
+        text = f"version {info.version} is running; this host is not part of a swarm"
         yield passed("daemon", text)
         return
     if info.problem:
@@ -75,7 +75,7 @@ def examine(
             "swarm unlock" if locked else "see 'journalctl -u swarm'",
         )
     else:
-        yield passed("daemon", f"version {info.version} runs, and is connected to a manager")
+        yield passed("daemon", f"version {info.version} is running and connected to a manager")
     nodes = Nodes(client)
     if nodes.limit and info.manager:
         yield failed("cluster", nodes.limit, "start the other managers, or see docs/managers.md")

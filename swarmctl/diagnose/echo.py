@@ -1,6 +1,6 @@
-"""Accepts TCP connections and sends UDP datagrams back: the program in the containers of ``swarm connectivity``.
+"""Accepts TCP connections and echoes UDP datagrams: the program in the containers of ``swarm connectivity``.
 
-Its text is the argument of ``python3 -c`` there, so it needs nothing but Python's standard library.
+Its source is the argument of ``python3 -c`` there, so it needs nothing but Python's standard library.
 """
 
 import socket

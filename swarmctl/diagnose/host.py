@@ -1,4 +1,4 @@
-"""Checks this host without the daemon: it may not run, or the host may not be in a cluster yet."""
+"""Checks this host without the daemon: it may not be running, or the host may not be in a cluster yet."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
         if os.geteuid() == 0:
             yield from _check_firewall()
         else:
-            yield unknown("firewall", "only root can read the rules of the firewall")
+            yield unknown("firewall", "only root can read the firewall rules")
 
 
 def _check_kernel() -> list[Check]:
@@ -134,7 +134,7 @@ def _check_ports() -> Check:
         and _is_taken(socket.SOCK_STREAM if kind == "TCP" else socket.SOCK_DGRAM, port)
     ]
     if not taken:
-        return passed("ports", "the ports of the daemon are free")
+        return passed("ports", "the daemon's ports are free")
     return failed(
         "ports",
         f"another program uses {', '.join(taken)}",

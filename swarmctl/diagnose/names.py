@@ -1,4 +1,4 @@
-"""Judges who the two ends of a trace are, and whether they share a network. Pure."""
+"""Identifies the two ends of a trace, and checks whether they share a network. Pure."""
 
 from __future__ import annotations
 

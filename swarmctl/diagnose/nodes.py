@@ -24,10 +24,10 @@ NOTHING: Final = Facts()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What a node has answered.
+    """A node's answer.
 
     Attributes:
-        node_id: of the node.
+        node_id: the node's id.
         node: its host name.
         facts: the answer; empty if there is none.
         error: why there is none.

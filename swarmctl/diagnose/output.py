@@ -1,4 +1,4 @@
-"""Prints checks for people and programs."""
+"""Prints check results in human-readable or machine-readable form."""
 
 from __future__ import annotations
 

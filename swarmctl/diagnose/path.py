@@ -1,4 +1,4 @@
-"""Judges the path between two endpoints on one network by what the nodes along it have answered. Pure.
+"""Evaluates the path between two endpoints on one network from the answers of the nodes along it. Pure.
 
 The first failure is the cause as far as the facts tell; what follows may only be its consequence.
 """
@@ -91,7 +91,7 @@ def _judge_agent(path: Path, node: str) -> Iterator[Check]:
         yield failed(
             "agent",
             f"{node}: {path.errors[node]}",
-            f"on {node}: systemctl start swarm. Containers keep running meanwhile, but learn of no changes",
+            f"on {node}: systemctl start swarm. Containers keep running meanwhile, but receive no updates",
             "agent",
         )
 
@@ -165,7 +165,7 @@ def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts |
     if not sending & accepted:
         return failed(
             "encryption",
-            f"{peer} does not have the key with which {node} encrypts"
+            f"{peer} does not have the key that {node} encrypts with"
             if sending
             else f"{node} has no key",
             "the managers distribute the keys: look at 'swarm info' on both nodes, then run 'swarm rotate-keys'",
@@ -242,8 +242,8 @@ def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
     if not probe.checksum_offload:
         yield problem(
             "underlay",
-            f"the network card of {node} writes wrong checksums into packets inside the tunnel to {peer}",
-            f"{advice}. To repair it, update the driver, or switch the offload off: "
+            f"the network card of {node} writes bad checksums into packets inside the tunnel to {peer}",
+            f"{advice}. To repair it, update the driver, or disable offloading: "
             "ethtool -K DEVICE tx-checksum-ip-generic off",
             "checksum",
         )
@@ -281,7 +281,7 @@ def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
     vteps = back.vtep, there.vtep
     if back.heard:  # packets from the source do arrive
         ends, vteps = ends[::-1], vteps[::-1]
-    also = "" if there.heard or back.heard else ", and also not in the other direction"
+    also = "" if there.heard or back.heard else ", nor in the other direction"
     return failed(
         "underlay",
         f"VXLAN packets from {ends[0]} do not arrive at {ends[1]}{also}",
@@ -358,7 +358,7 @@ def _judge_process(path: Path) -> Check:
             "no-answer",
         )
     if path.target.endpoint.remote:
-        return unknown("process", f"{name}: its node cannot be asked")
+        return unknown("process", f"{name}: its node cannot be queried")
     if not port and listeners:
         return passed("process", f"{name} listens on {_ports(listeners)}")
     found = [each for each in listeners if each.port == port and each.protocol == "tcp"]
@@ -369,7 +369,7 @@ def _judge_process(path: Path) -> Check:
             status=Status.FAILED if port else Status.WARNING,
             text=f"{text}, only on {_ports(listeners)}" if listeners else text,
             fault="not-listening",
-            fix=f"start the server: the container's log on {path.target.node} may say why it does not run",
+            fix=f"start the server: the container's log on {path.target.node} may say why it is not running",
         )
     if all(each.address.startswith("127.") or each.address == "::1" for each in found):
         return failed(

@@ -1,4 +1,4 @@
-"""Follows the path from one container to another: asks the nodes along it, and judges their answers."""
+"""Follows the path from one container to another: asks the nodes along it, and evaluates their answers."""
 
 from __future__ import annotations
 
@@ -240,7 +240,7 @@ def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
 def _ask(nodes: Nodes, located: Located, question: Question) -> Iterator[Answer]:
     if located.node_id:
         return nodes.ask(question, located.node_id)
-    error = f"this node cannot ask it: {nodes.limit}" if nodes.limit else "its node is not known"
+    error = f"this node cannot query it: {nodes.limit}" if nodes.limit else "its node is not known"
     return iter([Answer(node_id="", node=located.node, error=error, unasked=True)])
 
 

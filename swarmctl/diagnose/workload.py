@@ -58,7 +58,7 @@ class Workload:
     Attributes:
         service: its name.
         port: published port.
-        endpoints: of the containers, by node id.
+        endpoints: the containers' endpoints, by node id.
         errors: why there is no container on a node, by node id.
     """
 
@@ -88,7 +88,9 @@ def workload(
     with _signals_raise():
         for service in client.services():
             if _is_leftover(service):
-                progress(f"Removing {service.spec.annotations.name}, which an earlier command left")
+                progress(
+                    f"Removing {service.spec.annotations.name}, left over from an earlier command"
+                )
                 remove(service.spec.annotations.name)
         name = f"{NAME}-{secrets.token_hex(3)}"
         try:
@@ -174,7 +176,7 @@ def _error(task: Task) -> str:
     if task.status.state is TaskState.RUNNING:
         return ""
     return task.status.err or (
-        "" if task.status.state < TaskState.RUNNING else "the container has ended"
+        "" if task.status.state < TaskState.RUNNING else "the container has exited"
     )
 
 

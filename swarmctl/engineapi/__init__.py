@@ -4,7 +4,7 @@ A separate process (``python -m swarmctl.engineapi``, see ``process``) serves ``
 swarm, and proxies all others to the host's engine.
 
 - ``server``, ``connection``: each connection carries one request, which goes to a handler or, byte for byte, to the engine.
-- ``remote``, ``access``, ``page``: the same over TLS, the rights of read-only certificates, and the web page.
+- ``remote``, ``access``, ``page``: the same over TLS, the permissions of read-only certificates, and the web page.
 - ``routes`` lists the requests that are handled here. The handlers are in ``system``, ``swarm``, ``nodes``, ``networks``,
   ``containers``, ``services``, ``logs``, ``secrets_configs`` and ``events``; ``request`` has what they share.
 - ``objects``, ``network_filters``, ``names``: the JSON of clusters and networks, filters, and generated service names.

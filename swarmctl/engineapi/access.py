@@ -1,7 +1,8 @@
-"""What clients with a read-only certificate may ask.
+"""The requests that clients with a read-only certificate may make.
 
-The list names everything that they may read. All other requests are refused, also those that a later version of Docker's
-API may add. Some are missing although they only read: they would show join tokens, keys or files of containers.
+The list names everything that they may read. All other requests are refused, including those that a later version of
+Docker's API may add. Some read-only requests are left out because they would expose join tokens, keys or container
+files.
 """
 
 from __future__ import annotations

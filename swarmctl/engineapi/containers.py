@@ -1,6 +1,7 @@
 """``/containers``: the engine creates and describes containers, but it knows the networks of the swarm under other ids.
 
-Engines before version 25 connect a new container to one network only, and clients that we tell a later version rely on more.
+Engines before version 25 connect a new container to one network only, but clients expect more if we report a later
+version.
 """
 
 from __future__ import annotations

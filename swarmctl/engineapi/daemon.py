@@ -1,4 +1,4 @@
-"""Calls of the daemon's local API, and through it of the managers."""
+"""Calls the daemon's local API and, through it, the managers."""
 
 from __future__ import annotations
 

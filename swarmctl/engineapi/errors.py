@@ -51,7 +51,7 @@ _CODES: Final = {
 
 
 class RefusedError(Exception):
-    """The answer is an error.
+    """An error response.
 
     Attributes:
         code: its HTTP status.

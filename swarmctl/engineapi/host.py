@@ -1,4 +1,4 @@
-"""The host's own container engine, and the versions of Docker's API that it and we speak."""
+"""The host's own container engine, and the Docker API versions that it and we support."""
 
 from __future__ import annotations
 

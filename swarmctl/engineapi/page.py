@@ -51,7 +51,7 @@ class RemotePage:
     async def next(self, old: Json, seconds: float) -> Json:
         """See :meth:`swarmctl.ui.source.Source.next`; raises ConnectionError if the browser has to start over."""
         if old and self._source is None:
-            raise ConnectionError("the state is not collected any more")
+            raise ConnectionError("the state is no longer being collected")
         return await self._collected().next(old, seconds)
 
     async def trace(self, source: str, target: str) -> list[Json]:

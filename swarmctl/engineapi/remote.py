@@ -1,7 +1,8 @@
 """Docker's API for clients on other hosts, over TLS. It is off unless the daemon has an address for it.
 
-Every client needs a certificate of ``swarm client-cert create --docker``. Its connection is decrypted here, and goes on to
-``docker.sock``. Of clients that may only read, and of browsers, nothing passes except for requests that :mod:`swarmctl.engineapi.access` made.
+Every client needs a certificate from ``swarm client-cert create --docker``. Its connection is decrypted here, and goes
+on to ``docker.sock``. For read-only clients and browsers, only requests built by :mod:`swarmctl.engineapi.access` are
+passed on.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class RemoteAccess:
         listener: a TCP socket.
         daemon: tells which certificates are valid.
         api: the socket of the API.
-        names: further names and addresses under which clients reach this host.
+        names: additional names and addresses at which clients reach this host.
     """
 
     def __init__(

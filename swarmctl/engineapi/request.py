@@ -46,7 +46,7 @@ class Call:
     Attributes:
         path: decoded and without the version.
         name: the id or name in the path.
-        version: of the API that the client uses.
+        version: the API version that the client uses.
     """
 
     request: web.BaseRequest

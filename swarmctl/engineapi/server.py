@@ -26,14 +26,14 @@ log = structlog.get_logger(component="engineapi")
 
 
 class ApiServer:
-    """Serves clients until none has come for a while, or until cancelled.
+    """Serves clients until it has been idle for a while, or until cancelled.
 
     Args:
         listener: the socket on which they connect.
         daemon: the daemon's socket.
         engines: possible sockets of the host's engine.
-        remote: the TCP socket for clients with a certificate, if there are to be any.
-        names: under which they reach this host, besides its own.
+        remote: the TCP socket for clients with a certificate, if remote access is enabled.
+        names: additional names at which they reach this host.
     """
 
     def __init__(

@@ -183,7 +183,7 @@ def _refuse_image(current: specs_pb2.TaskSpec) -> None:
     if current.generic.kind == PROCESS_KIND:
         raise RefusedError(
             501,
-            "this service runs a command of its nodes, not an image:"
+            "this service runs a host command, not an image:"
             " change the command with 'swarm service update'",
         )
 

@@ -1,4 +1,4 @@
-"""``/_ping``, ``/version`` and ``/info``: the engine's answers, completed with the swarm."""
+"""``/_ping``, ``/version`` and ``/info``: the engine's answers, extended with information about the swarm."""
 
 from __future__ import annotations
 

@@ -7,8 +7,8 @@ namespace, ``<lab>-underlay``, so the machine's own network is not affected. Fil
 - ``cluster`` has the class :class:`~swarmctl.lab.cluster.Lab`, ``state`` its hosts and paths.
 - ``hosts`` creates namespaces and NAT routers, ``links`` their interfaces.
 - ``processes`` starts and finds processes, ``enter`` runs a command on a host.
-- ``faults`` drops packets, ``capture`` counts them, ``leftovers`` finds what a lab did not remove.
-- ``engine`` runs a Docker engine on a host, ``podman`` configures Podman, ``image`` is their image.
+- ``faults`` drops packets, ``capture`` counts them, ``leftovers`` finds what a lab left behind.
+- ``engine`` runs a Docker engine on a host, ``podman`` configures Podman, ``image`` builds their test image.
 - ``workloads`` are programs for containers.
 - ``demo``, ``demo_encrypted``, ``demo_docker`` and ``demo_migrate`` are the demos.
 """

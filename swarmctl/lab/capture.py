@@ -27,7 +27,7 @@ _ESP, _UDP, _FRAGMENT = 50, 17, 44
 
 @dataclass(slots=True)
 class PacketCounts:
-    """Attributes: ``vxlan`` counts unencrypted VXLAN packets by VNI, ``spis`` has the SPIs of ESP packets."""
+    """Captured packets: ``vxlan`` counts unencrypted VXLAN packets by VNI, and ``spis`` holds the SPIs of ESP packets."""
 
     esp: int = 0
     vxlan: Counter[int] = field(default_factory=Counter)

@@ -42,7 +42,7 @@ READY_TIMEOUT: Final = 60.0
 
 
 class Lab:
-    """A lab by its name. Its state is on disk, so several processes can use the same lab.
+    """A named lab. Its state is on disk, so several processes can use the same lab.
 
     Args:
         name: ``SWARM_LAB`` or ``lab`` if empty.
@@ -90,7 +90,7 @@ class Lab:
         with locked(self.name):
             if self.state.hosts:
                 raise ConflictError(
-                    f"the lab {self.name!r} exists already: see 'swarm lab status', "
+                    f"the lab {self.name!r} already exists: see 'swarm lab status', "
                     "or remove it with 'swarm lab down'"
                 )
             lab = LabState(self.name, mtu=mtu)
@@ -159,7 +159,7 @@ class Lab:
         with locked(self.name):
             lab = self._existing()
             if name in lab.hosts:
-                raise ConflictError(f"the lab has a host {name!r} already")
+                raise ConflictError(f"the lab already has a host {name!r}")
             ipv6_only = all(host.ipv6_only for host in lab.hosts.values())
             return self._add(lab, name, "bare", ipv6_only=ipv6_only)
 
@@ -414,7 +414,7 @@ class Lab:
         def answers() -> bool:
             processes.reap_children()
             if not processes.is_running(host.pid, host.started):
-                raise HostError(f"the daemon of {name} has ended: {_last_line(lab.log(name))}")
+                raise HostError(f"the daemon of {name} has exited: {_last_line(lab.log(name))}")
             try:
                 with connect(lab.socket(name)) as client:
                     client.local.Info(local_pb2.InfoRequest(), timeout=2)
@@ -425,7 +425,7 @@ class Lab:
         processes.wait_until(
             answers,
             seconds=DAEMON_TIMEOUT,
-            what=f"the daemon of {name} does not answer; its log is {lab.log(name)}",
+            what=f"the daemon of {name} is not responding; its log is {lab.log(name)}",
         )
 
     def _remove(self, lab: LabState) -> None:

@@ -200,7 +200,7 @@ class Demo:
                 wait_until(
                     lambda: self.packet_counts("w1", "net1")[1] - before > TRANSFER_PACKETS,
                     seconds=STEP_TIMEOUT,
-                    what="the transfer does not start",
+                    what="the transfer did not start",
                 )
                 time.sleep(TRANSFER_SECONDS / 3)
                 pid = self.lab.kill("w1")[0]

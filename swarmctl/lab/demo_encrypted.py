@@ -115,7 +115,7 @@ class EncryptedDemo(Demo):
                 output[:] = self.lab.run("w2", "swarm", "logs", "traffic").stdout.split()
                 return bool(output)
 
-            wait_until(has_output, seconds=STEP_TIMEOUT, what="the traffic does not end")
+            wait_until(has_output, seconds=STEP_TIMEOUT, what="the traffic did not stop")
         sent, answered = map(int, output[:2])
         self.check_encryption(capture.counts)
         self.say(f"{answered} of {sent} datagrams were answered during {ROTATIONS} key rotations")

@@ -80,7 +80,7 @@ class MigrateDemo(Demo):
         self.await_ping()
         with lossless_ping(self._engines["m2"], "on-m2", "on-m3") as answers:
             self.migrate("m1")
-        self.say(f"meanwhile on-m2 has pinged on-m3 {len(answers)} times, without a lost packet")
+        self.say(f"meanwhile on-m2 pinged on-m3 {len(answers)} times without packet loss")
         self.check(self.containers() == before, "the same containers", str(self.containers()))
         self.say(f"none of the {len(before)} containers has restarted")
         self.swarm("m1", "node", "ls")
@@ -113,7 +113,7 @@ class MigrateDemo(Demo):
         result = self.lab.run(host, "swarm", "migrate", timeout=STEP_TIMEOUT)
         self.print_output(result.stderr + result.stdout)
         if result.returncode:
-            raise DemoFailedError(f"'swarm migrate' has failed on {host}")
+            raise DemoFailedError(f"'swarm migrate' failed on {host}")
 
     def containers(self) -> set[tuple[str, str, str]]:
         """Return host, name and start time of the running containers."""
@@ -137,7 +137,7 @@ class MigrateDemo(Demo):
         wait_until(
             lambda: self._engines["m2"].attempt(*ping).returncode == 0,
             seconds=STEP_TIMEOUT,
-            what="on-m2 does not reach on-m3",
+            what="on-m2 cannot reach on-m3",
             pause=0.2,
         )
 

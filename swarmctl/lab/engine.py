@@ -177,13 +177,13 @@ class DockerEngine:
         def answers() -> bool:
             if not self.running:
                 log = self.log.read_text()[-2000:]
-                raise HostError(f"the engine of {self.host} has ended:\n{log}")
+                raise HostError(f"the engine of {self.host} has exited:\n{log}")
             return self.attempt("version").returncode == 0
 
         wait_until(
             answers,
             seconds=START_TIMEOUT,
-            what=f"the engine of {self.host} does not answer; its log is {self.log}",
+            what=f"the engine of {self.host} is not responding; its log is {self.log}",
             pause=0.2,
         )
         if IMAGE not in self.docker("images", "--format", "{{.Repository}}").split():

@@ -1,6 +1,6 @@
 """Podman on the hosts of a lab: ``swarm lab exec w1 -- podman run --network blue ...``.
 
-Podman has no daemon. Each host's environment leads its commands to containers, images and networks of its own.
+Podman has no daemon. Each host's environment gives it separate containers, images and networks.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def _run(lab: LabState, host: str, words: Sequence[str], data: bytes = b"") -> N
             check=True,
         )
     except subprocess.TimeoutExpired as error:
-        raise HostError(f"'podman {words[0]}' does not end on {host}") from error
+        raise HostError(f"'podman {words[0]}' timed out on {host}") from error
     except subprocess.CalledProcessError as error:
         text = error.stderr.decode(errors="replace").strip()
         raise HostError(f"'podman {words[0]}' failed on {host}: {text}") from error

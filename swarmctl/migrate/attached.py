@@ -1,4 +1,4 @@
-"""Standalone containers on overlay networks, which keep running while their host changes sides."""
+"""Standalone containers on overlay networks, which keep running while their host is migrated."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ class CheckFailedError(PreconditionError):
     """The check has found errors, which are in ``report``."""
 
     def __init__(self, report: Report) -> None:
-        super().__init__("the check has failed: resolve the errors above, and try again")
+        super().__init__("the check failed: resolve the errors above, and try again")
         self.report = report
 
 

@@ -34,5 +34,5 @@ def convert(directory: Path, unlock_key: str, *, state: bool = False) -> tuple[R
         raise error_of(report["Status"], report["Error"])
     if result.returncode or not report:
         last = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise HostError(f"the conversion has ended with status {result.returncode}: {last}")
+        raise HostError(f"the conversion exited with status {result.returncode}: {last}")
     return report, rest

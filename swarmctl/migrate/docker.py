@@ -1,4 +1,4 @@
-"""The calls of Docker's Engine API that a migration makes."""
+"""The Docker Engine API calls that a migration makes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Docker:
         socket = socket or os.environ.get("DOCKER_HOST") or DEFAULT_SOCKET
         if "://" in socket.removeprefix("unix://"):
             raise InvalidArgumentError(
-                f"{socket} is not a socket of this host: name Docker's with --engine"
+                f"{socket} is not a local socket: specify Docker's with --engine"
             )
         self.path = Path(socket.removeprefix("unix://"))
 

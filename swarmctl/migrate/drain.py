@@ -68,7 +68,7 @@ def resume(host: Host, managers: Sequence[str], credentials: Credentials) -> Non
 
 async def _call(managers: Sequence[str], credentials: Credentials, name: str, request: Any) -> Any:
     """Make a call at the first manager that answers."""
-    failure: SwarmError = UnavailableError("this node knows no manager")
+    failure: SwarmError = UnavailableError("this node does not know any manager")
     with tempfile.TemporaryDirectory(prefix="swarm-migrate-") as directory:
         dialer = TlsDialer(directory=Path(directory), credentials=credentials)
         dialing = asyncio.create_task(dialer.run())

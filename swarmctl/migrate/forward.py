@@ -70,7 +70,9 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
     require_active(swarm)
     record = host.new_record(swarm)
     if host.is_member(record):
-        raise PreconditionError("the Swarm daemon and Docker are both this node: stop one of them")
+        raise PreconditionError(
+            "the Swarm daemon and Docker are both running as this node: stop one of them"
+        )
     if earlier is not None and earlier.node_id == record.node_id:
         # Docker no longer knows what an interrupted attempt has changed.
         record.availability, record.demoted = earlier.availability, earlier.demoted

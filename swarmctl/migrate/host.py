@@ -34,7 +34,7 @@ class Host:
     """This host.
 
     Attributes:
-        run_dir: of our daemon.
+        run_dir: our daemon's run directory.
         unlock_key: returns the unlock key; called only if it is needed.
         timeout: seconds that each step waits for other nodes.
     """
@@ -117,7 +117,7 @@ class Host:
             has_files or swarm["NodeID"] not in {"", record.node_id}
         ):
             raise PreconditionError(
-                "Docker on this host has entered a swarm again since the migration began:"
+                "Docker on this host has joined a swarm again since the migration began:"
                 " run 'docker swarm leave' first"
             )
         self.journal.move_aside()

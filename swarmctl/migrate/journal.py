@@ -1,6 +1,6 @@
-"""What a migration must remember, and where Docker's files are meanwhile. Both are in Docker's data directory.
+"""The state of a migration, and the location of Docker's files during it. Both are in Docker's data directory.
 
-The rename of Docker's directory is the point at which the host changes sides. Before it, a repeated command starts over;
+The rename of Docker's directory is the commit point of the migration. Before it, a repeated command starts over;
 after it, the command continues.
 """
 
@@ -29,7 +29,7 @@ class Record:
 
     Attributes:
         manager: the host takes the swarm over; otherwise it moves as a worker.
-        availability: of the manager, before it was drained.
+        availability: the manager's availability before it was drained.
         autolock: Docker's files need the unlock key.
         demoted: ids of the other Docker managers.
         managers: addresses at which the worker finds the managers.

@@ -1,4 +1,4 @@
-"""Takes the nodes back to the network keys in Docker's files, which our managers have rotated every 12 hours since."""
+"""Reverts the nodes to the network keys in Docker's files; our managers have since rotated the keys every 12 hours."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Continues a Docker swarm with our manager on one of its managers' hosts.
+"""Takes over a Docker swarm by starting our manager on one of its manager hosts.
 
 There is never more than one set of managers. Docker itself demotes the other managers first, so that this host has the
 only copy of the log. That manager then stops for good, and only after that are its files converted. Our manager starts on

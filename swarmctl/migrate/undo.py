@@ -1,4 +1,4 @@
-"""``swarm migrate undo``: gives this host, and with it the swarm if it took that over, back to Docker.
+"""``swarm migrate undo``: returns this host to Docker, along with the swarm if this host took it over.
 
 Docker reads its files only when it starts, and restarting it stops containers that have nothing to do with the swarm.
 That step is therefore left to the user, and the command is run once before and once after it.
@@ -99,7 +99,7 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     managers = [node for node in others if NodeRole.MANAGER in {node.role, node.spec.desired_role}]
     if managers:
         raise PreconditionError(
-            "the other managers would go on beside Docker's: first run 'swarm node demote"
+            "the other managers would keep running alongside Docker's: first run 'swarm node demote"
             f" {' '.join(sorted(map(name_of, managers)))}'"
         )
     if not record.inventory:
@@ -169,7 +169,7 @@ def _give_back(host: Host, record: Record) -> None:
 
 def _docker_starting(host: Host) -> str:
     pending = host.docker.swarm()["LocalNodeState"] == "pending"
-    return "Docker to enter the swarm" if pending else ""
+    return "Docker to join the swarm" if pending else ""
 
 
 def _restore_managers(host: Host, record: Record) -> None:

@@ -1,4 +1,4 @@
-"""What has happened while the page was served: events, the traffic, and since when a problem exists."""
+"""The history shown on the page: events, traffic, and when each problem began."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NEUTRAL, _GOOD, _WARN, _BAD = "", "good", "warn", "bad"
 
 
 class History:
-    """Compares each state with the one before, and adds what follows from that."""
+    """Compares each state with the previous one, and adds the derived history."""
 
     def __init__(self) -> None:
         self._last: Json | None = None

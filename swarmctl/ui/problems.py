@@ -1,4 +1,4 @@
-"""What is wrong with the cluster, the worst first: rules over its state."""
+"""Rules that find problems in the cluster's state, most severe first."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ class PeerReport:
     Attributes:
         address: tunnel address of the other node.
         silent: it does not answer probes.
-        rate: bytes a second that arrive from it.
+        rate: bytes per second received from it.
     """
 
     address: str

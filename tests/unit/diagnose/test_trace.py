@@ -122,7 +122,7 @@ DIFFERENCE = DifferenceFacts(kind="neighbour", text="something")
         ({"back": replace(PATH.back, differences=(DIFFERENCE,))}, "neighbour", "on w2"),
         ({"there": replace(PATH.there, vtep="")}, "stale", "does not know"),
         ({"there": replace(PATH.there, vtep="192.0.2.7")}, "stale", "192.0.2.7"),
-        ({"probe": SILENT, "probe_back": SILENT}, "blocked", "also not in the other direction"),
+        ({"probe": SILENT, "probe_back": SILENT}, "blocked", "nor in the other direction"),
         (
             {"probe": SILENT, "probe_back": replace(SILENT, heard=True)},
             "blocked",
