@@ -42,7 +42,7 @@ RENEWAL_SECONDS: Final = 300.0
 
 _LIMITS: Final = ListenerLimits(member=256)
 _NO_ACCESS: Final = (
-    "this certificate does not allow to use Docker's API:"
+    "this certificate does not grant access to the Docker API:"
     " create another one with 'swarm client-cert create --docker'"
 )
 

@@ -75,7 +75,9 @@ async def test_what_each_certificate_allows(swarm: Any, port: int) -> None:
     create = "POST /networks/create HTTP/1.1"
     assert "read-only" in await ask(port, reader, create)
     assert "got EOF while reading request body" in await ask(port, admin, create)
-    assert "does not allow to use Docker's API" in await ask(port, deployer, "GET /nodes HTTP/1.1")
+    assert "does not grant access to the Docker API" in await ask(
+        port, deployer, "GET /nodes HTTP/1.1"
+    )
 
     # A second request in the same connection, which an HTTP server could take for a new one
     smuggled = f"GET /nodes HTTP/1.1\r\nConnection: keep-alive\r\nHost: x\n\n{create}"
