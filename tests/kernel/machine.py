@@ -8,6 +8,7 @@ and to one directory of ours. Nothing is installed, no disk image is made.
 from __future__ import annotations
 
 import compileall
+import contextlib
 import gzip
 import os
 import shlex
@@ -196,6 +197,9 @@ def run(
         stderr=subprocess.STDOUT,
         start_new_session=True,  # Linux shares the CPU between sessions, and each lab daemon has one
     ) as process:
+        # An equal share would starve the machine beside a dozen daemons. Not every kernel has this file.
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{process.pid}/autogroup").write_text("-5", encoding="ascii")
         ended = threading.Event()
         follower = threading.Thread(target=_follow, args=(share / "output", ended, say or _mute))
         follower.start()
