@@ -8,6 +8,7 @@ Source: SwarmKit ``manager/logbroker``, also for the messages.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
@@ -25,7 +26,7 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.identity.ids import new_id
-from swarm.model import TaskState
+from swarm.model import NodeState, TaskState
 
 MAX_SUBSCRIPTIONS: Final = 256
 MAX_UNREAD: Final = 16
@@ -33,6 +34,9 @@ MAX_UNREAD: Final = 16
 
 MATCH_SECONDS: Final = 1.0
 """How often to look for new tasks while a client follows a service."""
+
+LISTEN_SECONDS: Final = 3.0
+"""How long to wait for a node that is not down but does not listen, as for a moment after a new session."""
 
 
 class IncompleteLogsError(SwarmError):
@@ -77,6 +81,7 @@ class LogBroker:
         self._client = client
         self._subscriptions: dict[str, _Subscription] = {}
         self._listeners: dict[str, asyncio.Queue[pb.SubscriptionMessage]] = {}  # by node
+        self._listening = asyncio.Condition()
 
     # Clients
 
@@ -93,7 +98,10 @@ class LogBroker:
         follow = request.options.follow
         loop = asyncio.get_running_loop()
         try:
-            self._ask_nodes(subscription, await self._client.read())
+            view = await self._client.read()
+            if not follow:
+                await self._await_listeners(_nodes(selector, view), view)
+            self._ask_nodes(subscription, view)
             next_match = loop.time() + MATCH_SECONDS
             while follow or subscription.nodes or not subscription.unread.empty():
                 if follow and loop.time() >= next_match:  # also while others write all the time
@@ -118,19 +126,16 @@ class LogBroker:
                 f" reasons: {', '.join(subscription.problems)}"
             )
 
+    async def _await_listeners(self, node_ids: set[str], view: View) -> None:
+        nodes = filter(None, map(view.nodes.get, node_ids))
+        ready = {node.id for node in nodes if node.status.state is not NodeState.DOWN}
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LISTEN_SECONDS), self._listening:
+                await self._listening.wait_for(lambda: ready <= self._listeners.keys())
+
     def _ask_nodes(self, subscription: _Subscription, view: View) -> None:
         """Send a subscription to the nodes of its tasks that have not got it yet."""
-        selector = subscription.message.selector
-        tasks = [task for each in selector.service_ids for task in view.tasks.by_service(each)]
-        tasks += filter(None, map(view.tasks.get, selector.task_ids))
-        for task in tasks:
-            node_id = task.node_id
-            if (
-                not node_id
-                or node_id in subscription.asked
-                or task.status.state < TaskState.RUNNING
-            ):
-                continue
+        for node_id in sorted(_nodes(subscription.message.selector, view) - subscription.asked):
             if self._tell(node_id, subscription.message):
                 subscription.nodes.add(node_id)
             elif subscription.message.options.follow:
@@ -156,6 +161,8 @@ class LogBroker:
         # A node that connects again replaces its old stream, which may be dead.
         queue = self._listeners[node_id] = asyncio.Queue(MAX_SUBSCRIPTIONS)
         try:
+            async with self._listening:
+                self._listening.notify_all()
             while True:
                 yield await queue.get()
         finally:
@@ -191,3 +198,12 @@ class LogBroker:
         """Return whether a message claims to come from elsewhere. Tasks that were removed may still have logs."""
         task = self._client.store.view.tasks.get(task_id)
         return claimed_node != node_id or (task is not None and task.node_id != node_id)
+
+
+def _nodes(selector: pb.LogSelector, view: View) -> set[str]:
+    """Return the nodes on which the selected tasks have started."""
+    tasks = [task for each in selector.service_ids for task in view.tasks.by_service(each)]
+    tasks += filter(None, map(view.tasks.get, selector.task_ids))
+    return {
+        task.node_id for task in tasks if task.node_id and task.status.state >= TaskState.RUNNING
+    }

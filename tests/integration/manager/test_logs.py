@@ -126,3 +126,17 @@ async def test_a_node_that_does_not_listen_is_named(swarm: Any, service: Any) ->
         async for _ in LogsStub(swarm.local).SubscribeLogs(request(service_id)):
             pass
     assert f"node {engine.node_id} is not available" in (caught.value.details() or "")
+
+
+async def test_a_node_that_listens_a_moment_late_is_asked(swarm: Any, service: Any) -> None:
+    """A node stops listening whenever it opens a new session."""
+    service_id, engine, _ = service
+    reading = asyncio.ensure_future(LogsStub(swarm.local).SubscribeLogs(request(service_id)).read())
+    await asyncio.wait({reading}, timeout=0.2)
+    assert not reading.done()
+    broker: Any = LogBrokerStub(engine.conn)
+    listening = broker.ListenSubscriptions(logbroker_pb2.ListenSubscriptionsRequest())
+    message = await listening.read()
+    closing = logbroker_pb2.PublishLogsMessage(subscription_id=message.id, close=True)
+    await broker.PublishLogs(iter([closing]))
+    assert await reading is grpc.aio.EOF
