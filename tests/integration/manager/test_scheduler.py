@@ -387,7 +387,7 @@ class TestRefusals:
         of_web = TaskPlacement(node_id=engine.node_id, service_id=web.id)
         for placement, words in (
             (replace(of_web, networks=(_wish("red"),)), "not connected to network"),
-            (replace(of_web, annotations=Annotations(name="db.1")), "begins with web."),
+            (replace(of_web, annotations=Annotations(name="db.1")), "must begin with web."),
         ):
             found = await refused(swarm, placement)
             assert found.reason is RefusalReason.INVALID
