@@ -7,6 +7,7 @@
   nodes), ``dns`` and ``balancer`` (services);
 - ``runtime`` runs containers, and ``tasks`` runs service tasks in them;
 - ``engines``: network plugins for Docker, Podman and other container engines;
+- ``linux``: netlink, sysctls and other interfaces of the kernel;
 - ``diagnostics``: answers diagnostic queries; ``processes``: tracks processes that outlive the agent.
 
 ``docs/architecture.md`` follows a command through these packages.

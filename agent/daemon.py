@@ -33,6 +33,7 @@ from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN, SOCKETS
 from agent.gossip import LAN, LOCAL
+from agent.linux.descriptors import allow_many
 from agent.member.member import Member
 from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
@@ -40,7 +41,6 @@ from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
 from swarm.files import private_directory
 from swarm.footprint import imported
-from swarm.linux.descriptors import allow_many
 from swarm.log import configure
 from swarm.net.sockets import split_target
 from swarm.notify import Notifier

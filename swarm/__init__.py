@@ -7,7 +7,7 @@
 - ``scheduler``: the library for external schedulers.
 - ``identity``: node ids, join tokens and certificates; ``net``: TLS connections.
 - ``docker``: Docker's JSON, its templates, and a client for container engines.
-- ``linux``: network namespaces, netlink, nftables and the like.
+- ``linux``: network namespaces, nftables and system calls.
 - ``facts``: what a node reports to the diagnostic commands; ``routes``: the subnets that it can reach.
 - ``notify``, ``footprint``: readiness notifications and memory use of daemons.
 - ``backoff``, ``lookup``, ``files``, ``ip``, ``log``, ``text``, ``untrusted``: small helpers; ``aliases``: old import paths.

@@ -34,6 +34,18 @@ MOVED = {
     "swarm.identity.sockets": "swarm.net.sockets",
     "swarm.identity.tls": "swarm.net.tls",
     "swarm.lab": "swarmctl.lab",
+    **{
+        f"swarm.linux.{n}": f"agent.linux.{n}"
+        for n in (
+            "conntrack",
+            "descriptors",
+            "ethtool",
+            "netlink",
+            "rtnetlink",
+            "sockets",
+            "sysctl",
+        )
+    },
     **{f"swarm.model.{name}": "swarm.model" for name in ("enums", "objects", "specs", "types")},
     **{
         f"swarm.scheduler.{n}": f"swarmctl.compat.{n}"

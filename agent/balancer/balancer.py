@@ -24,9 +24,9 @@ from agent.balancer.nft_tables import Elements, find_drift
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
+from agent.linux import conntrack
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress
-from swarm.linux import conntrack
 from swarm.linux.nftables import NftablesError
 
 HOST: Final = ""

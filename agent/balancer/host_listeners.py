@@ -11,8 +11,8 @@ from ipaddress import ip_address
 from typing import Final
 
 from agent.balancer.balancer import CHECK_INTERVAL
+from agent.linux.sockets import Listener
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT
-from swarm.linux.sockets import Listener
 
 MEMORY: Final = 2 * CHECK_INTERVAL
 """Seconds for which a port stays the host's after its program has stopped listening: it may only restart."""

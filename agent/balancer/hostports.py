@@ -20,10 +20,10 @@ from typing import Final, Self
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
 from agent.balancer.balancer import HOST, Balancer
 from agent.dataplane import names
+from agent.linux import sysctl
+from agent.linux.rtnetlink import RouteSocket, append_loopback_route
 from swarm.errors import ConflictError, HostError, InvalidArgumentError
 from swarm.ip import IPAddress
-from swarm.linux import sysctl
-from swarm.linux.rtnetlink import RouteSocket, append_loopback_route
 
 MAX_PORTS: Final = 1024
 """Maximum number of published ports of a container."""

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import structlog
 
-from swarm.linux.descriptors import lifted
+from agent.linux.descriptors import lifted
 
 MAX_FLOWS: Final = 4096
 """TCP connections and UDP clients at one time, of all ports. Further ones are dropped."""

@@ -28,11 +28,11 @@ from agent.dataplane import Dataplane, names
 from agent.dataplane.features import has_egress_hook
 from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
 from agent.gossip.records import EndpointRecord, PeerRecord
+from agent.linux import conntrack
+from agent.linux.sockets import listeners
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress, IPNetwork
-from swarm.linux import conntrack
 from swarm.linux.nftables import Nftables
-from swarm.linux.sockets import listeners
 
 log = structlog.get_logger(component="mesh")
 

@@ -22,13 +22,13 @@ from typing import Final, NamedTuple
 from agent.balancer.mesh_rules import HOST_ADDRESSES, NODE_MARK, SUBNET_MASK, MeshNode
 from agent.balancer.rules import MARK, MARK_MASK
 from agent.dataplane.names import MESH_DEVICE, MESH_PEER, MESH_PROTOCOL, MESH_ROUTING_TABLE
+from agent.linux import rtnetlink
+from agent.linux.netlink import Message
+from agent.linux.rtnetlink import NTF_EXT_LEARNED, NUD_NOARP, RT_TABLE_MAIN, RouteSocket, Rule
+from agent.linux.sysctl import IpSysctls
 from swarm.errors import HostError
 from swarm.ip import IPAddress, IPInterface, IPNetwork
-from swarm.linux import rtnetlink
-from swarm.linux.netlink import Message
 from swarm.linux.netns import open_netns
-from swarm.linux.rtnetlink import NTF_EXT_LEARNED, NUD_NOARP, RT_TABLE_MAIN, RouteSocket, Rule
-from swarm.linux.sysctl import IpSysctls
 
 _HOST: Final = {4: ip_interface((HOST_ADDRESSES[4], 30)), 6: ip_interface("fe80::6:5/64")}
 _ROUTER: Final = {4: ip_interface("169.254.6.6/30"), 6: ip_interface("fe80::6:6/64")}

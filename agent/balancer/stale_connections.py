@@ -11,8 +11,8 @@ import socket
 from collections.abc import Collection
 
 from agent.balancer.backends import PortTarget, PublishedPort, Target
-from swarm.linux import conntrack
-from swarm.linux.rtnetlink import RouteSocket
+from agent.linux import conntrack
+from agent.linux.rtnetlink import RouteSocket
 
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
 

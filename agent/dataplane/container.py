@@ -8,11 +8,7 @@ from typing import Final
 from agent.dataplane import firewall
 from agent.dataplane.names import MESH_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
 from agent.dataplane.objects import ContainerInterface, Table
-from swarm.errors import HostError, InvalidArgumentError, NotFoundError
-from swarm.ip import IPAddress, IPNetwork
-from swarm.linux.netns import in_netns
-from swarm.linux.nftables import Nftables, NftablesError
-from swarm.linux.rtnetlink import (
+from agent.linux.rtnetlink import (
     LOOPBACK,
     RouteSocket,
     Rule,
@@ -25,7 +21,11 @@ from swarm.linux.rtnetlink import (
     set_arp_retries,
     set_link,
 )
-from swarm.linux.sysctl import IpSysctls
+from agent.linux.sysctl import IpSysctls
+from swarm.errors import HostError, InvalidArgumentError, NotFoundError
+from swarm.ip import IPAddress, IPNetwork
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables, NftablesError
 
 REPLY_TABLE: Final = 6007
 """Routing table, and priority of its rule, for replies into the routing mesh: the default route leads elsewhere."""

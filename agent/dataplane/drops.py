@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from agent.linux.netlink import DATAGRAM, NETLINK_NETFILTER, attributes, split, to_text
 from swarm.ip import IPAddress
-from swarm.linux.netlink import DATAGRAM, NETLINK_NETFILTER, attributes, split, to_text
 from swarm.linux.nftables import Nftables, NftablesError
 
 TABLE: Final = "inet overswarm-trace"

@@ -13,13 +13,13 @@ from agent.dataplane import container, firewall, firewalld, forwarding, ipsec, i
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.names import DEVICE_GROUP, OUTBOUND_PREFIX, ROUTE_PROTOCOL
 from agent.dataplane.objects import Operation, Put
+from agent.linux import ethtool, rtnetlink
+from agent.linux.netlink import Message, NetlinkError
+from agent.linux.rtnetlink import LOOPBACK, RouteSocket
+from agent.linux.sysctl import IpSysctls
 from swarm.errors import ConflictError, HostError, InvalidArgumentError, InvariantError
-from swarm.linux import ethtool, rtnetlink
-from swarm.linux.netlink import Message, NetlinkError
 from swarm.linux.netns import in_netns, open_netns, own_netns, same_netns
 from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import LOOPBACK, RouteSocket
-from swarm.linux.sysctl import IpSysctls
 
 _BATCHES: Final = {
     objects.Table: "nftables",

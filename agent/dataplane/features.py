@@ -13,9 +13,9 @@ from typing import Final
 from agent.dataplane import executor, firewall, ipsec, names
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.objects import Table, VxlanDevice
+from agent.linux import conntrack, rtnetlink
 from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
-from swarm.linux import conntrack, rtnetlink
 from swarm.linux.netns import in_new_netns, own_netns
 from swarm.linux.nftables import Nftables
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
+from agent.linux import sysctl
 from swarm.errors import HostError
-from swarm.linux import sysctl
 
 _SYSCTLS: Final = {4: "net/ipv4/ip_forward", 6: "net/ipv6/conf/all/forwarding"}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE
-from swarm.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, RouteSocket
+from agent.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, RouteSocket
 from swarm.routes import HostRoute, encode_routes
 
 MIN_PREFIX: Final = 8

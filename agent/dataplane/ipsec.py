@@ -16,9 +16,9 @@ from agent.dataplane.objects import (
     Put,
     SecurityAssociation,
 )
+from agent.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.errors import ConflictError, HostError, InvariantError
 from swarm.ip import IPAddress
-from swarm.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.linux.netns import in_new_netns
 from swarm.linux.nftables import Nftables
 

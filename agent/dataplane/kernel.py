@@ -43,18 +43,9 @@ from agent.dataplane.objects import (
     keyed,
 )
 from agent.dataplane.path_probe import ProbeDevice
-from swarm.errors import NotFoundError
-from swarm.ip import IPAddress
-from swarm.linux import conntrack
-from swarm.linux.netlink import NetlinkError
-from swarm.linux.netns import (
-    NetnsDirectory,
-    in_netns,
-    netns_exists,
-    own_netns,
-)
-from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import (
+from agent.linux import conntrack
+from agent.linux.netlink import NetlinkError
+from agent.linux.rtnetlink import (
     LOOPBACK,
     Link,
     RouteSocket,
@@ -62,6 +53,15 @@ from swarm.linux.rtnetlink import (
     delete_rule,
     loopback_up,
 )
+from swarm.errors import NotFoundError
+from swarm.ip import IPAddress
+from swarm.linux.netns import (
+    NetnsDirectory,
+    in_netns,
+    netns_exists,
+    own_netns,
+)
+from swarm.linux.nftables import Nftables
 from swarm.routes import HostRoute
 
 T = TypeVar("T")

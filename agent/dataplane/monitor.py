@@ -23,10 +23,9 @@ from pathlib import Path
 from typing import Final
 
 from agent.dataplane import names, xfrm
-from swarm.ip import IPAddress
-from swarm.linux import rtnetlink
-from swarm.linux.descriptors import lifted
-from swarm.linux.netlink import (
+from agent.linux import rtnetlink
+from agent.linux.descriptors import lifted
+from agent.linux.netlink import (
     DATAGRAM,
     NETLINK_NETFILTER,
     NETLINK_ROUTE,
@@ -36,6 +35,7 @@ from swarm.linux.netlink import (
     to_int,
     to_text,
 )
+from swarm.ip import IPAddress
 
 HOST: Final = ""
 """In place of a router's name: the host's network namespace."""

@@ -26,10 +26,8 @@ from agent.dataplane.objects import (
     ScopeState,
     keyed,
 )
-from swarm.ip import IPAddress
-from swarm.linux import ethtool
-from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import (
+from agent.linux import ethtool
+from agent.linux.rtnetlink import (
     NUD_PERMANENT,
     RTN_LOCAL,
     RTN_UNICAST,
@@ -38,7 +36,9 @@ from swarm.linux.rtnetlink import (
     RouteEntry,
     RouteSocket,
 )
-from swarm.linux.sysctl import IpSysctls
+from agent.linux.sysctl import IpSysctls
+from swarm.ip import IPAddress
+from swarm.linux.nftables import Nftables
 
 _TABLES = {
     TUNNEL: (("inet", TUNNEL_TABLE),),

@@ -25,10 +25,10 @@ from agent.dataplane.executor import create_vxlan
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import overlay_mtu
 from agent.dataplane.objects import VxlanDevice
+from agent.linux import rtnetlink
+from agent.linux.rtnetlink import RouteSocket, loopback_up
 from swarm.ip import IPAddress
-from swarm.linux import rtnetlink
 from swarm.linux.netns import in_new_netns
-from swarm.linux.rtnetlink import RouteSocket, loopback_up
 
 PROBE_VNI: Final = 1
 """Managers allocate higher ones."""

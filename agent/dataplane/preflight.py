@@ -13,10 +13,10 @@ from agent.dataplane.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings, PreflightFinding
 from agent.dataplane.objects import VxlanDevice
 from agent.dataplane.wanted import HALF_CLOSE_TIMEOUT
+from agent.linux.sysctl import ROOT
 from swarm.errors import HostError
 from swarm.linux.netns import in_new_netns, own_netns
 from swarm.linux.nftables import Nftables
-from swarm.linux.sysctl import ROOT
 
 LIMITS: Final = (
     # All namespaces share the neighbour tables. These are Docker's values.

@@ -15,10 +15,10 @@ from typing import Final
 
 from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS, IPSEC_REQID
 from agent.dataplane.objects import IpsecPolicy, SecurityAssociation
+from agent.linux.netlink import CREATE, NOT_FOUND, Message, attribute, attributes, to_int
+from agent.linux.rtnetlink import FAMILY
 from swarm.errors import WireError
 from swarm.ip import IPAddress
-from swarm.linux.netlink import CREATE, NOT_FOUND, Message, attribute, attributes, to_int
-from swarm.linux.rtnetlink import FAMILY
 
 NEWSA, DELSA, GETSA = 0x10, 0x11, 0x12
 DELPOLICY, GETPOLICY, UPDPOLICY = 0x14, 0x15, 0x19

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
+from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError, WireError
 from swarm.facts import ConnectionFacts, Target
 from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns
-from swarm.linux.rtnetlink import RouteSocket
 
 TIMEOUT: Final = 3.0
 """Seconds for a connection, including the resolution of the name."""

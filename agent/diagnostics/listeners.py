@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
+from agent.linux import sockets
 from swarm.facts import ListenerFacts
-from swarm.linux import sockets
 from swarm.linux.netns import in_netns
 
 MAX_LISTENERS: Final = 100

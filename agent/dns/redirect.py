@@ -19,11 +19,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Final
 
+from agent.linux.descriptors import lifted
+from agent.linux.rtnetlink import loopback_up
 from swarm.errors import HostError
-from swarm.linux.descriptors import lifted
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables, NftablesError
-from swarm.linux.rtnetlink import loopback_up
 
 ADDRESS: Final = "127.0.0.11"
 RECEIVE_BUFFER: Final = 1 << 20

@@ -24,6 +24,7 @@ from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import SHORT_ID
 from agent.engines.plugin import NAME, Call
+from agent.linux.rtnetlink import RouteSocket
 from agent.networks import AttachRequest, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
@@ -36,7 +37,6 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.linux.netns import in_netns, netns_exists
-from swarm.linux.rtnetlink import RouteSocket
 
 START_SECONDS: Final = 300.0
 """Longest time from ``Join`` until the container has its interface. It is usually 0.3 s."""

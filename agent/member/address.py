@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final
 
 from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
+from agent.linux.rtnetlink import RouteSocket
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.ip import IPAddress
-from swarm.linux.rtnetlink import RouteSocket
 from swarm.net.sockets import join_address
 
 MAX_TEXT: Final = 280

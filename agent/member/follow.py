@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from agent.linux.netlink import DATAGRAM
 from agent.member.address import (
     Addresses,
     HostAddress,
@@ -30,7 +31,6 @@ from agent.member.address import (
 from agent.member.settings import AddressOptions
 from swarm.errors import HostError, InvalidArgumentError, SwarmError
 from swarm.ip import IPAddress
-from swarm.linux.netlink import DATAGRAM
 from swarm.net.sockets import join_address
 
 AUTO: Final = "auto"

@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from agent.linux.rtnetlink import loopback_up
 from agent.runtime import oci
 from agent.runtime.bundle import (
     NOT_EXECUTABLE,
@@ -38,7 +39,6 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.linux.netns import NetnsDirectory, in_netns
-from swarm.linux.rtnetlink import loopback_up
 from swarm.lookup import lookup
 
 KILL_TIMEOUT: Final = 30.0

@@ -15,10 +15,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from agent.linux.descriptors import lifted
 from agent.runtime.bundle import NOT_EXECUTABLE
 from agent.runtime.spec import CommandError
 from swarm.errors import UnavailableError
-from swarm.linux.descriptors import lifted
 
 MAX_PACKET: Final = 8193
 """Bytes of a packet from conmon: one for the stream, then output."""

@@ -6,9 +6,9 @@ A backend that is announced before its first ``listen()`` would refuse connectio
 from __future__ import annotations
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
+from agent.linux.sockets import listeners
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
-from swarm.linux.sockets import listeners
 
 
 def listening_versions(netns: str) -> set[int]:

@@ -19,7 +19,7 @@ LIBRARY: Final = "libnftables.so.1"
 LAST_DESCRIPTOR: Final = 1023
 """libnftables waits for its socket with select(2), which aborts the process for higher numbers.
 
-Code that opens descriptors by the thousand moves them out of the way: :mod:`swarm.linux.descriptors`.
+Code that opens descriptors by the thousand moves them out of the way: :mod:`agent.linux.descriptors`.
 """
 
 _MARGIN: Final = 24

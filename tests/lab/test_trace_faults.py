@@ -13,8 +13,8 @@ from support.cluster import Cluster
 from support.labs import clean_lab
 from support.traces import trace
 
+from agent.linux import ethtool
 from agent.networks.attachment import mac_of
-from swarm.linux import ethtool
 from swarm.linux.nftables import Nftables
 from swarmctl.lab.hosts import run_in_netns
 from swarmctl.lab.processes import wait_until

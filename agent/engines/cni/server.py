@@ -13,6 +13,7 @@ import structlog
 
 from agent.engines.cni import requests
 from agent.engines.cni.requests import Request
+from agent.linux.rtnetlink import RouteSocket
 from agent.networks import Attachment, AttachRequest, Networks, NetworksGate
 from swarm.errors import (
     HostError,
@@ -25,7 +26,6 @@ from swarm.errors import (
 )
 from swarm.ip import IPInterface
 from swarm.linux.netns import in_netns
-from swarm.linux.rtnetlink import RouteSocket
 from swarm.net.sockets import check_unix_path
 
 MAX_CALLS: Final = 256

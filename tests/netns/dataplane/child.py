@@ -26,7 +26,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from swarm.linux import ethtool, libc, rtnetlink
+from agent.linux import ethtool, rtnetlink
+from swarm.linux import libc
 from swarm.linux.netns import NetnsDirectory, in_netns, open_netns
 
 IP_MTU_DISCOVER, IP_PMTUDISC_DO = 10, 2

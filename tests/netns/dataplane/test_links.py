@@ -7,9 +7,9 @@ import os
 import pytest
 
 from agent.dataplane.executor import delete_links
-from swarm.linux.netlink import NetlinkError
+from agent.linux.netlink import NetlinkError
+from agent.linux.rtnetlink import RouteSocket, create_veth, delete_link
 from swarm.linux.netns import in_new_netns, own_netns
-from swarm.linux.rtnetlink import RouteSocket, create_veth, delete_link
 
 pytestmark = [pytest.mark.netns]
 

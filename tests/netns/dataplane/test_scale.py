@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from agent.dataplane import LocalEndpoint, RemoteEndpoint, WantedState, preflight
-from swarm.linux.sysctl import ROOT
+from agent.linux.sysctl import ROOT
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]
 

@@ -26,11 +26,11 @@ import uvloop
 from agent.dns import redirect, server
 from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService
+from agent.linux.descriptors import FIRST_HIGH
+from agent.linux.rtnetlink import loopback_up
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
-from swarm.linux.descriptors import FIRST_HIGH
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
-from swarm.linux.rtnetlink import loopback_up
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from agent.linux.descriptors import FIRST_HIGH, MOST_FILES, allow_many, lifted
 from swarm.errors import HostError
-from swarm.linux.descriptors import FIRST_HIGH, MOST_FILES, allow_many, lifted
 from swarm.linux.nftables import LAST_DESCRIPTOR, Nftables
 
 

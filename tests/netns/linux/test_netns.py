@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from agent.linux.rtnetlink import loopback_up
 from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.linux.netns import NetnsDirectory, in_netns, netns_exists, open_netns
-from swarm.linux.rtnetlink import loopback_up
 
 
 def here() -> int:

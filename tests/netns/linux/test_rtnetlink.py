@@ -12,9 +12,9 @@ import pytest
 from pyroute2 import IPRoute
 
 from agent.dataplane import host_routes
-from swarm.linux import rtnetlink
+from agent.linux import rtnetlink
+from agent.linux.rtnetlink import RouteSocket, Rule
 from swarm.linux.netns import in_new_netns, own_netns
-from swarm.linux.rtnetlink import RouteSocket, Rule
 from swarm.routes import HostRoute
 
 pytestmark = pytest.mark.netns

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from agent.linux import sysctl
 from swarm.errors import HostError
-from swarm.linux import sysctl
 from swarm.linux.netns import in_netns
 
 PATH = "net/ipv4/conf/lo/proxy_arp"

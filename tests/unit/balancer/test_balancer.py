@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from agent.balancer import Backend, Balancer, balancer
+from agent.linux import conntrack
 from swarm.ip import IPAddress
-from swarm.linux import conntrack
 from swarm.linux.nftables import NftablesError
 
 

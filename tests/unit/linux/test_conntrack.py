@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.linux.conntrack import parse
 from swarm.errors import WireError
-from swarm.linux.conntrack import parse
 
 
 def attribute(kind: int, value: bytes) -> bytes:

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.linux import netlink, rtnetlink
+from agent.linux.netlink import Message
 from swarm.errors import WireError
-from swarm.linux import netlink, rtnetlink
-from swarm.linux.netlink import Message
 
 IP = ipaddress.ip_address("10.0.1.4")
 MAC = "02:42:0a:00:01:04"

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from swarm.linux.sockets import Listener, listeners, parse
+from agent.linux.sockets import Listener, listeners, parse
 
 TABLE = """  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1

@@ -13,9 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from swarm.errors import WireError
-from swarm.ip import IPAddress
-from swarm.linux.netlink import (
+from agent.linux.netlink import (
     NETLINK_NETFILTER,
     NOT_FOUND,
     Message,
@@ -24,6 +22,8 @@ from swarm.linux.netlink import (
     attributes,
     nested,
 )
+from swarm.errors import WireError
+from swarm.ip import IPAddress
 
 _GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
 _TUPLE_ORIG, _TUPLE_REPLY, _STATUS, _PROTOINFO, _MARK, _ID, _ZONE = 1, 2, 3, 4, 8, 12, 18

@@ -14,8 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from swarm.ip import IPAddress, IPInterface, IPNetwork
-from swarm.linux.netlink import (
+from agent.linux.netlink import (
     CREATE,
     CREATE_OR_REPLACE,
     NETLINK_ROUTE,
@@ -32,6 +31,7 @@ from swarm.linux.netlink import (
     to_int,
     to_text,
 )
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 
 LOOPBACK: Final = 1
 """Index of ``lo`` in every namespace."""
