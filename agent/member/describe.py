@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from swarm.contract import AGENT_VERSION_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
+from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, tls_info
 from swarm.model import (
     EngineDescription,
@@ -54,7 +55,12 @@ def describe(
         ),
         engine=EngineDescription(
             engine_version=version(),
-            labels={**engine.labels, ROUTES_LABEL: routes, AGENT_VERSION_LABEL: version()},
+            labels={
+                **engine.labels,
+                ROUTES_LABEL: routes,
+                FEATURES_LABEL: SUPPORTED,
+                AGENT_VERSION_LABEL: version(),
+            },
             plugins=tuple(dict.fromkeys(plugins)),
         ),
         tls_info=tls_info(credentials, datetime.now(UTC)),

@@ -1,0 +1,49 @@
+"""Settings that only some nodes can honour are refused, not weakened on the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from swarm.contract import AGENT_VERSION_LABEL
+from swarm.errors import PreconditionError
+from swarm.features import FEATURES_LABEL, Feature
+from swarm.model import Node, NodeDescription
+
+MAX_NAMED: Final = 3
+"""Nodes that an error names; it counts the others."""
+
+
+def lacks(description: NodeDescription | None, feature: Feature) -> str | None:
+    """Return why a node lacks a feature, such as ``runs a Docker engine``, or None if it has it.
+
+    A node that has never registered is not known to lack anything. Check it when it registers.
+    """
+    if description is None or description.engine is None:
+        return None
+    labels = description.engine.labels
+    if AGENT_VERSION_LABEL not in labels:
+        return "runs a Docker engine"
+    if feature in labels.get(FEATURES_LABEL, "").split(","):
+        return None
+    return f"runs Overswarm {labels[AGENT_VERSION_LABEL][:40]}"
+
+
+def require_feature(nodes: Iterable[Node], feature: Feature, setting: str) -> None:
+    """Check that all of these nodes have the feature that ``setting`` needs, even those that are down.
+
+    Raises:
+        PreconditionError: some lack it. The error names them.
+    """
+    reasons = sorted(
+        f"{node.description.hostname or node.id} {reason}"
+        for node in nodes
+        if node.description and (reason := lacks(node.description, feature))
+    )
+    if not reasons:
+        return
+    more = f", and {len(reasons) - MAX_NAMED} more" if len(reasons) > MAX_NAMED else ""
+    raise PreconditionError(
+        f"{setting} is not supported by every node ({', '.join(reasons[:MAX_NAMED])}{more}): "
+        "upgrade these nodes to the current Overswarm, or remove them from the swarm"
+    )

@@ -1,0 +1,28 @@
+"""The features that a node supports beyond Docker's.
+
+Nodes report them in an engine label, which managers of any release store: ``fixed-addresses,multicast``. Docker engines
+and release 0.1.0 report none. The names are part of the protocol and never change.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+FEATURES_LABEL: Final = "overswarm.features"
+
+
+class Feature(StrEnum):
+    """A setting that some nodes may be unable to honour."""
+
+    PUBLISH_ADDRESSES = "publish-addresses"
+    FIXED_ADDRESSES = "fixed-addresses"
+    TASK_NAMES = "task-names"
+    MULTICAST = "multicast"
+    FLOATING_ADDRESSES = "floating-addresses"
+    GATEWAYS = "gateways"
+    POLICY = "policy"
+
+
+SUPPORTED: Final = ",".join(sorted(Feature))
+"""The label of a node that runs this release."""
