@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Thread
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import grpc
 
@@ -48,18 +48,35 @@ class CommandNotStartedError(errors.SwarmError):
 class Client:
     """The stubs of the local API, and the calls for the cluster's objects."""
 
-    def __init__(self, channel: grpc.Channel, path: str = "") -> None:
+    def __init__(
+        self,
+        channel: grpc.Channel | None = None,
+        path: str | Path = "",
+        *,
+        local: LocalStub | None = None,
+        control: ControlStub | None = None,
+        ca: CAStub | None = None,
+        keys: KeysStub | None = None,
+        clients: ClientCertificatesStub | None = None,
+    ) -> None:
+        """Create the stubs on a channel. Without one, all five stubs must be given, and the client has only those."""
+        if channel is None and None in (local, control, ca, keys, clients):
+            raise TypeError(
+                "Client needs a channel, or all of local, control, ca, keys and clients"
+            )
+        on = cast("grpc.Channel", channel)
         self.path = Path(path)
-        self.local = LocalStub(channel)
-        self.control = ControlStub(channel)
-        self.logs = LogsStub(channel)
-        self.ca = CAStub(channel)
-        self.keys = KeysStub(channel)
-        self.log = LogStub(channel)
-        self.subnets = NetworksStub(channel)
-        self.client_certificates = self.clients = ClientCertificatesStub(channel)
-        self.scheduler = SchedulerStub(channel)
-        self.diagnostics = DiagnosticsStub(channel)
+        self.local = local or LocalStub(on)
+        self.control = control or ControlStub(on)
+        self.ca = ca or CAStub(on)
+        self.keys = keys or KeysStub(on)
+        self.client_certificates = self.clients = clients or ClientCertificatesStub(on)
+        if channel is not None:
+            self.logs = LogsStub(channel)
+            self.log = LogStub(channel)
+            self.subnets = NetworksStub(channel)
+            self.scheduler = SchedulerStub(channel)
+            self.diagnostics = DiagnosticsStub(channel)
 
     def info(self) -> local_pb2.InfoResponse:
         return self.local.Info(local_pb2.InfoRequest())

@@ -183,6 +183,10 @@ class NodeTLSInfo:
     cert_issuer_subject: bytes = b""
     cert_issuer_public_key: bytes = b""
 
+    # The names in the first release's result of ``tls_info()``.
+    issuer_subject = property(lambda self: self.cert_issuer_subject)
+    issuer_public_key = property(lambda self: self.cert_issuer_public_key)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedGenericResource:

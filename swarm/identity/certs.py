@@ -80,6 +80,8 @@ class CertificateError(WireError):
     """A certificate cannot be used."""
 
     def __init__(self, text: str, fault: CertFault = CertFault.INVALID) -> None:
+        if isinstance(text, StrEnum):  # the first release took the fault first
+            text, fault = fault, CertFault(text)
         super().__init__(text)
         self.fault = fault
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import importlib
+from pathlib import Path
 
 import pytest
 
 import swarm.scheduler
+from swarm.client import Client
 from swarm.errors import PermissionDeniedError
-from swarm.model import TaskSpec, TaskState
+from swarm.identity.certs import CertFault, CertificateError
+from swarm.model import NodeTLSInfo, TaskSpec, TaskState
 from swarm.scheduler import Refusal, RefusalReason, SchedulerClient, TaskPlacement
 from swarmctl.compat import NAMES, wire
-from swarmctl.compat.wrappers import Placement
+from swarmctl.compat.wrappers import Fault, Placement
 
 
 @pytest.mark.parametrize("module", NAMES)
@@ -47,3 +50,24 @@ def test_the_old_codec():
 def test_a_placement_cannot_bring_its_own_spec():
     with pytest.raises(PermissionDeniedError, match="create a service"):
         Placement(node_id="n", spec=TaskSpec())
+
+
+def test_a_certificate_error_takes_its_arguments_in_either_order():
+    for error in (
+        CertificateError(Fault.EXPIRED, "it has expired"),
+        CertificateError("it has expired", CertFault.EXPIRED),
+    ):
+        assert (str(error), error.fault) == ("it has expired", Fault.EXPIRED)
+
+
+def test_the_issuer_keeps_its_first_names():
+    info = NodeTLSInfo(cert_issuer_subject=b"subject", cert_issuer_public_key=b"key")
+    assert (info.issuer_subject, info.issuer_public_key) == (b"subject", b"key")
+
+
+def test_a_client_can_be_built_from_stubs():
+    stubs = {name: object() for name in ("local", "control", "ca", "keys", "clients")}
+    client = Client(path=Path("/run/swarm.sock"), **stubs)
+    assert {name: getattr(client, name) for name in stubs} == stubs
+    with pytest.raises(TypeError, match="needs a channel"):
+        Client(local=stubs["local"])

@@ -14,10 +14,9 @@ RECORDED = surface.RECORDED.read_text().splitlines()
 
 REMOVED = re.compile(
     r"proto overswarm\.v1\.(Placement|NetworkWish) "  # renamed; the new messages are recorded
-    r"|python swarm\.client:Client\((ca|clients|control|keys|local)\)"
-    r"|python swarm\.identity\.certs:CertificateError\((fault@0|text@1)\)"
+    r"|python swarm\.identity\.certs:CertificateError\((fault@0|text@1)\)"  # see test_deprecated.py
 )
-"""What was already lost between the two releases of 0.1.0. ``docs/compatibility.md`` lists each. Never add to this."""
+"""What differs between the two releases of 0.1.0, so that a list cannot show both forms. Never add to this."""
 
 
 @pytest.mark.slow
