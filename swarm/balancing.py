@@ -61,7 +61,9 @@ def parse_lenient(*labels: Mapping[str, str]) -> Balancing:
 def _choice(labels: Mapping[str, str], label: str, choice: str) -> bool:
     value = labels.get(label, "none")
     if value not in {choice, "none"}:
-        raise InvalidArgumentError(f"label {label} is {choice!r} or 'none', not {value[:60]!r}")
+        raise InvalidArgumentError(
+            f"label {label} must be {choice!r} or 'none', not {value[:60]!r}"
+        )
     return value == choice
 
 
@@ -70,5 +72,7 @@ def _number(labels: Mapping[str, str], label: str, low: int, high: int) -> int |
         return None
     text = labels[label]
     if not (text.isascii() and text.isdecimal() and len(text) < 6 and low <= int(text) <= high):
-        raise InvalidArgumentError(f"label {label} is a number from {low} to {high}: {text[:60]!r}")
+        raise InvalidArgumentError(
+            f"label {label} must be a number from {low} to {high}, not {text[:60]!r}"
+        )
     return int(text)

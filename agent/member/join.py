@@ -110,7 +110,7 @@ async def _join(
         await channel.close()
     if not matches_root(token, root):
         raise PermissionDeniedError(
-            f"the join token belongs to another cluster than {target} "
+            f"the join token does not belong to the cluster at {target} "
             "(the cluster's certificate does not match the token)"
         )
     dialer.reload(Credentials(root_pem=root))

@@ -309,7 +309,9 @@ class RaftTransport:
         message = from_wire_untrusted(wire)
         member = self._members.get(message.sender)
         if member is not None and node_id is not None and member.node_id != node_id:
-            raise WireError(f"Node {node_id} speaks for manager {message.sender:x}.")
+            raise WireError(
+                f"Node {node_id} sent a message in the name of manager {message.sender:x}."
+            )
         if self._deliver is None:
             return False
         if wire.reply_to and member is None:

@@ -152,7 +152,7 @@ class Forwarder:
                 dialed = self._dialer.last_error(leader.addr)
                 reason = str(dialed) if dialed else error.details() or error.code().name
                 raise LeaderLostError(
-                    f"the leader at {leader.addr} does not answer: {reason}", started=copy.started
+                    f"the leader at {leader.addr} is not responding: {reason}", started=copy.started
                 ) from error
             # End the call exactly as the leader did.
             trailing = tuple(error.trailing_metadata() or ())

@@ -219,7 +219,7 @@ def _claim_services(tx: Transaction, results: Sequence[PlacementResult]) -> Iter
 
 def _placements_untrusted(messages: Sequence[pb.TaskPlacement]) -> list[TaskPlacement]:
     if not messages:
-        raise InvalidArgumentError("the request names no placement")
+        raise InvalidArgumentError("the request must contain at least one placement")
     if len(messages) > MAX_PLACEMENTS:
         raise InvalidArgumentError(f"a request may have at most {MAX_PLACEMENTS} placements")
     return [_placement_untrusted(*each) for each in enumerate(messages)]
@@ -230,7 +230,7 @@ def _placement_untrusted(number: int, message: pb.TaskPlacement) -> TaskPlacemen
         if message.ByteSize() > MAX_SPEC:
             raise InvalidArgumentError(f"it is larger than {MAX_SPEC} bytes")  # noqa: TRY301
         if not message.node_id:
-            raise InvalidArgumentError("it names no node")  # noqa: TRY301
+            raise InvalidArgumentError("node_id is required")  # noqa: TRY301
         if len(message.node_id) > MAX_ID or len(message.service_id) > MAX_ID:
             raise InvalidArgumentError("an id is too long")  # noqa: TRY301
         return codec.decode(TaskPlacement, message)
@@ -240,7 +240,7 @@ def _placement_untrusted(number: int, message: pb.TaskPlacement) -> TaskPlacemen
 
 def _task_ids_untrusted(task_ids: Sequence[str]) -> list[str]:
     if not task_ids:
-        raise InvalidArgumentError("the request names no task")
+        raise InvalidArgumentError("the request must contain at least one task id")
     if len(task_ids) > MAX_TASKS:
         raise InvalidArgumentError(f"a request may name at most {MAX_TASKS} tasks")
     if not all(0 < len(each) <= MAX_ID for each in task_ids):

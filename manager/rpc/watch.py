@@ -132,7 +132,7 @@ class Watches:
     async def watch(self, wanted: WatchFilter, since: int) -> AsyncGenerator[WatchUpdate]:
         """Yield everything, or what changed after version ``since``, and then all further changes."""
         if self._open >= MAX_WATCHES:
-            raise ExhaustedError(f"{MAX_WATCHES} watches are open already")
+            raise ExhaustedError(f"too many open watches (limit: {MAX_WATCHES}); close one first")
         self._open += 1
         try:
             await self._client.read_barrier()

@@ -141,7 +141,7 @@ class Engine:
 
     def _unavailable(self, error: Exception) -> UnavailableError:
         if isinstance(error, TimeoutError):
-            return UnavailableError(f"the container engine at {self.path} does not answer")
+            return UnavailableError(f"the container engine at {self.path} is not responding")
         return UnavailableError(f"the container engine at {self.path} is not available: {error}")
 
 

@@ -81,7 +81,7 @@ def workload(
     def remove(name: str) -> None:
         for node_id in _remove(client, name):
             warn(
-                f"a test container may still run on {nodes.name(node_id)}; "
+                f"a test container may still be running on {nodes.name(node_id)}; "
                 "the node removes it when it reaches a manager again"
             )
 

@@ -166,7 +166,7 @@ class _Server(TlsListener):
         try:
             await gate.adopt(await connect_unix(self._api))
         except OSError as error:
-            await _refuse(client, f"the API does not answer: {error}")
+            await _refuse(client, f"the API is not responding: {error}")
             return
         await relay(client, gate, first_byte=self.limits.first_byte)
 

@@ -105,7 +105,7 @@ def test_a_node_that_dies_meanwhile_does_not_hide_the_results() -> None:
             output, errors = command.communicate(timeout=240)
         assert output, errors
         assert json.loads(output)[0]["Results"]
-        assert "a test container may still run on w1" in errors
+        assert "a test container may still be running on w1" in errors
         lab.start("w1")
         cluster = Cluster(lab)
         wait_until(

@@ -78,7 +78,7 @@ async def test_events_are_read_line_by_line(engine: Engine) -> None:
 
 
 async def test_an_engine_that_does_not_answer(engine: Engine, tmp_path: Path) -> None:
-    with pytest.raises(UnavailableError, match="does not answer"):
+    with pytest.raises(UnavailableError, match="is not responding"):
         await engine.call("GET", "/silent", timeout=0.05)
     absent = Engine(tmp_path / "absent.sock")
     with pytest.raises(UnavailableError, match="is not available"):

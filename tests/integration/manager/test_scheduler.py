@@ -353,13 +353,13 @@ class TestRefusals:
         scheduler = stub(swarm)
         many = [scheduler_pb2.TaskPlacement(node_id="n", service_id="s")] * 1001
         for call, words in (
-            (scheduler.CreateTasks(scheduler_pb2.CreateTasksRequest()), "names no placement"),
+            (scheduler.CreateTasks(scheduler_pb2.CreateTasksRequest()), "at least one placement"),
             (scheduler.CreateTasks(scheduler_pb2.CreateTasksRequest(placements=many)), "1000"),
             (
                 scheduler.CreateTasks(
                     scheduler_pb2.CreateTasksRequest(placements=[scheduler_pb2.TaskPlacement()])
                 ),
-                "placement 0: it names no node",
+                "placement 0: node_id is required",
             ),
             (
                 scheduler.CreateTasks(
@@ -367,7 +367,7 @@ class TestRefusals:
                 ),
                 "128 characters",
             ),
-            (scheduler.Release(scheduler_pb2.ReleaseRequest()), "names no task"),
+            (scheduler.Release(scheduler_pb2.ReleaseRequest()), "at least one task id"),
             (
                 scheduler.SetDesiredState(
                     scheduler_pb2.SetDesiredStateRequest(task_ids=["t"], desired_state=0)

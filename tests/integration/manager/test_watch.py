@@ -225,7 +225,7 @@ async def test_the_number_and_kinds_of_watches_are_checked(
     monkeypatch.setattr(watches, "MAX_WATCHES", 1)
     first = client.watch()
     await whole(first, ClusterState())
-    with pytest.raises(ExhaustedError, match="1 watches are open"):
+    with pytest.raises(ExhaustedError, match=r"too many open watches \(limit: 1\)"):
         await anext(client.watch())
     await first.aclose()
     with pytest.raises(InvalidArgumentError):

@@ -147,7 +147,7 @@ async def test_token_of_another_cluster_is_rejected_before_a_request(
 ) -> None:
     other = new_token(new_root(NOW).cert_pem)
     async with _serving(authority, tmp_path) as target:
-        with pytest.raises(PermissionDeniedError, match="belongs to another cluster"):
+        with pytest.raises(PermissionDeniedError, match="does not belong to the cluster at"):
             await join([target], str(other), directory=tmp_path / "dial")
     assert authority.calls == 0
 

@@ -284,7 +284,7 @@ def test_a_certificate_is_valid_for_its_own_manager_only() -> None:
     transport = RaftTransport(raft_id=1, addr="unix:none", connect=_dial)
     transport.update_members({2: LogMember(raft_id=2, node_id="n2", addr="unix:m2")})
     assert not transport.receive(_heartbeat(), "n2", None)
-    with pytest.raises(WireError, match="speaks for"):
+    with pytest.raises(WireError, match="in the name of"):
         transport.receive(_heartbeat(), "n3", None)
 
 
