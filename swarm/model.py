@@ -705,6 +705,7 @@ class SlotState:
     settled_at: int | None = None
     failed_task: str = ""
     evicted_task: str = ""
+    vacated: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -133,7 +133,7 @@ def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
     # A task that has ended meanwhile, such as a job's, may need no replacement.
     head = slot.head
     return (
-        slot.new is not None
+        (slot.new is not None or slot.state.vacated)
         and head is not None
         and not ended_by_itself(head)
         and any(task.id == head.id and ended_by_itself(task) for task in tasks)

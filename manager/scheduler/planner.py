@@ -244,7 +244,8 @@ class _Planner:
             elif task is not slot.head:
                 slot.retire(task)
             elif not _is_done(task):
-                slot.change(task, desired_state=TaskState.SHUTDOWN, slot_state=slot.state)
+                slot.change(task, desired_state=TaskState.SHUTDOWN)
+                slot.remember(vacated=is_live(task))
 
     def _end_earlier_iterations(self, slots: Collection[Slot]) -> None:
         keeps_history = not is_global(self._service)
@@ -295,7 +296,7 @@ class _Planner:
 
     def _successor(self, slot: Slot, head: Task) -> SlotState | None:
         """Return the slot's state for the next task; None if the restart policy allows none."""
-        if ended_by_itself(head):
+        if ended_by_itself(head) and not slot.state.vacated:
             state = after_restart(head, slot.state, self._now)
             if (
                 state is not None
@@ -312,7 +313,7 @@ class _Planner:
             return None
         if is_active(head) and head.status.state is TaskState.SHUTDOWN:  # its node stopped it
             return replace(slot.state, start_at=status_time(head) + policy.delay)
-        return slot.state
+        return replace(slot.state, vacated=False)
 
     def _replace(self, slot: Slot, head: Task, state: SlotState) -> None:
         """Give a slot a new task because of its old one, not because it is its turn in an update."""

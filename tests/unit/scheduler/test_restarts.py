@@ -111,3 +111,24 @@ def test_a_global_job_runs_once_on_every_node(world):
     world.run(60)
     assert sorted(task.node_id for task in tasks(world)) == ["n1", "n2", "n3"]
     assert count_tasks(world.store.view, "web") == (0, 0, 3)
+
+
+@pytest.mark.parametrize("state", [TaskState.COMPLETE, TaskState.FAILED])
+def test_a_node_that_returns_gets_a_global_task_however_the_old_one_ended(world, state):
+    """When a host shuts down, its containers exit with any code."""
+    deploy(world, world.spec("web", "global", condition="on_failure", attempts=1))
+    (task,) = (task for task in running(world) if task.node_id == "n1")
+    end(world, task)
+    world.run(10)
+    (task,) = (task for task in running(world) if task.node_id == "n1")
+    world.cut_off("n1")
+    world.run(6)
+    end(world, task, state)
+    world.change_leader()
+    world.reconnect("n1")
+    world.run(10)
+    assert load(world) == {"n1": 1, "n2": 1, "n3": 1}
+    (task,) = (task for task in running(world) if task.node_id == "n1")
+    end(world, task, state)
+    world.run(10)
+    assert load(world) == {"n2": 1, "n3": 1}

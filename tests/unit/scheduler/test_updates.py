@@ -229,3 +229,15 @@ def test_an_update_ends_if_the_service_is_written_just_before_its_status(
     world.run(60)
     assert overtaken
     assert status(world) == outcome
+
+
+def test_scaling_down_removes_the_slot_that_an_update_is_busy_with(world):
+    """The next slot takes its place in the same commit."""
+    deploy(world, world.spec("web", replicas=2))
+    world.update("web", lambda _: world.spec("web", replicas=2))
+    seconds_until(world, lambda: len(tasks(world)) == 4)
+    world.update("web", lambda _: world.spec("web", replicas=2))
+    world.run(0.03)
+    world.update("web", lambda spec: scaled(spec, 1))
+    world.run(20)
+    assert (status(world), revisions(world)) == ("completed", [2])

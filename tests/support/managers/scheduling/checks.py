@@ -83,6 +83,7 @@ class Checker:
         self._lifetimes = {}
         self._spec_changed = {}
         self._nodes_changed = {}
+        self._updated = []
         self.counts = Counter()
         self.last_action = 0
 
@@ -109,6 +110,11 @@ class Checker:
                 service = self._view.services.get(change.item.service_id)
                 if service is not None and (change.item.node_id or service.spec.replicated):
                     self._task_changed(service, old, new)
+        while self._updated:  # afterwards, because a commit may also remove a slot
+            service = self._updated.pop()
+            limit = self._world.revision_of(service.spec.task).parallelism
+            taken = [key for key, it in self._slots.items() if key[0] == service.id and it.taken]
+            self.require(not 0 < limit < len(taken), "parallelism is exceeded", taken)
 
     # Nodes
 
@@ -266,8 +272,7 @@ class Checker:
             return  # start-first: its replacement has failed
         record.taken = True
         self.counts["tasks updated"] += 1
-        taken = [key for key, it in self._slots.items() if key[0] == service.id and it.taken]
-        self.require(not 0 < revision.parallelism < len(taken), "parallelism is exceeded", taken)
+        self._updated.append(service)
 
     def _removed(self, service, slot, task):
         if all(it.desired_state is TaskState.REMOVE for it in self._tasks(service, slot)):
