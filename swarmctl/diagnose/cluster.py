@@ -273,7 +273,7 @@ def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
         if missing:
             yield failed(
                 "gossip",
-                f"{name} does not hear {', '.join(missing)}",
+                f"{name} receives no gossip from {', '.join(missing)}",
                 f"open TCP and UDP 7946 between {name} and {', '.join(missing)}",
             )
         elif answer.gossip_health > 2:
