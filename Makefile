@@ -69,7 +69,7 @@ test: $(STAMP)
 
 # Most of these tests wait for daemons. The emulated machine runs beside them.
 test-all: $(STAMP)
-	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring hosts wireguard kernel
+	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
 	@echo "==> this takes about 55 minutes on two cores"
 	$(BIN)/pytest -m long --numprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
 

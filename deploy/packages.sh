@@ -10,6 +10,7 @@
 #   test    tools that the tests call
 #   bench   tools that the benchmarks compare against
 #   monitoring  Prometheus, for the test of the alerting rules
+#   discovery  keepalived and Avahi, for the tests of floating addresses and multicast
 #   hosts   containers that boot systemd, for the tests of reboots
 #   wireguard  WireGuard in user space, for its test
 #   browser a browser for the tests of the web page
@@ -73,6 +74,10 @@ for group in "$@"; do
       need etcd-client program etcdctl
       need curl program curl
       need zstd program zstd
+      ;;
+    discovery)
+      need keepalived program keepalived
+      need avahi-daemon program avahi-daemon
       ;;
     hosts)
       need systemd-container program systemd-nspawn

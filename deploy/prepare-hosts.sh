@@ -5,7 +5,7 @@ set -euo pipefail
 cache=${OVERSWARM_HOSTS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/hosts}
 # Everything that the package depends on is included, because the hosts reach no mirror.
 packages=(systemd systemd-sysv dbus docker.io iptables nftables busybox-static curl procps
-  python3 catatonit conmon crun iproute2 libnftables1 tini)
+  python3 conmon crun iproute2 libnftables1 tini)
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
