@@ -249,6 +249,7 @@ class DataplaneSettings:
         outbound_pool: IPv4 addresses for containers' outbound interfaces, which no other host sees. None: a range
             that this host has no route to.
         outbound_pool6: the same for IPv6. None: a unique local /64.
+        fast_path: whether established connections may take the fast path (:mod:`agent.fastpath`).
     """
 
     vtep: IPAddress
@@ -260,6 +261,7 @@ class DataplaneSettings:
     raise_limits: bool = True
     outbound_pool: IPv4Network | None = None
     outbound_pool6: IPv6Network | None = None
+    fast_path: bool = False
 
     def __post_init__(self) -> None:
         _require(
