@@ -1,0 +1,372 @@
+"""The language of network policies: parse, format and match. See ``docs/policy.md``.
+
+=============================  ===========================  =========================================
+label                          of                           value
+=============================  ===========================  =========================================
+``overswarm.policy``           a network                    ``open``, ``audit`` or ``enforce``
+``overswarm.allow``            a service or container       ``5432 from api, stack:tools; icmp from any``
+``overswarm.allow.TARGET``     a network                    the same, for a container name or a prefix
+``overswarm.outbound``         a service or container       ``443 to any; all to 10.1.0.0/16``, or ``none``
+=============================  ===========================  =========================================
+
+``str()`` of a rule, or of a part of one, gives text that parses to the same value.
+"""
+
+from __future__ import annotations
+
+import difflib
+import hashlib
+import ipaddress
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, TypeVar
+
+from swarm.errors import InvalidArgumentError
+from swarm.ip import IPAddress, IPNetwork
+
+MODE: Final = "overswarm.policy"
+ALLOW: Final = "overswarm.allow"
+OUTBOUND: Final = "overswarm.outbound"
+STACK_LABEL: Final = "com.docker.stack.namespace"
+
+MAX_RULES: Final = 64
+"""Rules in one label."""
+MAX_ITEMS: Final = 64
+"""Ports, clients or prefixes in one rule."""
+MAX_TEXT: Final = 8192
+"""Characters of one label's value."""
+MAX_CONTAINER_TEXT: Final = 400
+"""Bytes of a standalone container's own rules, which have to fit into a gossip packet."""
+
+PORT_PROTOCOLS: Final = ("tcp", "udp", "sctp")
+ANY_ADDRESS: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0"))
+
+_NAME: Final = re.compile(r"[a-zA-Z0-9][-_.a-zA-Z0-9]{0,252}", re.ASCII)
+_PORTS: Final = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?", re.ASCII)
+_T = TypeVar("_T")
+
+
+class Mode(StrEnum):
+    """What a network does with connections that no rule allows."""
+
+    OPEN = "open"
+    AUDIT = "audit"
+    ENFORCE = "enforce"
+
+
+class Kind(StrEnum):
+    """How a rule selects clients."""
+
+    ANY = "any"
+    NAME = "name"
+    """A service, by its full name or by its short name in the server's stack."""
+    SERVICE = "service"
+    CONTAINER = "container"
+    STACK = "stack"
+    """Without a value: the server's own stack."""
+    LABEL = "label"
+    PREFIX = "prefix"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Identity:
+    """What rules can know about a container. All fields are empty if its node does not tell.
+
+    Attributes:
+        service: the full name of its service.
+        stack: the stack of that service.
+        container: its name, if it is a standalone container.
+        labels: a :func:`label_digest` of each label.
+    """
+
+    service: str = ""
+    stack: str = ""
+    container: str = ""
+    labels: frozenset[bytes] = frozenset()
+
+    @property
+    def tags(self) -> frozenset[str]:
+        """The keys under which rules find it; see :meth:`Client.tags`."""
+        names = {"service": self.service, "stack": self.stack, "container": self.container}
+        named = (f"{kind}:{name}" for kind, name in names.items() if name)
+        return frozenset((*named, *(f"label:{digest.hex()}" for digest in self.labels)))
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Ports:
+    """A range of ports; the protocols ``icmp`` and ``all`` have none."""
+
+    protocol: str
+    first: int = 0
+    last: int = 0
+
+    def matches(self, protocol: str, port: int) -> bool:
+        """Return whether a connection is in the range; ``icmp`` stands for both IP versions."""
+        in_range = self.protocol == "icmp" or self.first <= port <= self.last
+        return self.protocol == "all" or (self.protocol == protocol and in_range)
+
+    def __str__(self) -> str:
+        if self.protocol not in PORT_PROTOCOLS:
+            return self.protocol
+        numbers = str(self.first) if self.first == self.last else f"{self.first}-{self.last}"
+        return numbers if self.protocol == "tcp" else f"{numbers}/{self.protocol}"
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Client:
+    """A selector of clients."""
+
+    kind: Kind
+    value: str = ""
+
+    @property
+    def prefixes(self) -> tuple[IPNetwork, ...]:
+        """The addresses that it selects, whoever has them."""
+        if self.kind is Kind.PREFIX:
+            return (ipaddress.ip_network(self.value),)
+        return ANY_ADDRESS if self.kind is Kind.ANY else ()
+
+    def tags(self, stack: str) -> frozenset[str]:
+        """Return the :attr:`Identity.tags` that it selects, in a rule of a server in ``stack``."""
+        match self.kind:
+            case Kind.NAME:
+                names = {self.value, f"{stack}_{self.value}"} if stack else {self.value}
+                return frozenset(f"service:{name}" for name in names)
+            case Kind.SERVICE | Kind.CONTAINER:
+                return frozenset({f"{self.kind}:{self.value}"})
+            case Kind.STACK:
+                return frozenset({f"stack:{self.value or stack}"})
+            case Kind.LABEL:
+                key, _, value = self.value.partition("=")
+                return frozenset({f"label:{label_digest(key, value).hex()}"})
+        return frozenset()
+
+    def __str__(self) -> str:
+        if self.kind in {Kind.NAME, Kind.PREFIX}:
+            return self.value
+        return f"{self.kind}:{self.value}" if self.value else str(self.kind)
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """Allows some clients to connect to some ports of a server."""
+
+    ports: tuple[Ports, ...]
+    clients: tuple[Client, ...]
+
+    def allows(
+        self, client: Identity, address: IPAddress, protocol: str, port: int, *, stack: str = ""
+    ) -> bool:
+        """Return whether it allows a connection from ``address`` to a server in ``stack``."""
+        return any(ports.matches(protocol, port) for ports in self.ports) and any(
+            not each.tags(stack).isdisjoint(client.tags)
+            or any(address in prefix for prefix in each.prefixes)
+            for each in self.clients
+        )
+
+    def __str__(self) -> str:
+        return f"{_joined(self.ports)} from {_joined(self.clients)}"
+
+
+@dataclass(frozen=True, slots=True)
+class OutboundRule:
+    """Allows a container to connect to some ports outside its overlay networks."""
+
+    ports: tuple[Ports, ...]
+    prefixes: tuple[IPNetwork, ...]
+
+    def allows(self, address: IPAddress, protocol: str, port: int) -> bool:
+        return any(ports.matches(protocol, port) for ports in self.ports) and any(
+            address in prefix for prefix in self.prefixes
+        )
+
+    def __str__(self) -> str:
+        prefixes = "any" if self.prefixes == ANY_ADDRESS else _joined(self.prefixes)
+        return f"{_joined(self.ports)} to {prefixes}"
+
+
+def label_digest(key: str, value: str) -> bytes:
+    """Return what stands for a label on other nodes, which need not learn its value."""
+    return hashlib.sha256(f"{key}={value}".encode(errors="replace")).digest()[:8]
+
+
+def service_identity(name: str, labels: Mapping[str, str]) -> Identity:
+    """Return the identity of a service's tasks."""
+    digests = frozenset(label_digest(*label) for label in labels.items())
+    return Identity(service=name, stack=labels.get(STACK_LABEL, ""), labels=digests)
+
+
+def format_rules(rules: Iterable[Rule | OutboundRule]) -> str:
+    """Return the value of a label with these rules."""
+    return "; ".join(map(str, rules)) or "none"
+
+
+def parse_allow(text: str, label: str = ALLOW) -> tuple[Rule, ...]:
+    """Parse the value of an allow label; raise InvalidArgumentError if it is invalid."""
+    rules = _parse(text, label, "from", "5432 from api", _client)
+    return tuple(Rule(ports, clients) for ports, clients in rules)
+
+
+def parse_outbound(text: str) -> tuple[OutboundRule, ...]:
+    """Parse the value of the outbound label; raise InvalidArgumentError if it is invalid."""
+    rules = _parse(text, OUTBOUND, "to", "443 to 203.0.113.0/24", _destination)
+    return tuple(
+        OutboundRule(ports, tuple(dict.fromkeys(prefix for group in groups for prefix in group)))
+        for ports, groups in rules
+    )
+
+
+def mode_of(labels: Mapping[str, str]) -> Mode:
+    """Return the mode of a network. A value that no manager would accept today counts as ``open``."""
+    value = labels.get(MODE, "")
+    return Mode(value) if value in tuple(Mode) else Mode.OPEN
+
+
+def targets_of(labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the rules in the labels of a network as text, by container name or prefix."""
+    start = f"{ALLOW}."
+    return {key.removeprefix(start): text for key, text in labels.items() if key.startswith(start)}
+
+
+def parse_target(target: str) -> str | IPNetwork:
+    """Return the container name or the prefix that a network's label has rules for."""
+    if _is_address(target):
+        return _prefix(target)
+    if not _NAME.fullmatch(target):
+        raise InvalidArgumentError(f"{target!r:.80} is neither a container name nor a prefix")
+    return target
+
+
+def check_network_labels(labels: Mapping[str, str]) -> None:
+    """Check the policy labels of a network; raise InvalidArgumentError for an invalid one."""
+    targets = targets_of(labels)
+    _check_keys(labels, {MODE, *(f"{ALLOW}.{target}" for target in targets)}, "a network")
+    if labels.get(MODE, Mode.OPEN) not in tuple(Mode):
+        raise InvalidArgumentError(
+            f"label {MODE} must be open, audit or enforce, not {labels[MODE]!r:.60}"
+        )
+    for target, text in targets.items():
+        parse_target(target)
+        parse_allow(text, f"{ALLOW}.{target}")
+
+
+def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None:
+    """Check the policy labels of a service or standalone container; raise InvalidArgumentError."""
+    _check_keys(labels, {ALLOW, OUTBOUND}, "a container" if standalone else "a service")
+    if OUTBOUND in labels:
+        parse_outbound(labels[OUTBOUND])
+    rules = parse_allow(labels.get(ALLOW, "none"))
+    if standalone and len(format_rules(rules).encode()) > MAX_CONTAINER_TEXT:
+        raise InvalidArgumentError(
+            f"label {ALLOW} of a container is limited to {MAX_CONTAINER_TEXT} bytes: set the rules"
+            " with 'swarm network update --allow'"
+        )
+    own_stack = Client(Kind.STACK)
+    if (standalone or STACK_LABEL not in labels) and any(own_stack in r.clients for r in rules):
+        raise InvalidArgumentError(
+            f"label {ALLOW}: 'stack' means the server's own stack, but it is in none: use stack:NAME"
+        )
+
+
+def is_policy_label(key: str) -> bool:
+    """Return whether a key is one of these labels, or probably a misspelling of one."""
+    family, _, rest = key.lower().partition(".")
+    word = rest.partition(".")[0]
+    words = ("policy", "allow", "outbound")
+    return family == "overswarm" and bool(difflib.get_close_matches(word, words, cutoff=0.75))
+
+
+def _check_keys(labels: Iterable[str], valid: set[str], owner: str) -> None:
+    for key in labels:
+        if key not in valid and is_policy_label(key):
+            raise InvalidArgumentError(
+                f"{owner} has no label {key!r:.80}: services and containers have {ALLOW} and"
+                f" {OUTBOUND}, networks {MODE} and {ALLOW}.NAME"
+            )
+
+
+def _parse(
+    text: str, label: str, keyword: str, example: str, parse_item: Callable[[str], _T]
+) -> list[tuple[tuple[Ports, ...], tuple[_T, ...]]]:
+    if len(text) > MAX_TEXT:
+        raise InvalidArgumentError(f"label {label} is longer than {MAX_TEXT} characters")
+    lines = [" ".join(line.split()) for line in re.split(r"[;\n]", text) if line.strip()]
+    if not lines:
+        raise InvalidArgumentError(
+            f"label {label} is empty: write a rule such as {example!r}, or 'none'"
+        )
+    if len(lines) > MAX_RULES:
+        raise InvalidArgumentError(f"label {label} has more than {MAX_RULES} rules")
+    rules = []
+    for line in [] if lines == ["none"] else lines:
+        ports, found, items = line.partition(f" {keyword} ")
+        about = f"label {label}: invalid rule {line!r:.80}"
+        if not found:
+            raise InvalidArgumentError(f"{about}: rules look like {example!r}")
+        try:
+            rules.append((_items(ports, _ports), _items(items, parse_item)))
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(f"{about}: {error}") from error
+    return rules
+
+
+def _items(text: str, parse_item: Callable[[str], _T]) -> tuple[_T, ...]:
+    items = text.split(",")
+    if len(items) > MAX_ITEMS:
+        raise InvalidArgumentError(f"a list has more than {MAX_ITEMS} items")
+    return tuple(dict.fromkeys(parse_item(item.strip()) for item in items))
+
+
+def _ports(text: str) -> Ports:
+    if text in {"all", "icmp"}:
+        return Ports(text)
+    if match := _PORTS.fullmatch(text):
+        ports = Ports(match[3] or "tcp", int(match[1]), int(match[2] or match[1]))
+        if 1 <= ports.first <= ports.last <= 0xFFFF:
+            return ports
+    raise InvalidArgumentError(
+        f"{text!r:.40} is not a port from 1 to 65535: write 80, 53/udp, 8000-8080, icmp or all"
+    )
+
+
+def _client(text: str) -> Client:
+    if text in {Kind.ANY, Kind.STACK}:
+        return Client(Kind(text))
+    if _is_address(text):
+        return Client(Kind.PREFIX, str(_prefix(text)))
+    if _NAME.fullmatch(text):
+        return Client(Kind.NAME, text)
+    kind, _, value = text.partition(":")
+    is_name = kind in {Kind.SERVICE, Kind.CONTAINER, Kind.STACK} and _NAME.fullmatch(value)
+    is_label = kind == Kind.LABEL and value.isprintable() and re.fullmatch(r"[^ =]+=[^ ]*", value)
+    if is_name or is_label:
+        return Client(Kind(kind), value)
+    raise InvalidArgumentError(
+        f"{text!r:.60} is not a client: write a service name, stack:NAME, label:KEY=VALUE,"
+        " container:NAME, a prefix or any, separated by commas"
+    )
+
+
+def _destination(text: str) -> tuple[IPNetwork, ...]:
+    return ANY_ADDRESS if text == "any" else (_prefix(text),)
+
+
+def _is_address(text: str) -> bool:
+    return bool(re.fullmatch(r"(\d+(\.\d+){3}|[\da-fA-F]*:[\da-fA-F:.]*)(/.*)?", text, re.ASCII))
+
+
+def _prefix(text: str) -> IPNetwork:
+    try:
+        if "%" not in text:  # a scope is arbitrary text
+            return ipaddress.ip_network(text)
+    except ValueError:
+        pass
+    raise InvalidArgumentError(
+        f"{text!r:.60} is not an IP address, or a prefix without host bits such as 10.1.0.0/16"
+    )
+
+
+def _joined(items: Iterable[object]) -> str:
+    return ", ".join(map(str, items))
