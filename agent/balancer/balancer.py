@@ -20,6 +20,7 @@ from agent.balancer.backends import (
     PublishedPort,
     Slots,
 )
+from agent.balancer.host_addresses import HostAddresses
 from agent.balancer.nft_tables import Elements, find_drift
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
@@ -82,6 +83,7 @@ class Balancer:
         self._networks = {HOST: _Network(table=ServiceTable(PUBLISHED_PORTS))}
         self._wake = asyncio.Event()
         self._host_watchers: list[Callable[[], None]] = []
+        self.host_addresses = HostAddresses()
         self.drift = 0
         """How often somebody else had changed a table, which was then written again."""
 
@@ -118,6 +120,15 @@ class Balancer:
         slots = None if network is None else network.backends.slots(frontend)
         return slots is not None and bool(slots.targets)
 
+    def serves_port(self, version: int, protocol: str, number: int) -> bool:
+        """Return whether a published port has backends on any address of the host."""
+        return any(
+            isinstance(port, PublishedPort)
+            and (port.version, port.protocol, port.number) == (version, protocol, number)
+            and self.has_backends(HOST, port)
+            for port in self._networks[HOST].backends.frontends
+        )
+
     def vips(self, network_id: str) -> tuple[IPAddress, ...]:
         """Return a network's virtual addresses."""
         network = self._networks.get(network_id)
@@ -153,6 +164,11 @@ class Balancer:
     async def run(self) -> None:
         """Write changes until cancelled; the tables stay."""
         self._dataplane.watch(self._changed_by_others)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.host_addresses.run())
+            await self._write_changes()
+
+    async def _write_changes(self) -> None:
         next_check = _now() + self._check_interval
         while True:
             expiries = [network.backends.next_expiry() for network in self._networks.values()]

@@ -13,6 +13,7 @@ from typing import Final
 from agent.balancer.balancer import CHECK_INTERVAL
 from agent.linux.sockets import Listener
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT
+from swarm.ip import IPAddress
 
 MEMORY: Final = 2 * CHECK_INTERVAL
 """Seconds for which a port stays the host's after its program has stopped listening: it may only restart."""
@@ -32,6 +33,7 @@ class HostListeners:
 
     def __init__(self) -> None:
         self._seen: dict[tuple[str, int], float] = {}
+        self._bound: dict[tuple[str, int, IPAddress], float] = {}
         self.on_loopback: dict[tuple[str, int], float] = {}
 
     def update(self, found: Iterable[Listener], now: float) -> None:
@@ -39,11 +41,21 @@ class HostListeners:
         for ports in (self._seen, self.on_loopback):
             for port in [port for port, last in ports.items() if now - last >= MEMORY]:
                 del ports[port]
+        self._bound = {key: last for key, last in self._bound.items() if now - last < MEMORY}
         for each in found:
+            ip = getattr(each.ip, "ipv4_mapped", None) or each.ip
+            self._bound[each.protocol, each.port, ip] = now
             if each.ip in _LOCALHOST:
                 self.on_loopback[each.protocol, each.port] = now
             elif not each.ip.is_loopback:
                 self._seen[each.protocol, each.port] = now
+
+    def has_at(self, protocol: str, number: int, address: IPAddress) -> bool:
+        """Return whether the host needs a port on one address. A socket on ``::`` may accept IPv4 too."""
+        candidates = (address, type(address)(0), ip_address("::"))
+        return (protocol, number) in _OWN_PORTS or any(
+            (protocol, number, ip) in self._bound for ip in candidates
+        )
 
     def __contains__(self, port: tuple[str, int]) -> bool:
         return port in _OWN_PORTS or port in self._seen

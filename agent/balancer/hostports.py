@@ -3,6 +3,8 @@
 Each port is reserved by a socket that is bound but not listening: no other program can use it, and a port that
 another program uses is refused. Connections are sent to the container's outbound interface
 (:mod:`agent.dataplane.outbound`), in the IP versions that this interface has.
+
+A port that is restricted to prefixes is published on the host's addresses in them, and follows these addresses.
 """
 
 from __future__ import annotations
@@ -14,16 +16,19 @@ import socket
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Final, Self
+
+import structlog
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
 from agent.balancer.balancer import HOST, Balancer
 from agent.dataplane import names
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RouteSocket, append_loopback_route
+from swarm.addressing import parse_prefixes
 from swarm.errors import ConflictError, HostError, InvalidArgumentError
-from swarm.ip import IPAddress
+from swarm.ip import IPAddress, IPNetwork
 
 MAX_PORTS: Final = 1024
 """Maximum number of published ports of a container."""
@@ -35,13 +40,17 @@ _SOCKETS: Final = {
     "sctp": (socket.SOCK_STREAM, 132),  # IPPROTO_SCTP
 }
 _LOOPBACK: Final[Mapping[int, IPAddress]] = {4: IPv4Address("127.0.0.1"), 6: IPv6Address("::1")}
+_EVERYWHERE: Final = (ip_network("0.0.0.0/0"), ip_network("::/0"))
 _FORM: Final = re.compile(
-    r"(?:(?:(?P<ipv4>[\d.]+)|\[(?P<ipv6>[\da-fA-F:.]+)\]):)?"
+    r"(?:(?:(?P<ipv4>[\d.]+)|\[(?P<ipv6>[\da-fA-F:.]+)\]|(?P<prefixes>[\da-fA-F:.,/]+/\d+)):)?"
     r"(?P<published>\d{1,5}):(?P<target>\d{1,5})/(?P<protocol>tcp|udp|sctp)",
     re.ASCII,
 )
+_IP_FREEBIND: Final = 15
 _ATTEMPTS: Final = 16
 """To find a number that is free in IPv4 and IPv6."""
+
+log = structlog.get_logger(component="balancer")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,15 +63,19 @@ class HostPort:
         target: in the container.
         address: the only address of the host on which it is published; ``0.0.0.0`` or ``::`` for all
             addresses of one IP version; None for all addresses.
+        prefixes: in place of ``address``: it is published on whatever addresses the host has in them.
     """
 
     protocol: str
     published: int
     target: int
     address: IPAddress | None = None
+    prefixes: tuple[IPNetwork, ...] = ()
 
     def __str__(self) -> str:
         ports = f"{self.published}:{self.target}/{self.protocol}"
+        if self.prefixes:
+            return f"{','.join(map(str, self.prefixes))}:{ports}"
         if self.address is None:
             return ports
         return (
@@ -72,6 +85,8 @@ class HostPort:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse ``[ADDRESS:]PUBLISHED:TARGET/PROTOCOL``; an IPv6 address is in brackets.
+
+        In place of the address, there may be prefixes with their lengths, separated by commas.
 
         Raises:
             InvalidArgumentError: it has another form, or a port is beyond 65535.
@@ -94,12 +109,21 @@ class HostPort:
             published=int(match["published"]),
             target=int(match["target"]),
             address=address,
+            prefixes=parse_prefixes(match["prefixes"]) if match["prefixes"] else (),
         )
 
     @property
     def versions(self) -> tuple[int, ...]:
         """The IP versions in which it can be published."""
-        return (4, 6) if self.address is None else (self.address.version,)
+        return tuple(sorted({prefix.version for prefix in self._scope}))
+
+    @property
+    def _scope(self) -> tuple[IPNetwork, ...]:
+        if self.bound is not None:
+            return (ip_network(self.bound),)
+        if self.address is not None:
+            return (ip_network((self.address, 0)),)
+        return self.prefixes or _EVERYWHERE
 
     @property
     def bound(self) -> IPAddress | None:
@@ -108,17 +132,23 @@ class HostPort:
 
     def conflicts(self, other: HostPort) -> bool:
         """Return whether only one of them can be published."""
-        return (
-            (self.protocol, self.published) == (other.protocol, other.published)
-            and not set(self.versions).isdisjoint(other.versions)
-            and (self.bound == other.bound or None in {self.bound, other.bound})
+        return (self.protocol, self.published) == (other.protocol, other.published) and any(
+            one.overlaps(two)
+            for one in self._scope
+            for two in other._scope  # same class
         )
 
 
 @dataclass(slots=True)
 class _Container:
-    """The published ports of a container, the keys of their backends, their IP versions on loopback, and their sockets."""
+    """The published ports of a container, the keys of their backends, their IP versions on loopback, and their sockets.
 
+    ``followed`` has the socket of each address on which a port with prefixes is published now, by its backend's key.
+    """
+
+    addresses: Sequence[IPAddress] = ()
+    reserve: bool = True
+    followed: dict[str, ExitStack] = field(default_factory=dict)
     ports: list[HostPort] = field(default_factory=list)
     backends: list[str] = field(default_factory=list)
     loopback: set[int] = field(default_factory=set)
@@ -131,6 +161,7 @@ class HostPorts:
     def __init__(self, balancer: Balancer) -> None:
         self._balancer = balancer
         self._containers: dict[str, _Container] = {}
+        balancer.host_addresses.watch(self._follow_all)
 
     async def run(self) -> None:
         """Reserve the ports until cancelled; the nftables rules stay."""
@@ -139,7 +170,8 @@ class HostPorts:
             await asyncio.get_running_loop().create_future()
         finally:
             for container in self._containers.values():
-                container.sockets.close()
+                for sockets in (container.sockets, *container.followed.values()):
+                    sockets.close()
             self._containers.clear()
 
     def _repair(self) -> None:
@@ -148,6 +180,50 @@ class HostPorts:
             for version in container.loopback:
                 with suppress(HostError):  # the container has ended
                     _enable_loopback(key, version)
+
+    def _follow_all(self) -> None:
+        for key, container in self._containers.items():
+            try:
+                self._follow(key, container)
+            except (ConflictError, HostError) as error:
+                log.warning("port.not_published", endpoint=key, reason=str(error))
+
+    def _follow(self, key: str, container: _Container) -> None:
+        """Publish the ports that have prefixes on exactly the addresses that the host has in them now.
+
+        Raises:
+            ConflictError, HostError: one address cannot be used; the others are published.
+        """
+        wanted = {
+            f"host {key} {host} {port}": (replace(port, address=host, prefixes=()), ip)
+            for port in container.ports
+            if port.prefixes
+            for host in self._balancer.host_addresses.within(port.prefixes)
+            for ip in container.addresses
+            if ip.version == host.version
+        }
+        for name in container.followed.keys() - wanted.keys():
+            self._balancer.remove_backend(HOST, name, linger=0.0)
+            container.followed.pop(name).close()
+        failure = None
+        for name in wanted.keys() - container.followed.keys():
+            port, ip = wanted[name]
+            try:
+                with ExitStack() as sockets:
+                    if container.reserve and (sock := _bind(port, ip.version, free=True)):
+                        sockets.enter_context(sock)
+                    if port.address is not None and port.address.is_loopback:
+                        container.loopback.add(ip.version)
+                        _enable_loopback(key, ip.version)
+                    container.followed[name] = sockets.pop_all()
+            except (ConflictError, HostError) as error:
+                failure = error
+                continue
+            frontend = PublishedPort(ip.version, port.protocol, port.published, port.address)
+            backend = Backend(frontend=frontend, target=PortTarget(ip, port.target))
+            self._balancer.put_backend(HOST, name, backend)
+        if failure is not None:
+            raise failure
 
     def holds(self, protocol: str, number: int) -> bool:
         """Return whether a port is published here, on any address."""
@@ -182,12 +258,15 @@ class HostPorts:
         if len(ports) > MAX_PORTS:
             raise InvalidArgumentError(f"a container can publish at most {MAX_PORTS} ports")
         self.withdraw(key)
-        container = self._containers[key] = _Container()
+        container = self._containers[key] = _Container(addresses=addresses, reserve=reserve)
         backends: dict[str, Backend] = {}
         try:
             for wanted in ports:
                 targets = [ip for ip in addresses if ip.version in wanted.versions]
                 self._check(wanted, targets)
+                if wanted.prefixes:
+                    container.ports.append(self._with_number(wanted, targets))
+                    continue
                 port = self._reserve(wanted, targets, container.sockets) if reserve else wanted
                 container.ports.append(port)
                 for ip in targets:
@@ -200,6 +279,7 @@ class HostPorts:
                             container.loopback.add(ip.version)
             for version in container.loopback:
                 _enable_loopback(key, version)
+            self._follow(key, container)
         except BaseException:
             self.withdraw(key)
             raise
@@ -215,20 +295,35 @@ class HostPorts:
         for name in container.backends:
             self._balancer.remove_backend(HOST, name)
         container.sockets.close()
+        for name, sockets in container.followed.items():
+            self._balancer.remove_backend(HOST, name, linger=0.0)
+            sockets.close()
 
     def _check(self, port: HostPort, targets: Sequence[IPAddress]) -> None:
         """Reject a port that the container cannot have, or that is published here already."""
-        if not targets:
+        if not targets or (port.prefixes and len(targets) < len(port.versions)):
             raise InvalidArgumentError(
-                f"{port.address}: the container has no outbound IPv6; its first network that is not"
+                f"{port.address or port}: the container has no outbound IPv6; its first network that is not"
                 " internal needs it (network create --ipv6)"
             )
-        frontends = [PublishedPort(ip.version, port.protocol, port.published) for ip in targets]
-        in_ingress_mode = any(self._balancer.has_backends(HOST, each) for each in frontends)
+        in_ingress_mode = not self.holds(port.protocol, port.published) and any(
+            self._balancer.serves_port(ip.version, port.protocol, port.published) for ip in targets
+        )
         if port.published and (in_ingress_mode or self._is_published(port)):
             raise ConflictError(
                 f"port {port.published}/{port.protocol} is already published on this node"
             )
+
+    def _with_number(self, port: HostPort, targets: Sequence[IPAddress]) -> HostPort:
+        """Return a port with prefixes, with a number that is free on all addresses if it has none."""
+        for _ in range(0 if port.published else _ATTEMPTS):
+            with ExitStack() as sockets:
+                chosen = self._reserve(port, targets, sockets)
+            if not self.holds(chosen.protocol, chosen.published):
+                return chosen
+        if not port.published:
+            raise HostError(f"this host has no free {port.protocol} port")
+        return port
 
     def _reserve(
         self, port: HostPort, targets: Sequence[IPAddress], sockets: ExitStack
@@ -252,8 +347,11 @@ class HostPorts:
         raise HostError(f"this host has no {port.protocol} port that is free in IPv4 and IPv6")
 
 
-def _bind(port: HostPort, version: int) -> socket.socket | None:
-    """Return a bound socket; None if the kernel lacks the protocol, so that nobody can use the port."""
+def _bind(port: HostPort, version: int, *, free: bool = False) -> socket.socket | None:
+    """Return a bound socket; None if the kernel lacks the protocol, so that nobody can use the port.
+
+    With ``free``, the address may still be tentative, or be gone already.
+    """
     name = f"port {port.published}/{port.protocol}"
     try:
         sock = socket.socket(_FAMILIES[version], *_SOCKETS[port.protocol])
@@ -264,6 +362,8 @@ def _bind(port: HostPort, version: int) -> socket.socket | None:
     try:
         if version == 6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        if free:
+            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         sock.bind((str(port.bound or ""), port.published))
     except OSError as error:
         sock.close()

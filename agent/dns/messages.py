@@ -6,8 +6,10 @@ Source: RFC 1035 (messages), RFC 6891 (EDNS), RFC 2308 (negative answers).
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, Final
 
 import dns.exception
@@ -20,6 +22,7 @@ import dns.rdatatype
 import dns.renderer
 import dns.rrset
 
+from agent.dns.names import ServiceRecord
 from swarm.errors import WireError
 from swarm.ip import IPAddress
 
@@ -37,6 +40,8 @@ _OPCODE: Final = 0x7800
 _COPIED_FLAGS: Final = _OPCODE | dns.flags.RD | dns.flags.CD
 _RECORD: Final = struct.Struct(">HHHIH")  # owner, type, class, TTL, length of the data that follows
 _OWNER_IS_QUESTION: Final = 0xC000 | _HEADER.size  # a compressed name: see the question
+_SRV: Final = struct.Struct(">HHH")  # priority, weight, port; the target follows
+_MAX_POINTER: Final = 0x3FFF
 _OPT_SIZE: Final = 11  # of an EDNS record without options
 _PARSER_ERRORS: Final = (dns.exception.DNSException, ValueError, struct.error, IndexError)
 
@@ -127,19 +132,66 @@ def reply_addresses(query: Query, addresses: Sequence[IPAddress], ttl: int, limi
     The records are not written by dnspython: it needs 30 us for each, and a service may have
     thousands of tasks. It would also omit all records if not all of them fit.
     """
+    kind = query.question.rdtype
+    answers = [_record(_OWNER_IS_QUESTION, kind, ttl, address.packed) for address in addresses]
+    return _reply(query, answers, lambda _: (), limit)
+
+
+def reply_services(query: Query, records: Sequence[ServiceRecord], ttl: int, limit: int) -> bytes:
+    """Return a reply with as many SRV records as fit, and with the addresses of their targets if there is room.
+
+    Source: RFC 2782, which forbids the compression of targets.
+    """
+    answers, valid = [], []
+    for record in records:
+        try:
+            target = dns.name.Name([*record.target.encode().split(b"."), b""]).to_wire() or b""
+        except dns.exception.DNSException:  # a label is too long
+            continue
+        data = _SRV.pack(0, min(record.weight, 0xFFFF), record.port) + target
+        answers.append(_record(_OWNER_IS_QUESTION, dns.rdatatype.SRV, ttl, data))
+        valid.append(record)
+
+    def addresses(offset: int) -> Iterator[bytes]:
+        for record, answer in zip(valid, answers, strict=True):
+            if (target := offset + _RECORD.size + _SRV.size) > _MAX_POINTER:
+                return
+            offset += len(answer)
+            for address in record.addresses:
+                kind = dns.rdatatype.A if address.version == 4 else dns.rdatatype.AAAA
+                yield _record(0xC000 | target, kind, ttl, address.packed)
+
+    return _reply(query, answers, addresses, limit)
+
+
+def _record(owner: int, kind: int, ttl: int, data: bytes) -> bytes:
+    return _RECORD.pack(owner, kind, dns.rdataclass.IN, ttl, len(data)) + data
+
+
+def _reply(
+    query: Query,
+    answers: Sequence[bytes],
+    additional: Callable[[int], Iterable[bytes]],
+    limit: int,
+) -> bytes:
+    """Return a reply with encoded records; ``additional`` gets the offset of the first answer."""
     response = _response(query.message)
-    size = addresses[0].max_prefixlen // 8
     flags = response.flags | dns.flags.AA
     renderer: Any = dns.renderer.Renderer(response.id, flags, limit)  # type: ignore[no-untyped-call]
     renderer.add_question(query.question.name, query.question.rdtype)
-    room = limit - renderer.output.tell() - (_OPT_SIZE if response.opt else 0)
-    included = addresses[: room // (_RECORD.size + size)]
-    record = _RECORD.pack(_OWNER_IS_QUESTION, query.question.rdtype, dns.rdataclass.IN, ttl, size)
-    renderer.output.write(b"".join(record + address.packed for address in included))
-    renderer.counts[dns.renderer.ANSWER] = len(included)
+    start, end = renderer.output.tell(), limit - (_OPT_SIZE if response.opt else 0)
+
+    def write(section: int, records: Sequence[bytes]) -> bool:
+        count = bisect_right(list(accumulate(map(len, records))), end - renderer.output.tell())
+        renderer.output.write(b"".join(records[:count]))
+        renderer.counts[section] = count
+        return count == len(records)
+
+    if is_complete := write(dns.renderer.ANSWER, answers):
+        write(dns.renderer.ADDITIONAL, list(additional(start)))
     if response.opt:
         renderer.add_opt(response.opt)
-    if len(included) < len(addresses) and limit < MAX_MESSAGE:  # after TCP there is nothing to try
+    if not is_complete and limit < MAX_MESSAGE:  # after TCP there is nothing to try
         renderer.flags |= dns.flags.TC
     renderer.write_header()
     wire: bytes = renderer.get_wire()

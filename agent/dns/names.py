@@ -6,11 +6,12 @@ was removed and created again under the same name answers with its new address o
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from swarm.ip import IPAddress
 
@@ -20,6 +21,8 @@ DEFAULT_TTL: Final = 5
 """Seconds an answer may be cached. Docker uses 600, so its clients keep addresses of dead tasks."""
 
 TASKS_PREFIX: Final = "tasks."
+
+_PORT_LABELS: Final = re.compile(r"_([^.]+)\._(tcp|udp|sctp)\.(.+)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,6 +39,9 @@ class NameRecord:
         task_aliases: additional names of this container.
         disabled: the task is shutting down. Its own names are gone; the virtual address stays until
             the last backend is removed.
+        starting: the task is not healthy yet. It has its own names, but the service's name does not lead to it.
+        ports: name, protocol and number of the ports that SRV records can be requested for.
+        weight: the task's share of the connections.
     """
 
     name: str
@@ -46,6 +52,29 @@ class NameRecord:
     aliases: tuple[str, ...] = ()
     task_aliases: tuple[str, ...] = ()
     disabled: bool = False
+    starting: bool = False
+    ports: tuple[tuple[str, str, int], ...] = ()
+    weight: int = 1
+
+    @property
+    def slot(self) -> str:
+        """The number of a task's slot, from an alias or else from its name ``SERVICE.SLOT.ID``; empty if it has none."""
+        prefix = f"{self.service_name}."
+        for name in (
+            (*self.task_aliases[::-1], self.name.rpartition(".")[0]) if self.service_id else ()
+        ):
+            if name.startswith(prefix) and is_slot(name[len(prefix) :]):
+                return name[len(prefix) :]
+        return ""
+
+
+class ServiceRecord(NamedTuple):
+    """An SRV record, with the addresses of its target."""
+
+    target: str
+    port: int
+    weight: int
+    addresses: tuple[IPAddress, ...]
 
 
 _Names = dict[str, Counter[tuple[str, IPAddress]]]
@@ -66,8 +95,10 @@ class _Network:
     """Names of containers, and those of services that have a virtual address."""
     tasks: _Names = field(default_factory=dict)
     """Names that return all tasks: ``tasks.NAME``, and services without a virtual address."""
-    draining: _Names = field(default_factory=dict)
-    """Names of services whose tasks are shutting down; used only while nothing else has the name."""
+    standby: _Names = field(default_factory=dict)
+    """Names of services and slots whose tasks start or shut down; used only while nothing else has the name."""
+    members: dict[str, Counter[NameRecord]] = field(default_factory=dict)
+    """The records of each service's tasks, by each of its names."""
     containers: _Pointers = field(default_factory=dict)
     services: _Pointers = field(default_factory=dict)
 
@@ -102,18 +133,23 @@ class _Network:
         if not service_id:
             services = []
         if not record.disabled:
+            slots = {f"{name}.{slot}" for name in services} if (slot := record.slot) else set()
+            own = {fold(name) for name in (record.name, *record.task_aliases) if name} - slots
             for address in record.addresses:
-                for name in filter(None, (record.name, *record.task_aliases)):
-                    yield self.direct, fold(name), ("", address)
+                for name in own:
+                    yield self.direct, name, ("", address)
+                for name in slots:  # with start-first, the task that still serves keeps the name
+                    yield self.standby if record.starting else self.direct, name, ("", address)
                 for name in services:
+                    yield self.members, name, record
                     yield self.tasks, TASKS_PREFIX + name, (service_id, address)
-                    if not record.virtual_ips:
+                    if not record.virtual_ips and not record.starting:
                         yield self.tasks, name, (service_id, address)
                 if record.name:
                     yield self.containers, address, fold(record.name)
         for address in record.virtual_ips:
             for name in services:
-                index = self.draining if record.disabled else self.direct
+                index = self.standby if record.disabled or record.starting else self.direct
                 yield index, name, (service_id, address)
             if service_id and record.service_name:
                 yield self.services, address, fold(record.service_name)
@@ -125,7 +161,7 @@ class _Network:
         for service_id, address in self.tasks.get(name, ()):
             if service_id not in balanced:
                 found.add(address)
-        return found or {address for _, address in self.draining.get(name, ())}
+        return found or {address for _, address in self.standby.get(name, ())}
 
 
 class NameTable:
@@ -183,6 +219,36 @@ class NameTable:
                 return tuple(matching)
         return None
 
+    def service_records(self, networks: Sequence[str], name: str) -> list[ServiceRecord] | None:
+        """Return an SRV record for each task of a service; None if the service or its port is unknown.
+
+        The name is ``[_PORT._PROTOCOL.][tasks.]SERVICE[.NETWORK]``, where PORT is a number or a port's name. Without
+        it, the records have the service's only named port, or else 0.
+        """
+        port_name, protocol, rest = "", "", fold(name)
+        if found := _PORT_LABELS.fullmatch(rest):
+            port_name, protocol, rest = found.groups()
+        for network, label in self._candidates(networks, rest):
+            records = network.members.get(label) or network.members.get(
+                label.removeprefix(TASKS_PREFIX), ()
+            )
+            targets: dict[tuple[str, int], int] = {}
+            for record in records:
+                if (port := _port_of(record, port_name, protocol)) is not None:
+                    own = f"{record.service_name}.{slot}" if (slot := record.slot) else record.name
+                    targets[fold(own), port] = record.weight
+            if targets:
+                return [
+                    ServiceRecord(
+                        f"{own}.{network.domain}" if network.domain else own,
+                        port,
+                        weight,
+                        tuple(sorted(network.lookup(own), key=lambda ip: (ip.version, ip))),
+                    )
+                    for (own, port), weight in sorted(targets.items())
+                ]
+        return None
+
     def reverse(self, networks: Sequence[str], address: IPAddress) -> str | None:
         """Return ``NAME.NETWORK`` of a container's or service's address."""
         for network in self._visible(networks):
@@ -204,6 +270,20 @@ class NameTable:
         for network in self._visible(networks):
             if network.domain and name.endswith(f".{network.domain}"):
                 yield network, name.removesuffix(f".{network.domain}")
+
+
+def _port_of(record: NameRecord, name: str, protocol: str) -> int | None:
+    if not name:
+        numbers = {number for _, _, number in record.ports}
+        return numbers.pop() if len(numbers) == 1 else 0
+    if is_slot(name):
+        return int(name) if int(name) <= 0xFFFF else None
+    return next((port[2] for port in record.ports if port[:2] == (name, protocol)), None)
+
+
+def is_slot(label: str) -> bool:
+    """Return whether a part of a name is a number from 1 on."""
+    return label.isascii() and label.isdecimal() and label[0] != "0" and len(label) < 20
 
 
 def fold(name: str) -> str:

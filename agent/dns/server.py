@@ -20,7 +20,7 @@ import dns.reversename
 from agent.dns import messages
 from agent.dns.forwarder import Forwarder, Upstream
 from agent.dns.messages import MAX_MESSAGE, Query
-from agent.dns.names import TASKS_PREFIX, NameTable
+from agent.dns.names import TASKS_PREFIX, NameTable, is_slot
 from swarm.errors import UnavailableError
 
 MAX_FORWARDED: Final = 256
@@ -202,10 +202,13 @@ def answer(
             if target is None:
                 return None
             return messages.reply_pointer(query, target, names.ttl, limit)
+    if kind == dns.rdatatype.SRV and (records := names.service_records(networks, query.name)):
+        rng.shuffle(records)
+        return messages.reply_services(query, records, names.ttl, limit)
     found = names.lookup(networks, query.name, "A" if kind == dns.rdatatype.A else "AAAA", rng)
     if found and kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
         return messages.reply_addresses(query, found, names.ttl, limit)
-    if found is not None:
+    if found is not None or (query.name[:1] == "_" and names.service_records(networks, query.name)):
         return messages.reply_code(query, dns.rcode.NOERROR, limit)
     if _is_label(query) and not forward_labels:
         return messages.reply_code(query, dns.rcode.NXDOMAIN, limit)
@@ -213,4 +216,6 @@ def answer(
 
 
 def _is_label(query: Query) -> bool:
-    return bool(query.name) and "." not in query.name.removeprefix(TASKS_PREFIX)
+    """Return whether a name can only mean a container, a service or a slot. No top-level domain is a number."""
+    name, dot, rest = query.name.removeprefix(TASKS_PREFIX).partition(".")
+    return bool(query.name) and (not dot or (is_slot(rest) and not name.isdecimal()))

@@ -71,7 +71,7 @@ def test_a_known_name_returns_its_addresses() -> None:
     assert reply.flags & dns.flags.AA
 
 
-@pytest.mark.parametrize("kind", ["AAAA", "MX", "TXT", "SRV", "HTTPS", "ANY"])
+@pytest.mark.parametrize("kind", ["AAAA", "MX", "TXT", "HTTPS", "ANY"])
 def test_a_known_name_without_records_of_that_type_is_not_forwarded(kind: str) -> None:
     reply = ask("db.backend", kind)
     assert texts(reply) == []

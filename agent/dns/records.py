@@ -1,0 +1,34 @@
+"""Between endpoint records and the name table. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from ipaddress import ip_address
+
+from agent.dns.names import NameRecord
+from agent.gossip.records import EndpointRecord
+from swarm.ip import IPAddress
+
+
+def name_record(record: EndpointRecord, virtual_ip: IPAddress | None) -> NameRecord:
+    """Return the names of an endpoint; ``virtual_ip`` is that of the record, if it is a possible one."""
+    return NameRecord(
+        name=record.name,
+        addresses=(ip_address(record.endpoint_ip),),
+        service_name=record.service_name,
+        service_id=record.service_id,
+        virtual_ips=() if virtual_ip is None else (virtual_ip,),
+        aliases=record.aliases,
+        task_aliases=record.task_aliases,
+        disabled=record.service_disabled and not record.starting,
+        starting=record.starting,
+        ports=tuple(
+            (port.name, port.protocol.name.lower(), port.target_port) for port in record.named_ports
+        ),
+        weight=record.balancing.weight if record.balancing else 1,
+    )
+
+
+def slot_names(service_names: Iterable[str], slot: int) -> tuple[str, ...]:
+    """Return names such as ``db.1``. As aliases of a task, they also work for clients on Docker engines."""
+    return tuple(f"{name}.{slot}" for name in dict.fromkeys(service_names) if name and slot)

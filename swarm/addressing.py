@@ -1,0 +1,195 @@
+"""Labels that set the addresses and names of a service.
+
+=======================================  =============================================================
+``overswarm.publish[.PORT[/PROTOCOL]]``  publish only on the nodes' addresses in these prefixes
+``overswarm.vip``                        the service's virtual addresses
+``overswarm.address.SLOT``               the addresses of the task in a slot
+``overswarm.discovery``                  ``early``: tasks are in DNS before they are healthy; ``healthy``
+``overswarm.srv.NAME[/PROTOCOL]``        the port in the SRV records of ``_NAME._PROTOCOL.SERVICE``
+=======================================  =============================================================
+
+Lists are separated by commas. No label names a network: subnets never overlap, so an address identifies its network.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+from swarm.errors import InvalidArgumentError
+from swarm.ip import IPAddress, IPNetwork
+from swarm.model import PortConfig
+
+PUBLISH: Final = "overswarm.publish"
+VIP: Final = "overswarm.vip"
+ADDRESS: Final = "overswarm.address"
+DISCOVERY: Final = "overswarm.discovery"
+SRV: Final = "overswarm.srv"
+FAMILIES: Final = (PUBLISH, VIP, ADDRESS, DISCOVERY, SRV)
+
+MAX_PREFIXES: Final = 16
+"""Prefixes of one published port."""
+MAX_NAMED_PORTS: Final = 64
+
+_PROTOCOL: Final = "(?:/(tcp|udp|sctp))?"
+_PUBLISH_KEY: Final = re.compile(rf"{re.escape(PUBLISH)}(?:\.([1-9][0-9]{{0,4}}){_PROTOCOL})?")
+_ADDRESS_KEY: Final = re.compile(rf"{re.escape(ADDRESS)}\.([1-9][0-9]{{0,6}})")
+_SRV_KEY: Final = re.compile(rf"{re.escape(SRV)}\.([a-z][a-z0-9-]{{0,61}}){_PROTOCOL}")
+_EVERYWHERE: Final = frozenset({ip_network("0.0.0.0/0"), ip_network("::/0")})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Addressing:
+    """What the labels of a service say.
+
+    Attributes:
+        publish: prefixes by port number (0 for all ports) and protocol (empty for all protocols).
+        virtual_ips: the chosen virtual addresses.
+        slots: the chosen addresses of each slot.
+        early: tasks are in DNS before they are healthy.
+        named_ports: port numbers by name and protocol.
+    """
+
+    publish: Mapping[tuple[int, str], tuple[IPNetwork, ...]] = field(default_factory=dict)
+    virtual_ips: tuple[IPAddress, ...] = ()
+    slots: Mapping[int, tuple[IPAddress, ...]] = field(default_factory=dict)
+    early: bool = False
+    named_ports: Mapping[tuple[str, str], int] = field(default_factory=dict)
+
+    def prefixes(self, port: PortConfig) -> tuple[IPNetwork, ...]:
+        """Return where a port of the service's spec is published; empty if on all addresses."""
+        number, protocol = port_key(port)
+        for key in ((number, protocol), (number, ""), (0, "")):
+            if key in self.publish:
+                return () if _EVERYWHERE.issubset(self.publish[key]) else self.publish[key]
+        return ()
+
+    def fixed(self) -> Iterator[tuple[IPAddress, int]]:
+        """Yield each chosen address with its slot; 0 for a virtual address."""
+        for slot, addresses in ((0, self.virtual_ips), *self.slots.items()):
+            for address in addresses:
+                yield address, slot
+
+
+NONE: Final = Addressing()
+
+
+def port_key(port: PortConfig) -> tuple[int, str]:
+    """Return what labels call a port of the spec: the published port, or the target if the managers choose that."""
+    return port.published_port or port.target_port, port.protocol.name.lower()
+
+
+def own_labels(labels: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return the labels that this module reads, in order."""
+    return tuple(sorted(item for item in labels.items() if item[0].startswith(FAMILIES)))
+
+
+def parse(labels: Mapping[str, str]) -> Addressing:
+    """Parse the labels of a service.
+
+    Raises:
+        InvalidArgumentError: a label has an invalid key or value.
+    """
+    own = own_labels(labels)
+    return _parse(own) if own else NONE
+
+
+def parse_lenient(labels: Mapping[str, str]) -> Addressing:
+    """Parse labels that no manager may have checked; invalid ones are ignored, all together. Never publish by it."""
+    try:
+        return parse(labels)
+    except InvalidArgumentError:
+        return NONE
+
+
+def parse_prefixes(text: str) -> tuple[IPNetwork, ...]:
+    """Parse a list of prefixes and addresses. ``0.0.0.0`` and ``::`` are all addresses of their IP version.
+
+    Raises:
+        InvalidArgumentError: it is invalid or too long.
+    """
+    parts = [part.strip() for part in text.split(",")]
+    if len(parts) > MAX_PREFIXES:
+        raise InvalidArgumentError(f"a port can be published on at most {MAX_PREFIXES} prefixes")
+    return tuple(dict.fromkeys(map(_prefix, parts)))
+
+
+def show_prefix(prefix: IPNetwork) -> str:
+    """Return a prefix as users write it: a single address has no length."""
+    return str(prefix.network_address if prefix.num_addresses == 1 else prefix)
+
+
+@lru_cache(maxsize=256)
+def _parse(labels: tuple[tuple[str, str], ...]) -> Addressing:
+    publish: dict[tuple[int, str], tuple[IPNetwork, ...]] = {}
+    slots: dict[int, tuple[IPAddress, ...]] = {}
+    named_ports: dict[tuple[str, str], int] = {}
+    virtual_ips: tuple[IPAddress, ...] = ()
+    for key, value in labels:
+        try:
+            if found := _PUBLISH_KEY.fullmatch(key):
+                publish[int(found[1] or 0), found[2] or ""] = parse_prefixes(value)
+            elif found := _ADDRESS_KEY.fullmatch(key):
+                slots[int(found[1])] = _addresses(value)
+            elif found := _SRV_KEY.fullmatch(key):
+                named_ports[found[1], found[2] or "tcp"] = _port(value)
+            elif key == VIP:
+                virtual_ips = _addresses(value)
+            else:
+                _check_discovery(key, value)
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(f"label {key[:80]}: {error}") from None
+    if len(named_ports) > MAX_NAMED_PORTS:
+        raise InvalidArgumentError(f"a service can have at most {MAX_NAMED_PORTS} {SRV} labels")
+    early = (DISCOVERY, "early") in labels
+    return Addressing(
+        publish=publish, virtual_ips=virtual_ips, slots=slots, early=early, named_ports=named_ports
+    )
+
+
+def _check_discovery(key: str, value: str) -> None:
+    if key != DISCOVERY:
+        raise InvalidArgumentError(
+            f"unknown label; use {PUBLISH}[.PORT[/PROTOCOL]], {VIP}, {ADDRESS}.SLOT, {DISCOVERY}"
+            f" or {SRV}.NAME[/PROTOCOL]"
+        )
+    if value not in {"early", "healthy"}:
+        raise InvalidArgumentError(f"the value must be 'early' or 'healthy', not {value[:60]!r}")
+
+
+def _prefix(text: str) -> IPNetwork:
+    try:
+        prefix = ip_network(text, strict=False)
+        first = ip_address(text.partition("/")[0])
+    except ValueError:
+        raise InvalidArgumentError(f"{text[:60]!r} is not an IP address or prefix") from None
+    if "%" in text or prefix.is_multicast or (prefix.version == 6 and prefix.is_link_local):
+        raise InvalidArgumentError(f"cannot publish on {text[:60]}: it is link-local or multicast")
+    if getattr(first, "ipv4_mapped", None):
+        raise InvalidArgumentError(f"{text} is an IPv4-mapped address: write it as IPv4")
+    if first != prefix.network_address:
+        raise InvalidArgumentError(f"{text} has host bits set: write {prefix} or {first}")
+    return ip_network((first, 0)) if first.is_unspecified and "/" not in text else prefix
+
+
+def _addresses(text: str) -> tuple[IPAddress, ...]:
+    return tuple(_address(part.strip()) for part in text.split(","))
+
+
+def _address(text: str) -> IPAddress:
+    try:
+        if "%" not in text:
+            return ip_address(text)
+    except ValueError:
+        pass
+    raise InvalidArgumentError(f"{text[:60]!r} is not an IP address")
+
+
+def _port(text: str) -> int:
+    if not (text.isascii() and text.isdecimal() and len(text) < 6 and 0 < int(text) < 65536):
+        raise InvalidArgumentError(f"{text[:60]!r} is not a port number")
+    return int(text)
