@@ -6,27 +6,40 @@ and SwarmKit ``manager/allocator/network.go``.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from manager.cluster.network_spec import driver_of, is_local
+from manager.cluster.service_addressing import addressing_of
 from manager.cluster.subnets import grow_network
-from manager.store import Address, AddressPool, Transaction, parse_address
+from manager.store import Address, AddressPool, Transaction, View, name_of, parse_address
 from swarm.errors import (
     ConflictError,
     ExhaustedError,
     InvalidArgumentError,
     PreconditionError,
 )
-from swarm.model import Network, NetworkAttachment
+from swarm.model import Network, NetworkAttachment, Task
 
 MAX_REQUESTED: Final = 16
 """Addresses one attachment may request."""
 
 
+class AddressTakenError(ConflictError):
+    """A requested address has another owner; ``holder`` is that object, such as ``task ID``."""
+
+    address = ""
+    holder = ""
+
+
 def allocate_addresses(
-    tx: Transaction, network: Network, requested: Sequence[str] = ()
+    tx: Transaction,
+    network: Network,
+    requested: Sequence[str] = (),
+    *,
+    own: Collection[Address] = (),
 ) -> tuple[str, ...]:
     """Allocate the addresses of one attachment: IPv4 and, on a dual-stack network, IPv6.
 
@@ -38,6 +51,7 @@ def allocate_addresses(
         tx: the transaction.
         network: an allocated network.
         requested: at most one address per IP version, with or without a prefix length.
+        own: the addresses that are reserved for this attachment.
 
     Returns:
         Addresses with the subnet's prefix length, IPv4 first.
@@ -59,7 +73,9 @@ def allocate_addresses(
     for version in sorted({pool.subnet.version for pool in pools} | set(wanted)):
         family = [pool for pool in pools if pool.subnet.version == version]
         if version in wanted:
-            addresses.append(_take_requested(tx, family, wanted[version], name))
+            if wanted[version] not in own and any(wanted[version] in pool for pool in family):
+                check_unreserved(tx, network, wanted[version])
+            addresses.append(_take_requested(tx, network, family, wanted[version]))
         else:
             addresses.append(_take_next(tx, family) or _take_from_new_subnet(tx, network, version))
     return tuple(addresses)
@@ -91,6 +107,45 @@ def free_load_balancers(tx: Transaction, node_id: str, networks: Iterable[Networ
         tx.update(replace(node, attachments=kept))
 
 
+def holder_of(view: View, network: Network, address: Address) -> str | None:
+    """Return who has an address, such as ``task ID`` or ``the gateway``; None if nobody does."""
+    pools = (pool for pool in view.pools(network.id) if address in pool)
+    return next((pool.holders.get(int(address)) for pool in pools), None)
+
+
+def address_in_use(view: View, network: Network, address: Address) -> AddressTakenError:
+    """Return the error for an address that has a holder, with the name by which users know that."""
+    holder = holder_of(view, network, address) or ""
+    object_id = holder.partition(" ")[2]
+    item = view.tasks.get(object_id) or view.services.get(object_id) or view.nodes.get(object_id)
+    name = name_of(item) if item else ""
+    if isinstance(item, Task) and item.spec.attachment is not None:
+        node = view.nodes.get(item.node_id)
+        name = f"a container on {(node and name_of(node)) or item.node_id}"
+    text = f"in use by {holder} ({name})" if name else f"in use by {holder}"
+    return _taken(network, address, holder, text)
+
+
+def check_unreserved(view: View, network: Network, address: Address, *, but: str = "") -> None:
+    """Raise AddressTakenError if a service, other than the one with the id ``but``, has reserved an address."""
+    for service in view.services.reserving(address):
+        if service.id != but:
+            slot = dict(addressing_of(service.spec).fixed()).get(address)
+            use = {None: "for a rollback", 0: "as the virtual address"}.get(
+                slot, f"for slot {slot}"
+            )
+            text = f"reserved {use} of service {name_of(service)}"
+            raise _taken(network, address, f"service {service.id}", text)
+
+
+def _taken(network: Network, address: Address, holder: str, text: str) -> AddressTakenError:
+    error = AddressTakenError(
+        f"address {address} on network {name_of(network) or network.id} is {text}"
+    )
+    error.address, error.holder = str(address), holder
+    return error
+
+
 def _parse_requested(requested: Sequence[str]) -> dict[int, Address]:
     """Return the requested address of each IP version."""
     if len(requested) > MAX_REQUESTED:
@@ -105,12 +160,14 @@ def _parse_requested(requested: Sequence[str]) -> dict[int, Address]:
     return found
 
 
-def _take_requested(tx: Transaction, pools: list[AddressPool], address: Address, name: str) -> str:
+def _take_requested(
+    tx: Transaction, network: Network, pools: list[AddressPool], address: Address
+) -> str:
+    name = name_of(network) or network.id
     for pool in pools:
         if address in pool:
-            holder = pool.holders.get(int(address))
-            if holder is not None:
-                raise ConflictError(f"address {address} on network {name} is in use by {holder}")
+            if int(address) in pool.holders:
+                raise address_in_use(tx, network, address)
             tx.lease(pool, int(address), in_order=False)
             return pool.text(int(address))
     subnets = ", ".join(str(pool.subnet) for pool in pools) or f"no IPv{address.version} subnet"
@@ -120,7 +177,7 @@ def _take_requested(tx: Transaction, pools: list[AddressPool], address: Address,
 def _take_next(tx: Transaction, pools: Iterable[AddressPool]) -> str:
     """Take the next free address; empty if all are taken."""
     for pool in pools:
-        number = pool.next_free(tx.now)
+        number = pool.next_free(tx.now, partial(tx.services.reserves, pool.subnet.version))
         if number is not None:
             tx.lease(pool, number, in_order=True)
             return pool.text(number)

@@ -10,10 +10,12 @@ from dataclasses import replace
 from typing import Final, TypeAlias
 
 from manager.cluster.addresses import allocate_addresses
+from manager.cluster.fixed_addresses import check_fixed_addresses, on_network
 from manager.cluster.network_spec import is_local
-from manager.store import Transaction, View
+from manager.cluster.service_addressing import addressing_of, restricted_host_ports
+from manager.store import Transaction, View, parse_address
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
-from swarm.errors import ConflictError, ExhaustedError, PreconditionError
+from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.model import (
     Endpoint,
     EndpointResolutionMode,
@@ -35,9 +37,15 @@ _Port: TypeAlias = tuple[PortProtocol, int]
 
 
 def needs_ingress(spec: ServiceSpec) -> bool:
-    """Return whether a service publishes a port through the routing mesh."""
+    """Return whether the tasks of a service are on the ingress network.
+
+    They are if it publishes a port through the routing mesh. A host-mode port that is restricted to some addresses needs
+    one of our networks too, so the ingress network takes the place of the engine's default network.
+    """
     ports = spec.endpoint.ports if spec.endpoint else ()
-    return any(port.publish_mode is PublishMode.INGRESS for port in ports)
+    if any(port.publish_mode is PublishMode.INGRESS for port in ports):
+        return True
+    return not (spec.task.networks or spec.networks) and bool(restricted_host_ports(spec))
 
 
 def allocate_endpoint(tx: Transaction, service: Service, networks: Sequence[Network]) -> Endpoint:
@@ -48,6 +56,8 @@ def allocate_endpoint(tx: Transaction, service: Service, networks: Sequence[Netw
     """
     spec = service.spec.endpoint or EndpointSpec()
     ports = _allocate_ports(tx, service, spec)
+    check_fixed_addresses(tx, service, networks)
+    _check_restricted_host_ports(tx, service.spec, networks)
     virtual_ips: list[VirtualIP] = []
     if spec.mode is EndpointResolutionMode.VIP:
         for network in (*_ingress(tx, service.spec), *networks):
@@ -73,11 +83,37 @@ def _allocate_virtual_ips(
     if is_local(network.spec):
         return ()
     current = service.endpoint.virtual_ips if service.endpoint else ()
-    kept = tuple(each for each in current if each.network_id == network.id and each.addr)
-    return kept or tuple(
-        VirtualIP(network_id=network.id, addr=address)
-        for address in allocate_addresses(tx, network)
+    kept = [each.addr for each in current if each.network_id == network.id and each.addr]
+    fixed = on_network(tx, network, addressing_of(service.spec).virtual_ips)
+    if not kept:
+        kept += allocate_addresses(tx, network, [str(address) for address in fixed], own=fixed)
+    by_version = {parse_address(text).version: text for text in kept}
+    for address in fixed:  # it is free or the service's own; the store checks that again
+        pool = next(pool for pool in tx.pools(network.id) if address in pool)
+        by_version[address.version] = pool.text(int(address))
+    return tuple(
+        VirtualIP(network_id=network.id, addr=text) for _, text in sorted(by_version.items())
     )
+
+
+def _check_restricted_host_ports(
+    tx: Transaction, spec: ServiceSpec, networks: Sequence[Network]
+) -> None:
+    """Check that the agent can publish such ports; an engine would not follow the addresses of its host."""
+    for port, prefixes in restricted_host_ports(spec):
+        name = f"host-mode port {port.published_port or port.target_port}"
+        external = [each for each in (*networks, *_ingress(tx, spec)) if not each.spec.internal]
+        if not external or any(is_local(each.spec) for each in networks):
+            raise InvalidArgumentError(
+                f"to publish {name} on some addresses only, attach the service to overlay networks"
+                " only, of which one is not internal"
+            )
+        has_ipv6 = any(pool.subnet.version == 6 for pool in tx.pools(external[0].id))
+        if not has_ipv6 and any(prefix.version == 6 for prefix in prefixes):
+            raise InvalidArgumentError(
+                f"to publish {name} on IPv6 addresses, the service's first network that is not"
+                f" internal needs IPv6, and {external[0].spec.annotations.name} has none"
+            )
 
 
 def _allocate_ports(

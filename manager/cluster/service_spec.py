@@ -10,6 +10,7 @@ from typing import Final
 
 from manager.cluster.annotations import check_labels, check_name
 from manager.cluster.runtime_spec import check_generic
+from manager.cluster.service_addressing import check_addressing
 from manager.cluster.service_container import check_container
 from swarm import balancing, specs
 from swarm.errors import InvalidArgumentError, UnimplementedError
@@ -59,6 +60,7 @@ def check_service_spec(spec: ServiceSpec) -> None:
     _check_update(specs.update_config_of(spec, rollback=True))
     if spec.endpoint is not None:
         _check_endpoint(spec.endpoint)
+    check_addressing(spec)
 
 
 def _check_task(service: ServiceSpec) -> None:

@@ -11,7 +11,9 @@ from dataclasses import replace
 from typing import Final
 
 from manager.cluster.endpoints import allocate_endpoint
+from manager.cluster.requirements import require_features
 from manager.cluster.secrets import check_files_exist
+from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job, mode_of, service_networks
 from manager.cluster.tasks import is_active, is_current
 from manager.store import Transaction, View
@@ -64,7 +66,7 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
     _check_change(service.spec, spec)
     current, status = service.spec, service.update_status
     state = status.state if status else UpdateState.UNKNOWN
-    same_tasks = (spec.task, spec.endpoint) == (current.task, current.endpoint)
+    same_tasks = _for_tasks(spec) == _for_tasks(current)
     if spec == current:
         # Clients expect a new version.
         updated = replace(service, spec_version=_next_spec_version(service))
@@ -119,6 +121,11 @@ def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
     labels = {**annotations.labels, SCHEDULER_LABEL: "detected"}
     spec = replace(service.spec, annotations=replace(annotations, labels=labels))
     tx.update(replace(service, spec=spec))
+
+
+def _for_tasks(spec: ServiceSpec) -> object:
+    """Return the parts of a spec that its tasks depend on."""
+    return spec.task, spec.endpoint, addressing_of(spec)
 
 
 def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
@@ -179,6 +186,7 @@ def remove_service(tx: Transaction, service_id: str) -> None:
 
 def _with_endpoint(tx: Transaction, service: Service) -> Service:
     check_files_exist(tx, service.spec.task)
+    require_features(tx.nodes.all(), service.spec)
     try:
         endpoint = allocate_endpoint(tx, service, _resolve_networks(tx, service.spec))
     except ConflictError as error:  # engines expect INVALID_ARGUMENT for a port in use

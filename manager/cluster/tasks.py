@@ -19,6 +19,7 @@ from manager.cluster.addresses import (
 )
 from manager.cluster.network_spec import check_platform
 from manager.cluster.nodes import has_overlay_driver
+from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
 from swarm.errors import (
     InvalidArgumentError,
@@ -141,8 +142,8 @@ def job_iteration(service: Service) -> Version | None:
 def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
     """Return whether a task matches its service's spec, so that an update leaves it alone.
 
-    Replicas and labels do not affect tasks. Neither do placement rules if the task's ``node`` meets the constraints,
-    nor registry credentials once it has its image.
+    Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.addressing`. Neither do placement rules
+    if the task's ``node`` meets the constraints, nor registry credentials once it has its image.
 
     Source: SwarmKit ``manager/orchestrator/task.go``.
     """
@@ -150,6 +151,8 @@ def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
         return task.job_iteration == job_iteration(service)
     if task.spec_version is not None and task.spec_version == service.spec_version:
         return True
+    if not has_addressing(service.spec, task):
+        return False
     if task.endpoint is not None and task.endpoint.spec != service.spec.endpoint:
         default = EndpointSpec()
         if (task.endpoint.spec or default) != (service.spec.endpoint or default):

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from manager.ca.rotation import apply_ca_config
 from manager.clock import utc
 from manager.cluster.annotations import check_labels
 from manager.cluster.changes import transact_in_batches
 from manager.cluster.cluster import check_cluster_spec, redacted, update_cluster
+from manager.cluster.features import lacks
 from manager.cluster.networks import create_network, prepare_networks, remove_network
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
+from manager.cluster.requirements import require_features
 from manager.cluster.service_spec import MAX_SPEC, check_service_spec
 from manager.cluster.service_status import count_tasks, is_up_to_date
 from manager.cluster.services import (
@@ -41,6 +43,7 @@ from manager.store import Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.errors import InvalidArgumentError
+from swarm.features import Feature
 from swarm.model import (
     ClusterSpec,
     ManagerStatus,
@@ -54,6 +57,11 @@ from swarm.model import (
 )
 
 _PREVIOUS: Final = pb.UpdateServiceRequest.PREVIOUS
+_SPECS: Final[Mapping[str, type[ServiceSpec | NetworkSpec]]] = {
+    "CreateService": ServiceSpec,
+    "UpdateService": ServiceSpec,
+    "CreateNetwork": NetworkSpec,
+}
 
 
 class Control(FileCalls):
@@ -189,6 +197,15 @@ class Control(FileCalls):
         service_id = required(request.service_id, "service ID")
         await self._client.write(caller, lambda tx: remove_service(tx, service_id))
         return pb.RemoveServiceResponse()
+
+    def before_forwarding(self, method: str, parse: Callable[[], Any]) -> None:
+        """Refuse a setting that some manager lacks: as the leader, it would store and then ignore it."""
+        if method in _SPECS:
+            view = self._client.store.view
+            if any(
+                lacks(node.description, each) for node in view.nodes.managers() for each in Feature
+            ):
+                require_features(view.nodes.managers(), codec.decode(_SPECS[method], parse().spec))
 
     # Tasks
 

@@ -126,6 +126,7 @@ class RpcServer:
             handler = getattr(service.handler, method.name, None)
         if handler is None:
             raise InvariantError(f"{method.full_name} has no handler")
+        check = getattr(service.handler, "before_forwarding", None)
 
         async def call(request: Any, context: Context) -> Any:
             try:
@@ -146,6 +147,8 @@ class RpcServer:
                 size = 0 if method.client_streaming else len(request)
                 async with self._within_quota(caller, size, stream=method.server_streaming):
                     if access.leader and self.forwarder is not None:
+                        if check is not None:
+                            check(method.name, lambda: _parse_untrusted(method, request))
                         return await self.forwarder.call_leader(
                             method, request, caller, context, answer
                         )

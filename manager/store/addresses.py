@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import NamedTuple, TypeAlias
 
 from manager.store.undo import UndoLog
@@ -198,8 +198,10 @@ class AddressPool:
         """Return an integer address as text, with the prefix length."""
         return f"{self.address(number)}/{self.subnet.prefixlen}"
 
-    def next_free(self, now: int) -> int | None:
-        """Return the next free address after the last allocated one, or None if all are held.
+    def next_free(
+        self, now: int, is_reserved: Callable[[int], bool] = lambda _: False
+    ) -> int | None:
+        """Return the next free address after the last allocated one, or None if all are held or reserved.
 
         Recently freed addresses are skipped. If no others are left, the one freed first is returned.
 
@@ -210,16 +212,19 @@ class AddressPool:
             return None
         rested_since = now - REST_NS
         rested = bisect_right(self._resting, rested_since, key=lambda each: each[0])
-        if free <= len(self._resting) - rested:
-            return self._resting[rested][1]
         start = self.low if self.cursor is None else self.cursor + 1
         if not self._in_range(start):
             start = self.low
-        return next(
+        in_order = (
             number
             for number in chain(range(start, self.high + 1), range(self.low, start))
             if number not in self.holders
             and self._freed_at.get(number, rested_since) <= rested_since
+        )
+        resting = (self._resting[place][1] for place in range(rested, len(self._resting)))
+        all_rest = free <= len(self._resting) - rested
+        return next(
+            filterfalse(is_reserved, resting if all_rest else chain(in_order, resting)), None
         )
 
     def take(self, number: int, holder: str, undo: UndoLog, *, in_order: bool) -> None:

@@ -6,7 +6,9 @@ from collections.abc import Hashable, Iterator
 from enum import IntEnum
 from typing import Generic, TypeAlias, TypeVar
 
+from swarm import addressing
 from swarm.errors import NotFoundError
+from swarm.ip import IPAddress
 from swarm.lookup import lookup
 from swarm.model import (
     Cluster,
@@ -20,6 +22,7 @@ from swarm.model import (
     Service,
     Task,
     TaskState,
+    UpdateState,
 )
 
 StoreObject: TypeAlias = Cluster | Node | Network | Service | Task | Secret | Config
@@ -29,6 +32,7 @@ IndexKey: TypeAlias = tuple[Hashable, ...]
 
 _ASSIGNED, _RUNNING = TaskState.ASSIGNED, TaskState.RUNNING
 _FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
+_UNFINISHED = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
 
 
 class TableId(IntEnum):
@@ -232,8 +236,20 @@ class ServiceTable(Table[Service]):
         """Return the services that use a network, by id or name, or have a virtual IP on it."""
         return self._select(("network", network.id), ("network", network.spec.annotations.name))
 
+    def reserving(self, address: IPAddress) -> tuple[Service, ...]:
+        """Return the services whose labels fix an address, or did before an update that may still be rolled back."""
+        return self._select(("fixed", address.version, int(address)))
+
+    def reserves(self, version: int, number: int) -> bool:
+        """Return whether :meth:`reserving` finds a service for an address, given as an integer."""
+        return ("fixed", version, number) in self._index
+
     def _keys(self, item: Service) -> Iterator[IndexKey]:
         yield from super()._keys(item)
+        is_unfinished = item.update_status is not None and item.update_status.state in _UNFINISHED
+        for spec in filter(None, (item.spec, item.previous_spec if is_unfinished else None)):
+            for address, _ in addressing.parse_lenient(spec.annotations.labels).fixed():
+                yield "fixed", address.version, int(address)
         for config in (*item.spec.task.networks, *item.spec.networks):
             yield "network", config.target
         for virtual_ip in item.endpoint.virtual_ips if item.endpoint else ():

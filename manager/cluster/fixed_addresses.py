@@ -1,0 +1,149 @@
+"""Addresses that a service chooses: its virtual addresses, and those of its slots.
+
+They are reserved for as long as the labels of a stored service name them (``ServiceTable.reserving``). A reservation
+only steers allocation and is no claim: in the log, an address still has one holder at a time. So managers that do not
+know these labels apply the same entries with the same result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from manager.cluster.addresses import address_in_use, check_unreserved, holder_of
+from manager.cluster.network_spec import is_local
+from manager.cluster.service_addressing import addressing_of
+from manager.store import Address, Transaction, View, holds_addresses, parse_address
+from swarm.addressing import ADDRESS, VIP
+from swarm.errors import ConflictError, InvalidArgumentError
+from swarm.model import Network, NodeState, Service, Task, TaskState
+
+
+def check_fixed_addresses(view: View, service: Service, networks: Sequence[Network]) -> None:
+    """Check that a service can have the addresses in its labels.
+
+    Raises:
+        InvalidArgumentError: one is not in its networks, or two are for the same interface.
+        ConflictError: one has another owner, which the error names.
+    """
+    seen: dict[tuple[int, str, int], Address] = {}
+    for address, slot in addressing_of(service.spec).fixed():
+        try:
+            network = _network_of(view, networks, address)
+            _check_same(
+                network, seen.setdefault((slot, network.id, address.version), address), address
+            )
+            check_unreserved(view, network, address, but=service.id)
+            _check_holder(view, service, slot, network, address)
+        except (InvalidArgumentError, ConflictError) as error:
+            label = f"{ADDRESS}.{slot}" if slot else VIP
+            raise type(error)(f"label {label}: {error}") from error
+
+
+def _check_same(network: Network, first: Address, address: Address) -> None:
+    if first != address:
+        raise InvalidArgumentError(
+            f"{first} and {address} are both in network {network.spec.annotations.name}; give one"
+            " address for each network and IP version"
+        )
+
+
+def _network_of(view: View, networks: Sequence[Network], address: Address) -> Network:
+    for network in networks:
+        if on_network(view, network, (address,)):
+            return network
+    subnets = "; ".join(
+        f"{network.spec.annotations.name} has {pool.subnet}"
+        for network in networks
+        for pool in view.pools(network.id)
+    )
+    raise InvalidArgumentError(
+        f"{address} is not in a network of the service ({subnets or 'it has no overlay network'})"
+    )
+
+
+def _check_holder(
+    view: View, service: Service, slot: int, network: Network, address: Address
+) -> None:
+    holder = holder_of(view, network, address)
+    task = _task(view, holder)
+    if not slot:
+        if holder not in {None, f"service {service.id}"}:
+            raise address_in_use(view, network, address)
+    elif holder is not None and not (
+        task is not None
+        and task.service_id
+        # The slot's next task waits for it to end.
+        and ((task.service_id, task.slot) == (service.id, slot) or _is_leaving(view, task))
+    ):
+        raise address_in_use(view, network, address)
+    if holder is None:
+        _check_former_virtual_ip(view, service, network, address)
+
+
+def _check_former_virtual_ip(
+    view: View, service: Service, network: Network, address: Address
+) -> None:
+    """A service that has changed its virtual address is reached at the old one until its tasks are replaced."""
+    if address in addressing_of((view.services.get(service.id) or Service()).spec).virtual_ips:
+        return
+    for other in view.services.by_network(network):
+        if other.id == service.id or other.update_status is None:
+            continue
+        for task in view.tasks.by_service(other.id):
+            virtual_ips = task.endpoint.virtual_ips if task.endpoint else ()
+            in_use = holds_addresses(task) and not _is_leaving(view, task)
+            if in_use and any(parse_address(each.addr) == address for each in virtual_ips):
+                raise ConflictError(
+                    f"address {address} remains the virtual address of service"
+                    f" {other.spec.annotations.name} until its update has replaced all tasks"
+                )
+
+
+def on_network(view: View, network: Network, addresses: Iterable[Address]) -> list[Address]:
+    """Return those of some addresses that are in a network."""
+    pools = () if is_local(network.spec) else view.pools(network.id)
+    return [address for address in addresses if any(address in pool for pool in pools)]
+
+
+def slot_addresses(
+    tx: Transaction, network: Network, fixed: Iterable[Address], requested: Sequence[str]
+) -> tuple[str, ...]:
+    """Return the addresses to allocate for a task on a network: those of its slot, and the requested ones.
+
+    An address is taken away from a task that was told to stop, if its node is down and so cannot confirm that.
+
+    Raises:
+        InvalidArgumentError: another address is requested in place of the slot's.
+    """
+    own = on_network(tx, network, fixed)
+    for address in own:
+        for other in map(parse_address, filter(None, requested)):
+            if other.version == address.version and other != address:
+                raise InvalidArgumentError(f"the slot has the fixed address {address}, not {other}")
+        task = _task(tx, holder_of(tx, network, address))
+        if task is not None and task.service_id and _is_leaving(tx, task) and _is_lost(tx, task):
+            tx.update(_without(task, address))
+    return (*requested, *map(str, own))
+
+
+def _task(view: View, holder: str | None) -> Task | None:
+    kind, _, object_id = (holder or "").partition(" ")
+    return view.tasks.get(object_id) if kind == "task" else None
+
+
+def _is_leaving(view: View, task: Task) -> bool:
+    return task.desired_state > TaskState.RUNNING or task.service_id not in view.services
+
+
+def _is_lost(view: View, task: Task) -> bool:
+    node = view.nodes.get(task.node_id)
+    return node is None or node.status.state is NodeState.DOWN
+
+
+def _without(task: Task, address: Address) -> Task:
+    networks = (
+        replace(each, addresses=tuple(a for a in each.addresses if parse_address(a) != address))
+        for each in task.networks
+    )
+    return replace(task, networks=tuple(networks))

@@ -1,0 +1,91 @@
+"""Which features the stored settings need, so that every node that takes part honours them.
+
+A setting is refused while a node lacks its feature (:mod:`manager.cluster.features`). Here is the other direction: a
+node that lacks a feature is refused while a setting needs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final, TypeAlias
+
+from manager.cluster import service_addressing
+from manager.cluster.features import lacks, require_feature
+from manager.cluster.nodes import runs_own_agent
+from manager.store import View
+from swarm.features import REFUSED_PREFIX, Feature
+from swarm.model import NetworkSpec, Node, NodeDescription, ServiceSpec
+
+Requirement: TypeAlias = tuple[Feature, str]
+"""A feature and the setting that needs it, such as ``label overswarm.vip``."""
+
+_OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] = (
+    service_addressing.requirements,
+)
+_OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] = ()
+
+
+def require_features(nodes: Collection[Node], spec: ServiceSpec | NetworkSpec) -> None:
+    """Check that these nodes can honour the settings of a service or network.
+
+    Raises:
+        PreconditionError: some cannot. The error names them.
+    """
+    for feature, setting in _requirements(spec):
+        concerned = [node for node in nodes if not _is_exempt(node.description, feature, spec)]
+        require_feature(concerned, feature, setting)
+
+
+def unsupported(description: NodeDescription | None, spec: ServiceSpec | NetworkSpec) -> str:
+    """Return why a node cannot honour the settings of a service or network; empty if it can."""
+    return next((reason for _, reason in _unmet(description, spec)), "")
+
+
+def why_refused(view: View, node_id: str, description: NodeDescription) -> str:
+    """Return why a node may not open a session: it joins without a feature in use, or has lost one. Else empty.
+
+    A node that is already known to lack a feature keeps its session. The setting then comes from managers that did not
+    check it, and refusing all such nodes would stop the cluster. They get no tasks that need the feature.
+    """
+    known = view.nodes.require(node_id).description
+    lost = {each for each in Feature if lacks(description, each) and not lacks(known, each)}
+    if not lost:
+        return ""
+    specs: list[ServiceSpec | NetworkSpec] = [each.spec for each in view.services]
+    specs += (each.spec for each in view.networks)
+    for spec in specs:
+        for feature, reason in _unmet(description, spec):
+            if feature in lost:
+                return (
+                    f"{REFUSED_PREFIX}{description.hostname[:253] or node_id} {reason}; install the"
+                    " current Overswarm on it, or remove that setting"
+                )
+    return ""
+
+
+def _unmet(
+    description: NodeDescription | None, spec: ServiceSpec | NetworkSpec
+) -> Iterator[tuple[Feature, str]]:
+    kind = "service" if isinstance(spec, ServiceSpec) else "network"
+    for feature, setting in _requirements(spec):
+        if (why := lacks(description, feature)) and not _is_exempt(description, feature, spec):
+            owner = f"{kind} {spec.annotations.name}"
+            yield feature, f"{why}, which does not support {setting} of {owner}"
+
+
+def _requirements(spec: ServiceSpec | NetworkSpec) -> list[Requirement]:
+    if isinstance(spec, ServiceSpec):
+        return [each for find in _OF_SERVICES for each in find(spec)]
+    return [each for find in _OF_NETWORKS for each in find(spec)]
+
+
+def _is_exempt(
+    description: NodeDescription | None, feature: Feature, spec: ServiceSpec | NetworkSpec
+) -> bool:
+    """Docker engines use any IPv4 address that the managers allocate, and never become managers themselves."""
+    return (
+        feature is Feature.FIXED_ADDRESSES
+        and isinstance(spec, ServiceSpec)
+        and not runs_own_agent(description)
+        and not service_addressing.has_fixed_ipv6(spec)
+    )

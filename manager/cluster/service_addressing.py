@@ -1,0 +1,146 @@
+"""What the labels of :mod:`swarm.addressing` mean for a service and its tasks. Nothing here reads the store."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from difflib import get_close_matches
+from typing import Final
+
+from manager.store import parse_address
+from swarm import addressing, specs
+from swarm.addressing import ADDRESS, DISCOVERY, FAMILIES, PUBLISH, SRV, VIP, Addressing
+from swarm.errors import InvalidArgumentError
+from swarm.features import Feature
+from swarm.ip import IPNetwork
+from swarm.model import EndpointResolutionMode, PortConfig, PublishMode, ServiceSpec, Task
+
+_NAMESPACE: Final = "overswarm."
+_SIMILARITY: Final = 0.8
+"""From this ratio on, the second part of a key counts as a misspelling of ours."""
+
+_FEATURES: Final = {
+    PUBLISH: Feature.PUBLISH_ADDRESSES,
+    VIP: Feature.FIXED_ADDRESSES,
+    ADDRESS: Feature.FIXED_ADDRESSES,
+    DISCOVERY: Feature.TASK_NAMES,
+    SRV: Feature.TASK_NAMES,
+}
+
+
+def addressing_of(spec: ServiceSpec) -> Addressing:
+    """Return the settings of a stored service. Managers of release 0.1.0 stored any labels."""
+    return addressing.parse_lenient(spec.annotations.labels)
+
+
+def check_addressing(spec: ServiceSpec) -> None:
+    """Check the labels of a service against the rest of its spec."""
+    _check_keys(spec)
+    settings = addressing.parse(spec.annotations.labels)
+    _check_ports(spec, settings)
+    for address, count in Counter(address for address, _ in settings.fixed()).items():
+        if count > 1:
+            raise InvalidArgumentError(f"the labels give the address {address} more than once")
+    if (
+        settings.virtual_ips
+        and spec.endpoint
+        and spec.endpoint.mode is EndpointResolutionMode.DNSRR
+    ):
+        raise InvalidArgumentError(f"label {VIP}: a service in dnsrr mode has no virtual address")
+    if not settings.slots:
+        return
+    label = f"label {ADDRESS}.{min(settings.slots)}"
+    if spec.replicated is None:
+        raise InvalidArgumentError(f"{label}: only replicated services can fix addresses of slots")
+    for kind in ("update", "rollback"):
+        if specs.update_config_of(spec, rollback=kind == "rollback").start_first:
+            raise InvalidArgumentError(
+                f"{label}: two tasks cannot have one address; use the {kind} order stop-first"
+            )
+
+
+def _check_keys(spec: ServiceSpec) -> None:
+    """Refuse labels that would have no effect. A port would then be open on all addresses."""
+    names = [family.removeprefix(_NAMESPACE) for family in FAMILIES]
+    for key in spec.annotations.labels:
+        if key.lower().startswith(_NAMESPACE) and not key.startswith(FAMILIES):
+            for name in get_close_matches(key.lower().split(".")[1], names, 1, _SIMILARITY):
+                raise InvalidArgumentError(
+                    f"label {key[:80]} is unknown: did you mean {_NAMESPACE}{name}?"
+                )
+    for key, _ in addressing.own_labels(specs.container_of(spec.task).labels):
+        raise InvalidArgumentError(
+            f"{key[:80]} is a label of the service, not of its containers: set it with --label, or"
+            " under deploy.labels in a stack file"
+        )
+
+
+def _check_ports(spec: ServiceSpec, settings: Addressing) -> None:
+    ports = [addressing.port_key(port) for port in (spec.endpoint.ports if spec.endpoint else ())]
+    known = {key for port in ports for key in (port, (port[0], ""), (0, ""))}
+    for number, protocol in sorted(settings.publish.keys() - known):
+        port = f"{number}/{protocol}" if protocol else f"{number}"
+        raise InvalidArgumentError(
+            f"label {PUBLISH}.{port}: the service does not publish port {port}; name the published"
+            " port, or remove the label"
+            if number
+            else f"label {PUBLISH}: the service publishes no port; remove the label"
+        )
+
+
+def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:
+    """Return the host-mode ports that are published on some addresses only, with their prefixes."""
+    settings = addressing_of(spec)
+    return [
+        (port, prefixes)
+        for port in (spec.endpoint.ports if spec.endpoint and settings.publish else ())
+        if port.publish_mode is PublishMode.HOST and (prefixes := settings.prefixes(port))
+    ]
+
+
+def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
+    """Yield the features that a service needs, each with a label that needs it."""
+    labels = addressing.own_labels(spec.annotations.labels)
+    for family, feature in _FEATURES.items() if labels else ():
+        for key, value in labels:
+            if key.startswith(family) and (key, value) != (DISCOVERY, "healthy"):
+                yield feature, f"label {key[:80]}"
+                break
+
+
+def has_fixed_ipv6(spec: ServiceSpec) -> bool:
+    """Return whether a service has chosen an IPv6 address."""
+    return any(address.version == 6 for address, _ in addressing_of(spec).fixed())
+
+
+def has_stable_slots(spec: ServiceSpec) -> bool:
+    """Return whether others rely on the slots of a service, so that N replicas must have the slots 1 to N."""
+    settings = addressing_of(spec)
+    return bool(settings.slots) or settings.early
+
+
+def has_addressing(spec: ServiceSpec, task: Task) -> bool:
+    """Return whether a task has the addresses and names that its service's labels ask for."""
+    labels, own_labels = spec.annotations.labels, task.service_annotations.labels
+    if labels == own_labels:
+        return True
+    wanted, actual = addressing_of(spec), addressing.parse_lenient(own_labels)
+    if (wanted.early, wanted.named_ports) != (actual.early, actual.named_ports):
+        return False
+    ports = spec.endpoint.ports if spec.endpoint and wanted.publish != actual.publish else ()
+    if any(set(wanted.prefixes(port)) != set(actual.prefixes(port)) for port in ports):
+        return False
+    virtual_ips = (each.addr for each in (task.endpoint.virtual_ips if task.endpoint else ()))
+    addresses = (text for each in task.networks for text in each.addresses)
+    # A task keeps running if a label only pins the address that it has.
+    return all(
+        {*fixed} <= {*asked, *_parsed(texts)}
+        for fixed, asked, texts in (
+            (wanted.virtual_ips, actual.virtual_ips, virtual_ips),
+            (wanted.slots.get(task.slot, ()), actual.slots.get(task.slot, ()), addresses),
+        )
+    )
+
+
+def _parsed(texts: Iterable[str]) -> Iterator[object]:
+    return map(parse_address, filter(None, texts))
