@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from typing import Concatenate, Final, ParamSpec, TypeVar
@@ -37,7 +37,7 @@ from agent.dataplane.reconciler import Reconciler, missing_address
 from agent.dataplane.runner import CheckResult
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PathFacts, PeerFacts, ProbeFacts
-from swarm.ip import IPAddress
+from swarm.ip import IPAddress, IPNetwork
 from swarm.linux.nftables import Nftables
 
 P = ParamSpec("P")
@@ -276,6 +276,13 @@ class Dataplane:
             InvalidArgumentError: an address is in none of its subnets.
         """
         await self._call(Reconciler.change_vips, network_id, tuple(add), tuple(remove))
+
+    async def set_routes(self, network_id: str, routes: Mapping[IPNetwork, IPAddress]) -> None:
+        """Route a network's floating addresses and gateways' prefixes through the endpoints with these addresses.
+
+        Those that are left out, or whose endpoint is unknown, are unreachable.
+        """
+        await self._call(Reconciler.set_routes, network_id, dict(routes))
 
     async def set_members(self, addresses: Collection[IPAddress], *, complete: bool) -> None:
         """Accept VXLAN packets from these members, and from the nodes of remote endpoints.
