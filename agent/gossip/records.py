@@ -13,9 +13,11 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from swarm.addressing import parse_prefixes
 from swarm.api.networkdb import endpoint_pb2, peer_pb2
 from swarm.balancing import Balancing
-from swarm.errors import WireError
+from swarm.errors import InvalidArgumentError, WireError
+from swarm.ip import IPNetwork
 from swarm.model import PortConfig, PortProtocol
 
 ENDPOINT_TABLE: Final = "endpoint_table"
@@ -26,6 +28,14 @@ MAX_TEXT: Final = 1024  # characters of a name
 _DISABLED_TAG: Final = b"\x48"  # field 9 as a varint
 _MAC = re.compile(r"(?:[0-9a-fA-F]{2}:){5}[0-9a-fA-F]{2}")
 _M = TypeVar("_M", bound=Message)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestrictedPorts:
+    """Ports that nodes publish only on their addresses in some prefixes; there is at least one."""
+
+    prefixes: tuple[IPNetwork, ...]
+    ports: tuple[PortConfig, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +53,9 @@ class EndpointRecord:
         task_aliases: additional names of this endpoint.
         service_disabled: draining: it gets no new connections, but still exists.
         balancing: None for the default; engines neither write nor read it.
+        restricted_ports: further ingress ports, which nodes that do not know this field leave closed.
+        named_ports: for SRV records.
+        starting: the task is not healthy yet, but has names; ``service_disabled`` is set too.
     """
 
     name: str
@@ -55,6 +68,9 @@ class EndpointRecord:
     task_aliases: tuple[str, ...] = ()
     service_disabled: bool = False
     balancing: Balancing | None = None
+    restricted_ports: tuple[RestrictedPorts, ...] = ()
+    named_ports: tuple[PortConfig, ...] = ()
+    starting: bool = False
 
     def encode(self) -> bytes:
         balancing = self.balancing
@@ -64,15 +80,15 @@ class EndpointRecord:
             service_id=self.service_id,
             virtual_ip=self.virtual_ip or NO_VIRTUAL_IP,
             endpoint_ip=self.endpoint_ip,
-            ingress_ports=[
-                endpoint_pb2.PortConfig(
-                    name=port.name,
-                    protocol=endpoint_pb2.PortConfig.Protocol.Name(port.protocol),  # type: ignore[arg-type]
-                    target_port=port.target_port,
-                    published_port=port.published_port,
+            ingress_ports=map(_port_message, self.ingress_ports),
+            restricted_ports=[
+                endpoint_pb2.RestrictedPorts(
+                    prefixes=map(str, each.prefixes), ports=map(_port_message, each.ports)
                 )
-                for port in self.ingress_ports
+                for each in self.restricted_ports
             ],
+            named_ports=map(_port_message, self.named_ports),
+            starting=self.starting,
             aliases=self.aliases,
             task_aliases=self.task_aliases,
             service_disabled=self.service_disabled,
@@ -114,7 +130,13 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
         WireError: it is malformed, exceeds a limit, or has no name or address.
     """
     message = _parse(endpoint_pb2.EndpointRecord, value)
-    if max(len(message.ingress_ports), len(message.aliases), len(message.task_aliases)) > MAX_LIST:
+    ports = len(message.ingress_ports) + sum(
+        len(each.ports) or 1 for each in message.restricted_ports
+    )
+    if (
+        max(ports, *map(len, (message.named_ports, message.aliases, message.task_aliases)))
+        > MAX_LIST
+    ):
         raise WireError(f"endpoint record lists more than {MAX_LIST} aliases or ports")
     if not message.name:
         raise WireError("endpoint record has no name")
@@ -127,7 +149,10 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
         ingress_ports=tuple(_port(port) for port in message.ingress_ports),
         aliases=tuple(_text(alias) for alias in message.aliases),
         task_aliases=tuple(_text(alias) for alias in message.task_aliases),
-        service_disabled=message.service_disabled,
+        service_disabled=message.service_disabled or message.starting,
+        restricted_ports=tuple(map(_restricted_ports, message.restricted_ports)),
+        named_ports=tuple(map(_port, message.named_ports)),
+        starting=message.starting,
         balancing=_balancing(message.balancing) if message.HasField("balancing") else None,
     )
 
@@ -180,6 +205,23 @@ def _parse(kind: type[_M], value: bytes) -> _M:
 def _balancing(message: endpoint_pb2.Balancing) -> Balancing:
     return Balancing(
         weight=max(message.weight, 1), sticky=message.sticky, prefer_local=message.prefer_local
+    )
+
+
+def _restricted_ports(message: endpoint_pb2.RestrictedPorts) -> RestrictedPorts:
+    try:
+        prefixes = parse_prefixes(_text(",".join(message.prefixes)))
+    except InvalidArgumentError as error:
+        raise WireError(f"prefix of an endpoint record is malformed: {error}") from error
+    return RestrictedPorts(prefixes=prefixes, ports=tuple(map(_port, message.ports)))
+
+
+def _port_message(port: PortConfig) -> endpoint_pb2.PortConfig:
+    return endpoint_pb2.PortConfig(
+        name=port.name,
+        protocol=endpoint_pb2.PortConfig.Protocol.Name(port.protocol),  # type: ignore[arg-type]
+        target_port=port.target_port,
+        published_port=port.published_port,
     )
 
 

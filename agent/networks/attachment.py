@@ -27,7 +27,7 @@ class Stage(StrEnum):
     """The lifecycle stage of a service task's endpoint."""
 
     STARTING = "starting"
-    """Connected, but its command does not listen yet: not announced."""
+    """Connected, but its command does not listen yet: it is no backend."""
     SERVING = "serving"
     DRAINING = "draining"
     """Existing connections continue, new ones go to other backends."""
@@ -42,12 +42,15 @@ class ServiceConfig:
         service_name: its DNS name on the network.
         virtual_ips: its addresses on this network, without prefix length. Empty: DNS round robin.
         aliases: further DNS names of the service on this network.
-        ports: published in ingress mode, as ``PUBLISHED:TARGET/PROTOCOL``; on the ingress network only.
+        ports: published in ingress mode, as ``[PREFIXES:]PUBLISHED:TARGET/PROTOCOL``; on the ingress network only.
         stage: this backend's lifecycle stage.
         weight: its share of new connections.
         sticky: a client's connections all go to the same backend.
         prefer_local: prefer backends on the client's own node.
         ipv4_only: the command does not listen on IPv6, so its IPv6 address is not a backend for published ports.
+        slot: the number of the task's slot; 0 if it has none.
+        early: the task's names are announced while it is starting.
+        named_ports: for SRV records, as ``NAME:PORT/PROTOCOL``.
     """
 
     service_id: str = ""
@@ -60,6 +63,9 @@ class ServiceConfig:
     sticky: bool = False
     prefer_local: bool = False
     ipv4_only: bool = False
+    slot: int = 0
+    early: bool = False
+    named_ports: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,6 +172,14 @@ class Attachment:
     def ips(self) -> list[IPAddress]:
         """The addresses without prefix length."""
         return [ipaddress.ip_interface(address).ip for address in self.addresses]
+
+    @property
+    def names(self) -> frozenset[str]:
+        """The names by which a network's options can refer to the container, in lower case."""
+        service = self.service or ServiceConfig()
+        own = (self.container_name, self.container_id[:12], *self.aliases)
+        names = (*own, service.service_name, *service.aliases)
+        return frozenset(name.lower() for name in names if name)
 
     def local_endpoint(self) -> LocalEndpoint:
         """Return the endpoint for the data plane."""

@@ -11,13 +11,16 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+from collections.abc import Iterable
 from typing import Final
 
-from agent.gossip.records import EndpointRecord, PeerRecord
+from agent.balancer.hostports import HostPort
+from agent.dns.records import slot_names
+from agent.gossip.records import EndpointRecord, PeerRecord, RestrictedPorts
 from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
 from swarm.balancing import Balancing
-from swarm.ip import IPAddress
-from swarm.model import PublishMode
+from swarm.ip import IPAddress, IPNetwork
+from swarm.model import PortConfig, PortProtocol, PublishMode
 
 SHORT_ID: Final = 12
 """Digits of the container id that are also a DNS name."""
@@ -43,8 +46,10 @@ def peer_records(attachment: Attachment, vtep: IPAddress) -> dict[str, PeerRecor
 def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
     """Return the records that name an endpoint, by key; none before its container can answer."""
     service = attachment.service or ServiceConfig(stage=Stage.SERVING)
-    if service.stage is Stage.STARTING or attachment.waiting:
+    starting = service.stage is Stage.STARTING
+    if (starting and not service.early) or attachment.waiting:
         return {}
+    slots = slot_names((service.service_name, *service.aliases), service.slot)
     balancing = Balancing(
         weight=service.weight, sticky=service.sticky, prefer_local=service.prefer_local
     )
@@ -54,17 +59,36 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
         vips = [
             vip for vip in service.virtual_ips if ipaddress.ip_address(vip).version == ip.version
         ]
-        ports = () if ip.version == 6 and service.ipv4_only else service.ports
+        ports = _by_prefixes(() if ip.version == 6 and service.ipv4_only else service.ports)
         records[key] = EndpointRecord(
             name=attachment.container_name,
             service_name=service.service_name,
             service_id=service.service_id,
             virtual_ip=vips[0] if vips else "",
             endpoint_ip=str(ip),
-            ingress_ports=tuple(port_config(text, PublishMode.INGRESS) for text in ports),
+            ingress_ports=tuple(ports.pop((), ())),
+            restricted_ports=tuple(
+                RestrictedPorts(prefixes=prefixes, ports=tuple(each))
+                for prefixes, each in ports.items()
+            ),
+            named_ports=tuple(map(_named_port, service.named_ports)),
             aliases=service.aliases,
-            task_aliases=(*attachment.aliases, attachment.container_id[:SHORT_ID]),
-            service_disabled=service.stage is Stage.DRAINING,
+            task_aliases=(*attachment.aliases, attachment.container_id[:SHORT_ID], *slots),
+            service_disabled=service.stage is not Stage.SERVING,
+            starting=starting,
             balancing=None if balancing == Balancing() else balancing,
         )
     return records
+
+
+def _by_prefixes(ports: Iterable[str]) -> dict[tuple[IPNetwork, ...], list[PortConfig]]:
+    found: dict[tuple[IPNetwork, ...], list[PortConfig]] = {}
+    for text in ports:
+        port = port_config(text, PublishMode.INGRESS)
+        found.setdefault(HostPort.parse(text).prefixes, []).append(port)
+    return found
+
+
+def _named_port(text: str) -> PortConfig:
+    name, number, protocol = text.replace("/", ":").split(":")
+    return PortConfig(name=name, protocol=PortProtocol[protocol.upper()], target_port=int(number))

@@ -11,14 +11,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
-from manager.cluster.addresses import allocate_addresses, assign_load_balancer
+from manager.cluster.addresses import AddressTakenError, allocate_addresses, assign_load_balancer
 from manager.cluster.annotations import MAX_NAME
 from manager.cluster.endpoints import needs_ingress
+from manager.cluster.fixed_addresses import slot_addresses
 from manager.cluster.network_spec import check_platform, is_encrypted
 from manager.cluster.nodes import has_overlay_driver, runs_own_agent
+from manager.cluster.requirements import unsupported
+from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import check_networks, service_networks
 from manager.cluster.tasks import job_iteration
-from manager.store import Transaction, holds_addresses, parse_address
+from manager.store import Address, Transaction, holds_addresses, name_of
 from swarm import balancing
 from swarm.errors import (
     ConflictError,
@@ -171,6 +174,8 @@ class Placer:
         for port in template.host_ports:
             self._check_host_port(node_id, port)
         service = template.service
+        self._check_features(node_id, service)
+        fixed = addressing_of(service.spec).slots.get(placement.slot, ())
         task = Task(
             id=task_id,
             meta=tx.fresh,
@@ -182,7 +187,7 @@ class Placer:
             service_annotations=service.spec.annotations,
             status=self._status,
             desired_state=placement.desired_state,
-            networks=tuple(self._attach(*each) for each in template.attachments),
+            networks=tuple(self._attach(*each, fixed) for each in template.attachments),
             endpoint=template.endpoint if self._own_agents[node_id] else template.ipv4_endpoint,
             log_driver=template.log_driver,
             spec_version=service.spec_version,
@@ -300,13 +305,34 @@ class Placer:
                     network_id=network.id,
                 ) from error
 
-    def _attach(self, network: Network, config: NetworkAttachmentConfig) -> NetworkAttachment:
+    def _check_features(self, node_id: str, service: Service) -> None:
+        node = self._tx.nodes.require(node_id)
+        if reason := unsupported(node.description, service.spec):
+            raise _refused(
+                RefusalReason.NODE_LACKS_DRIVER,
+                f"node {name_of(node) or node_id} {reason}",
+                "place the task on a node with the current Overswarm",
+                node_id=node_id,
+                service_id=service.id,
+            )
+
+    def _attach(
+        self, network: Network, config: NetworkAttachmentConfig, fixed: Sequence[Address]
+    ) -> NetworkAttachment:
         try:
-            addresses = allocate_addresses(self._tx, network, config.addresses)
+            requested = slot_addresses(self._tx, network, fixed, config.addresses)
+            addresses = allocate_addresses(self._tx, network, requested, own=fixed)
         except ExhaustedError as error:
             raise self._exhausted(network, error) from error
-        except ConflictError as error:
-            raise self._address_taken(network, config.addresses, error) from error
+        except AddressTakenError as error:
+            raise _refused(
+                RefusalReason.ADDRESS_TAKEN,
+                str(error),
+                "request another address or none, or release the task that has it",
+                network_id=network.id,
+                pool=error.address,
+                holder=error.holder,
+            ) from error
         except InvalidArgumentError as error:
             raise _refused(
                 RefusalReason.ADDRESS_INVALID,
@@ -330,24 +356,6 @@ class Placer:
             "release tasks on that network, or use one with a larger subnet or several subnets",
             network_id=network.id,
             pool=", ".join(str(pool.subnet) for pool in full),
-        )
-
-    def _address_taken(
-        self, network: Network, requested: Sequence[str], error: ConflictError
-    ) -> PlacementError:
-        address, holder = next(
-            (str(address), pool.holders[int(address)])
-            for address in map(parse_address, filter(None, requested))
-            for pool in self._tx.pools(network.id)
-            if address in pool and int(address) in pool.holders
-        )
-        return _refused(
-            RefusalReason.ADDRESS_TAKEN,
-            str(error),
-            "request another address or none, or release the task that has it",
-            network_id=network.id,
-            pool=address,
-            holder=holder,
         )
 
     def _check_host_port(self, node_id: str, port: PortConfig) -> None:

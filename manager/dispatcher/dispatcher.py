@@ -27,6 +27,7 @@ from manager.cluster.nodes import (
     runs_own_agent,
     set_node_state,
 )
+from manager.cluster.requirements import why_refused
 from manager.cluster.runtime_spec import FileReference
 from manager.cluster.tasks import give_up_task
 from manager.dispatcher.admission import Admission
@@ -43,6 +44,7 @@ from swarm.errors import (
     InvariantError,
     NotFoundError,
     PermissionDeniedError,
+    PreconditionError,
     StaleError,
     SwarmError,
 )
@@ -203,6 +205,11 @@ class Dispatcher:
         self._check_running()
         self._store.view.nodes.require(node_id)
         check_version("this node", description)
+        if reason := why_refused(self._store.view, node_id, description):
+            await self._store.transact(
+                lambda tx: set_node_state(tx, node_id, NodeState.DOWN, reason)
+            )
+            raise PreconditionError(reason)
         if not session_id or runs_own_agent(description):
             self._engine_keys.pop(node_id, None)  # it takes any keys
         manager = self._managers().get(node_id)
