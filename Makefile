@@ -3,6 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+PROGRAMS := agent/fastpath/router.o
 
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -35,9 +36,15 @@ $(STAMP): pyproject.toml deploy/requirements.txt deploy/build_stubs.py deploy/pr
 	@PYTHON=$(PYTHON) VENV=$(VENV) bash deploy/prepare.sh
 	@touch $@
 
-install: $(STAMP)
+$(PROGRAMS): $(wildcard agent/fastpath/*.[ch]) deploy/build_programs.py | $(STAMP)
+	@bash deploy/packages.sh compiler
+	@$(BIN)/python deploy/build_programs.py
 
+install: $(STAMP) $(PROGRAMS)
+
+# The demos do not wait for the installation of a compiler.
 demo: $(STAMP)
+	@[ -e $(PROGRAMS) ] || echo "==> this demo runs without the fast path; 'make install' adds it"
 	@$(BIN)/swarm lab demo
 
 demo-docker: $(STAMP)
@@ -63,12 +70,12 @@ check: $(STAMP)
 
 ARGS ?=
 
-test: $(STAMP)
+test: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test
 	$(BIN)/pytest -m "not long" --numprocesses 4 --dist loadgroup --no-loadscope-reorder $(ARGS)
 
 # Most of these tests wait for daemons. The emulated machine runs beside them.
-test-all: $(STAMP)
+test-all: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
 	@echo "==> this takes about 55 minutes on two cores"
 	$(BIN)/pytest -m long --numprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
@@ -86,7 +93,7 @@ soak: $(STAMP)
 
 ONLY ?=
 
-bench: $(STAMP)
+bench: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test bench
 	$(BIN)/python -m tests.bench $(ONLY)
 
@@ -106,4 +113,4 @@ lock: $(STAMP)
 	$(LOCK) --constraint deploy/requirements.txt --output-file deploy/requirements-run.txt
 
 clean:
-	rm -rf $(VENV) swarm/api/docker swarm/api/networkdb swarm/api/overswarm
+	rm -rf $(VENV) swarm/api/docker swarm/api/networkdb swarm/api/overswarm agent/fastpath/*.o

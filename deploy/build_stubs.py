@@ -5,6 +5,7 @@ The generated code is not in git. It is also generated when the package is built
 
 from __future__ import annotations
 
+import runpy
 import shutil
 import sys
 import tempfile
@@ -82,10 +83,11 @@ def _plugin_arguments(output: Path) -> list[str]:
 
 
 class StubsHook(BuildHookInterface[Any]):
-    """Called by hatchling."""
+    """Called by hatchling, which takes one hook: it also compiles the BPF programs."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:  # noqa: ARG002
         build(Path(self.root))
+        runpy.run_path(str(Path(self.root, "deploy", "build_programs.py")), run_name="__main__")
 
 
 if __name__ == "__main__":

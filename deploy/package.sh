@@ -10,7 +10,7 @@ python=/usr/bin/python3
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 command -v dpkg-deb >/dev/null || die "dpkg-deb not found: build the package on Debian or Ubuntu"
-PYTHON=$python bash deploy/packages.sh run package >&2
+PYTHON=$python bash deploy/packages.sh run compiler package >&2
 
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
@@ -22,6 +22,8 @@ printf '==> building overswarm %s\n' "$version" >&2
 pip=("$root$home/bin/python" -m pip --quiet --disable-pip-version-check)
 "${pip[@]}" install --no-compile --require-hashes --requirement deploy/requirements-run.txt >&2
 "${pip[@]}" install --no-compile --no-deps . >&2
+compgen -G "$root$home/lib/*/site-packages/agent/fastpath/*.o" >/dev/null \
+  || die "the programs of the fast path were not compiled: run deploy/build_programs.py to see why"
 "${pip[@]}" uninstall --yes pip setuptools >&2
 
 # The environment must work in its final place.
@@ -45,7 +47,7 @@ swarm=("$root$home/bin/python" -P -m swarmctl.cli.main)
 mkdir "$root/DEBIAN"
 install -m755 deploy/debian/{postinst,prerm,postrm} "$root/DEBIAN"
 minor=$("$python" -c 'import sys; print(sys.version_info.minor)')
-depends="python3 (>= 3.$minor), python3 (<< 3.$((minor + 1))), conmon, crun, iproute2, libnftables1, tini"
+depends="python3 (>= 3.$minor), python3 (<< 3.$((minor + 1))), conmon, crun, iproute2, libbpf1, libnftables1, tini"
 sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$(dpkg --print-architecture)/" -e "s/@DEPENDS@/$depends/" \
   -e "s/@SIZE@/$(du -sk "$root" | cut -f1)/" deploy/debian/control > "$root/DEBIAN/control"
 mkdir -p "$output"

@@ -2,6 +2,7 @@
 # packages.sh GROUP...: install the system packages that a part of the project needs (Debian, Ubuntu).
 #
 #   run     what Overswarm itself needs
+#   compiler  what is needed to compile the programs of the fast path
 #   engine  a stock Docker engine, for the demo and the tests (no engine is started)
 #   compose Docker Compose, for its test
 #   podman  Podman and containerd, for their tests
@@ -34,11 +35,16 @@ for group in "$@"; do
   case $group in
     run)
       need libnftables1 sh -c 'PATH=$PATH:/sbin ldconfig -p | grep -q libnftables.so.1'
+      need libbpf1 sh -c 'PATH=$PATH:/sbin ldconfig -p | grep -q libbpf.so.1'
       need iproute2 program ip
       need conmon program conmon
       need crun program crun
       need tini program tini-static
       need python3-venv "${PYTHON:-python3}" -c 'import venv, ensurepip'
+      ;;
+    compiler)
+      need clang program "${CLANG:-clang}"
+      need libbpf-dev test -e /usr/include/bpf/bpf_helpers.h
       ;;
     engine)
       need docker.io program dockerd

@@ -6,6 +6,10 @@ Facts come from other nodes. Before printing them, pass them through :func:`swar
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
+
+FAST_PATH_DISABLED: Final = "the daemon's option fast-path is false"
+"""The reason in :attr:`NodeFacts.fast_path` that is no problem."""
 
 # Questions
 

@@ -1,0 +1,17 @@
+"""The fast path: a cache in the kernel of what the ordinary path has done with a connection's packets.
+
+Established TCP and UDP connections between nodes skip the router's IP stack, the VXLAN device and the host's IP stack.
+The programs learn by watching the ordinary path, and forget after a second, so the agent never writes an entry. It only
+attaches the programs, and empties the cache after every change (:mod:`agent.dataplane.fast_kernel`).
+
+- ``cache.h``, ``router.c``, ``host.c``: the programs. ``deploy/build_programs.py`` compiles them.
+- :mod:`~agent.fastpath.fastpath`: ``FastPath`` attaches, repairs and removes them.
+- :mod:`~agent.fastpath.libbpf`: loads them, and accesses their maps.
+- :mod:`~agent.fastpath.tc`: the qdiscs and filters that run them.
+
+More in ``docs/fast-path.md``.
+"""
+
+from agent.fastpath.fastpath import UPLINK, FastPath, uplink_name
+
+__all__ = ["UPLINK", "FastPath", "uplink_name"]

@@ -1,0 +1,361 @@
+"""Attaches the programs to the underlay and to routers, and empties their cache. For one worker thread.
+
+The filters keep the programs and their maps in the kernel, so nothing is pinned, and they work without this process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from agent.fastpath import libbpf, tc
+from agent.linux import rtnetlink
+from agent.linux.netlink import Message, attribute
+from agent.linux.rtnetlink import Link, RouteSocket
+from agent.linux.sysctl import IpSysctls
+from swarm.errors import HostError
+from swarm.ip import IPAddress
+from swarm.linux.netns import in_netns
+
+PROGRAMS: Final = Path(__file__).parent
+"""The directory of the compiled programs."""
+
+UPLINK: Final = "fastpath"
+"""The router's end of the veth pair through which cached packets cross between the router and the host."""
+
+KERNEL: Final = "it needs Linux 5.14 or newer with CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS"
+
+_ESTABLISHED: Final = str(5 * 24 * 3600)
+_CONNTRACK: Final = {
+    # A router's connection tracking sees only some packets, so its sequence numbers are out of date. It must neither
+    # refuse a reset because of them, nor forget an idle connection whose last acknowledgement it has missed.
+    "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst": "1",
+    "net/netfilter/nf_conntrack_tcp_timeout_unacknowledged": _ESTABLISHED,
+    "net/netfilter/nf_conntrack_tcp_timeout_max_retrans": _ESTABLISHED,
+}
+
+_U32: Final = struct.Struct("=I")
+_PAIR: Final = struct.Struct("=II")  # struct state, struct uplink
+_ONLY: Final = _U32.pack(0)
+_IFLA_GROUP: Final = 27
+
+log = structlog.get_logger(component="agent.fastpath")
+
+
+def uplink_name(router: str) -> str:
+    """Return the name of the host's end of a router's uplink."""
+    return f"fp{router}"
+
+
+@dataclass(slots=True)
+class _Router:
+    """A router with programs.
+
+    Attributes:
+        uplink: the indexes of its uplink's ends, in the host and in the router.
+        programs: the ids of the programs on the shared ingress, the shared egress and the host's end.
+        vnis: those that the host's programs know to be this router's.
+    """
+
+    uplink: tuple[int, int]
+    programs: tuple[int | None, ...]
+    vnis: Collection[int] = ()
+
+
+class FastPath:
+    """The fast path of one node.
+
+    A method that changes it does not fail: what it cannot set up uses the ordinary path, and :attr:`reason` says why.
+    Call the methods about a router in its network namespace, and the others in the host's.
+
+    Args:
+        port: UDP port of VXLAN.
+        group: interface group of the uplinks.
+    """
+
+    def __init__(self, *, port: int, group: int) -> None:
+        self._port, self._group = port, group
+        self._host = -1
+        self._programs: libbpf.Programs | None = None
+        self._state = -1
+        self._generation = 0
+        self._underlay: Link | None = None
+        self._attached = 0  # index of the interface with our filters
+        self._routers: dict[str, _Router] = {}
+        self._reasons: dict[str, str] = {}  # by the subject that has failed
+
+    @property
+    def reason(self) -> str:
+        """Why some or all networks use the ordinary path; empty if none does. Any thread may read it."""
+        return next(iter(self._reasons.copy().values()), "")
+
+    @property
+    def routers(self) -> tuple[str, ...]:
+        """The names of the routers that have the programs."""
+        return tuple(self._routers)
+
+    def start(self, host: int, veto: str = "") -> None:
+        """Load the programs, unless there is a ``veto``, which says why not.
+
+        Those of an earlier agent keep working until :meth:`put_router` and :meth:`put_underlay` replace or remove them.
+        ``host`` is a descriptor of the host's network namespace, which must stay open.
+        """
+        self._host = host
+        with self._attempt("programs"), RouteSocket() as netlink:
+            self._attached, earlier = _attachment(netlink)
+            if veto:
+                raise HostError(veto)
+            self._load(earlier)
+
+    def _load(self, earlier: int | None) -> None:
+        if not all((PROGRAMS / name).exists() for name in ("host.o", "router.o")):
+            raise HostError(
+                "this installation was built without it: install clang and libbpf-dev, and then Overswarm again"
+            )
+        with libbpf.maps_of(earlier) as maps:
+            # The generation also governs the earlier programs, as long as routers have them.
+            kept = {name: maps[name] for name in ("state", "received") if name in maps}
+            try:
+                self._programs = libbpf.Programs(PROGRAMS / "host.o", kept)
+            except HostError as error:
+                raise HostError(f"{error}; {KERNEL}") from error
+        self._state = self._programs.map("state")
+        self._generation = _PAIR.unpack(libbpf.lookup(self._state, _ONLY, _PAIR.size))[0]
+        self.empty()
+
+    def close(self) -> None:
+        """Release everything; what is attached keeps working."""
+        if self._programs is not None:
+            self._programs.close()
+            self._programs = None
+
+    def empty(self) -> None:
+        """Send the next packets of every connection through the ordinary path. It takes one system call."""
+        if self._programs is not None:
+            self._generation = (self._generation + 1) & 0xFFFF_FFFF
+            libbpf.update(self._state, _ONLY, _PAIR.pack(self._generation, self._port))
+
+    @contextlib.contextmanager
+    def _attempt(self, subject: str) -> Iterator[None]:
+        try:
+            yield
+        except (HostError, OSError) as error:
+            if self._reasons.get(subject) != str(error):
+                log.info("fastpath.unavailable", subject=subject, reason=str(error))
+            self._reasons[subject] = str(error)
+        else:
+            self._reasons.pop(subject, None)
+
+    # --- the host ----------------------------------------------------------------------------
+
+    def put_underlay(self, underlay: Link | None) -> None:
+        """Have the programs on the interface that carries the tunnels, as long as a router uses them."""
+        self._underlay = underlay
+        if self._programs is None and not self._attached:
+            return
+        with self._attempt("underlay"), RouteSocket() as netlink:
+            if self._attached and not (
+                self._routers and underlay and underlay.index == self._attached
+            ):
+                _detach(netlink, self._attached)
+                self._attached = 0
+            if self._programs is None:
+                return
+            if underlay is None:
+                raise HostError("no interface has the data path address")
+            if len(underlay.mac) != len("00:00:00:00:00:00"):
+                raise HostError(f"{underlay.name} is not an Ethernet interface")
+            if tc.qdiscs(netlink).get(underlay.index, "clsact") != "clsact":
+                raise HostError(
+                    f"{underlay.name} has an 'ingress' qdisc: replace it with 'clsact', which can be shared"
+                )
+            if self._routers:
+                self._attached = underlay.index
+                netlink.request(tc.add_qdisc(underlay.index))
+                hooks = {  # in this order, because the next agent looks for the first
+                    "to_underlay": tc.egress(underlay.index),
+                    "from_underlay": tc.ingress(underlay.index),
+                }
+                for name, hook in hooks.items():
+                    if tc.program_id(netlink, hook) != self._programs.program_id(name):
+                        netlink.request(tc.put_filter(hook, self._programs.program(name)))
+
+    def received_bytes(self, node: IPAddress) -> int:
+        """Return how much the fast path has received from a node, with the outer IP headers."""
+        if self._programs is None:
+            return 0
+        return libbpf.totals(self._programs.map("received"), node.packed, 1)[0]
+
+    # --- routers -----------------------------------------------------------------------------
+
+    def put_router(
+        self, name: str, vnis: Collection[int], ports: Collection[int], veto: str = ""
+    ) -> None:
+        """Give a router the programs, or repair them.
+
+        Args:
+            name: of the router.
+            vnis: of its VXLAN devices; none if its packets must not be cached, which removes the programs.
+            ports: indexes of its containers' ports.
+            veto: like no ``vnis``, but with a reason for the operator.
+        """
+        with self._attempt(f"router {name}"), RouteSocket() as netlink:
+            if vnis and not veto and self._programs is not None:
+                self._equip(netlink, self._programs, name, vnis, ports)
+            elif netlink.link(UPLINK) is not None:
+                self.forget_router(name)
+                netlink.request(
+                    tc.delete_filter(tc.SHARED_INGRESS),
+                    tc.delete_filter(tc.SHARED_EGRESS),
+                    rtnetlink.delete_link(UPLINK),
+                )
+            if veto:
+                raise HostError(veto)
+
+    def _equip(
+        self,
+        netlink: RouteSocket,
+        programs: libbpf.Programs,
+        name: str,
+        vnis: Collection[int],
+        ports: Collection[int],
+    ) -> None:
+        with IpSysctls() as sysctls:
+            for path, value in _CONNTRACK.items():
+                if (found := sysctls.read(path)) is None:
+                    raise HostError(f"the kernel lacks {path}; {KERNEL}")
+                if found != value:
+                    sysctls.write(path, value)
+        with in_netns(self._host):
+            host = RouteSocket()
+        with host:
+            near, far = self._uplink(netlink, host, name)
+            missing = {near.index, *ports} - tc.qdiscs(netlink).keys()
+            netlink.request(*(tc.add_qdisc(index, shared=True) for index in sorted(missing)))
+            attached = (
+                tc.program_id(netlink, tc.SHARED_INGRESS),
+                tc.program_id(netlink, tc.SHARED_EGRESS),
+                tc.program_id(host, tc.ingress(far.index)),
+            )
+            uplink, router = (far.index, near.index), self._routers.get(name)
+            if router is None or (router.uplink, router.programs) != (uplink, attached):
+                self._forget_vnis(name)
+                shared = {each: programs.map(each) for each in ("slots", "state")}
+                ids = _attach_router(netlink, host, uplink, shared, attached[0])
+                router = self._routers[name] = _Router(uplink, ids)
+            if not far.up:
+                host.request(
+                    self._join_group(rtnetlink.set_link(far.index, link_local=False)),
+                    rtnetlink.set_link(far.index, up=True),
+                )
+            if not near.up:
+                netlink.request(rtnetlink.set_link(near.index, up=True))
+        if router.vnis != vnis:  # only now can its connections be cached
+            self._forget_vnis(name)
+            router.vnis = vnis
+            for vni in vnis:
+                libbpf.update(programs.map("routers"), _U32.pack(vni), _U32.pack(far.index))
+        if not self._attached:
+            with in_netns(self._host):
+                self.put_underlay(self._underlay)
+
+    def _uplink(self, netlink: RouteSocket, host: RouteSocket, name: str) -> tuple[Link, Link]:
+        """Return the router's and the host's end of an uplink, which is created if necessary."""
+        peer = uplink_name(name)
+        near, far = netlink.link(UPLINK), host.link(peer)
+        if near is None or far is None or near.peer != far.index:
+            if far is not None and far.group == self._group:  # of an earlier router with this name
+                host.request(rtnetlink.delete_link(peer))
+            netlink.request(
+                rtnetlink.delete_link(UPLINK),
+                rtnetlink.create_veth(
+                    UPLINK, peer=peer, peer_netns=self._host, mtu=1500, group=self._group
+                ),
+            )
+            near, far = netlink.link(UPLINK), host.link(peer)
+        if near is None or far is None:
+            raise HostError(f"another program has removed {peer}")
+        return near, far
+
+    def _join_group(self, change: Message) -> Message:
+        return change._replace(body=change.body + attribute(_IFLA_GROUP, self._group))
+
+    def add_ports(self, name: str, ports: Collection[str]) -> None:
+        """Give new ports of a router its programs. If that fails, the next :meth:`put_router` says why."""
+        if name in self._routers:
+            with contextlib.suppress(HostError), RouteSocket() as netlink:
+                netlink.request(*(tc.add_qdisc(netlink.index(each), shared=True) for each in ports))
+
+    def forget_router(self, name: str) -> None:
+        """Stop caching a router's connections; call it in any namespace."""
+        self._forget_vnis(name)
+        self._reasons.pop(f"router {name}", None)
+        if self._routers.pop(name, None) is not None and not self._routers:
+            with in_netns(self._host):
+                self.put_underlay(self._underlay)
+
+    def _forget_vnis(self, name: str) -> None:
+        if self._programs is not None and name in self._routers:
+            for vni in self._routers[name].vnis:
+                libbpf.delete(self._programs.map("routers"), _U32.pack(vni))
+            self._routers[name].vnis = ()
+            self.empty()
+
+    def traffic(self, name: str) -> tuple[int, ...]:
+        """Return what the fast path has carried for a router: rx packets, tx packets, rx bytes, tx bytes."""
+        if name in self._routers:
+            with libbpf.maps_of(self._routers[name].programs[0]) as maps:
+                if "traffic" in maps:
+                    return libbpf.totals(maps["traffic"], _ONLY, 4)
+        return (0, 0, 0, 0)
+
+
+def _attach_router(
+    netlink: RouteSocket,
+    host: RouteSocket,
+    uplink: tuple[int, int],
+    shared: Mapping[str, int],
+    earlier: int | None,
+) -> tuple[int, ...]:
+    """Load a router's programs, which continue the counters of earlier ones, and return their ids.
+
+    No descriptor stays open: a node may have more routers than libnftables tolerates descriptors.
+    """
+    with libbpf.maps_of(earlier) as maps:
+        kept = {"traffic": maps["traffic"]} if "traffic" in maps else {}
+        programs = libbpf.Programs(PROGRAMS / "router.o", {**shared, **kept})
+    with programs:
+        libbpf.update(programs.map("uplink"), _ONLY, _PAIR.pack(*uplink))
+        host.request(
+            tc.add_qdisc(uplink[0]),
+            tc.put_filter(tc.ingress(uplink[0]), programs.program("into_host")),
+        )
+        netlink.request(
+            tc.put_filter(tc.SHARED_INGRESS, programs.program("into_router")),
+            tc.put_filter(tc.SHARED_EGRESS, programs.program("to_container")),
+        )
+        return tuple(map(programs.program_id, ("into_router", "to_container", "into_host")))
+
+
+def _attachment(netlink: RouteSocket) -> tuple[int, int | None]:
+    """Return the index of the interface with the host's programs, and the id of its ingress program."""
+    for index, kind in tc.qdiscs(netlink).items():
+        if kind == "clsact" and tc.program_id(netlink, tc.egress(index)):
+            return index, tc.program_id(netlink, tc.ingress(index))
+    return 0, None
+
+
+def _detach(netlink: RouteSocket, index: int) -> None:
+    """Remove the host's programs from an interface, and the qdisc unless another program uses it."""
+    hooks = (tc.ingress(index), tc.egress(index))
+    netlink.request(*map(tc.delete_filter, hooks))
+    if tc.qdiscs(netlink).get(index) == "clsact" and not any(
+        tc.filters(netlink, hook) for hook in hooks
+    ):
+        netlink.request(tc.delete_qdisc(index))

@@ -1,0 +1,163 @@
+"""BPF programs and maps: libbpf through ctypes. Everything raises HostError if the library or the kernel refuses.
+
+Source: ``bpf/libbpf.h``, ``bpf/bpf.h``; Linux ``include/uapi/linux/bpf.h``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import os
+import struct
+from collections.abc import Iterator, Mapping
+from ctypes import c_char_p, c_int, c_uint32, c_uint64, c_void_p
+from pathlib import Path
+from typing import Final, Self
+
+from swarm.errors import HostError
+
+LIBRARY: Final = "libbpf.so.1"
+
+_MAX_MAPS: Final = 16
+"""Of one program."""
+_PROGRAM_INFO: Final = struct.Struct("=4xI44xIQ")  # id, nr_map_ids, map_ids
+_MAP_INFO: Final = struct.Struct("=24x16s")  # name
+
+_SIGNATURES: Final = {
+    "libbpf_set_print": (c_void_p, c_void_p),
+    "libbpf_num_possible_cpus": (c_int,),
+    "bpf_object__open_file": (c_void_p, c_char_p, c_void_p),
+    "bpf_object__load": (c_int, c_void_p),
+    "bpf_object__close": (None, c_void_p),
+    "bpf_object__find_map_by_name": (c_void_p, c_void_p, c_char_p),
+    "bpf_object__find_program_by_name": (c_void_p, c_void_p, c_char_p),
+    "bpf_program__fd": (c_int, c_void_p),
+    "bpf_map__fd": (c_int, c_void_p),
+    "bpf_map__reuse_fd": (c_int, c_void_p, c_int),
+    "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),
+    "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
+    "bpf_map_delete_elem": (c_int, c_int, c_char_p),
+    "bpf_prog_get_fd_by_id": (c_int, c_uint32),
+    "bpf_map_get_fd_by_id": (c_int, c_uint32),
+    "bpf_obj_get_info_by_fd": (c_int, c_int, c_void_p, c_void_p),
+}
+
+
+class Programs:
+    """The loaded programs and maps of an object file. Those that a filter uses outlive it.
+
+    Args:
+        path: of the object file.
+        shared: descriptors of existing maps, which replace the file's maps of the same name.
+    """
+
+    def __init__(self, path: Path, shared: Mapping[str, int]) -> None:
+        self._library = library = _load()
+        self._object = library.bpf_object__open_file(os.fsencode(path), None)
+        if not self._object:
+            raise HostError(f"libbpf cannot read {path}: {os.strerror(ctypes.get_errno())}")
+        try:
+            for name, descriptor in shared.items():
+                if found := library.bpf_object__find_map_by_name(self._object, name.encode()):
+                    _check(library.bpf_map__reuse_fd(found, descriptor), f"share the map {name}")
+            _check(library.bpf_object__load(self._object), "load the BPF programs")
+        except HostError:
+            self.close()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._library.bpf_object__close(self._object)
+        self._object = None
+
+    def program(self, name: str) -> int:
+        """Return a program's descriptor."""
+        found = self._library.bpf_object__find_program_by_name(self._object, name.encode())
+        return _check(self._library.bpf_program__fd(found), f"find the program {name}")
+
+    def program_id(self, name: str) -> int:
+        """Return the number by which the kernel lists a program."""
+        return _program_info(self.program(name))[0]
+
+    def map(self, name: str) -> int:
+        """Return a map's descriptor."""
+        found = self._library.bpf_object__find_map_by_name(self._object, name.encode())
+        return _check(self._library.bpf_map__fd(found), f"find the map {name}")
+
+
+@contextlib.contextmanager
+def maps_of(program_id: int | None) -> Iterator[dict[str, int]]:
+    """Open the maps of a loaded program, and yield their descriptors by name; none if it does not exist."""
+    library, found = _load(), {}
+    with contextlib.ExitStack() as stack:
+        if program_id and (program := library.bpf_prog_get_fd_by_id(program_id)) >= 0:
+            stack.callback(os.close, program)
+            for map_id in _program_info(program)[1]:
+                descriptor = _check(library.bpf_map_get_fd_by_id(map_id), "open a BPF map")
+                stack.callback(os.close, descriptor)
+                (name,) = _MAP_INFO.unpack(_info(descriptor, bytes(_MAP_INFO.size)))
+                found[name.rstrip(b"\0").decode()] = descriptor
+        yield found
+
+
+def update(descriptor: int, key: bytes, value: bytes) -> None:
+    _check(_load().bpf_map_update_elem(descriptor, key, value, 0), "change a BPF map")
+
+
+def delete(descriptor: int, key: bytes) -> None:
+    """Delete an entry, if it exists."""
+    _load().bpf_map_delete_elem(descriptor, key)
+
+
+def lookup(descriptor: int, key: bytes, size: int) -> bytes:
+    """Return a value; zeros if there is no such entry."""
+    value = ctypes.create_string_buffer(size)
+    _load().bpf_map_lookup_elem(descriptor, key, value)
+    return value.raw
+
+
+def totals(descriptor: int, key: bytes, count: int) -> tuple[int, ...]:
+    """Return a value of ``count`` 64-bit counters in a per-CPU map, added up over all CPUs."""
+    cpus = _check(_load().libbpf_num_possible_cpus(), "count the CPUs")
+    numbers = struct.unpack(f"={count * cpus}Q", lookup(descriptor, key, 8 * count * cpus))
+    return tuple(sum(numbers[i::count]) for i in range(count))
+
+
+def _program_info(descriptor: int) -> tuple[int, list[int]]:
+    """Return a program's id, and those of its maps."""
+    ids = (c_uint32 * _MAX_MAPS)()
+    request = _PROGRAM_INFO.pack(0, _MAX_MAPS, ctypes.addressof(ids))
+    program_id, count, _ = _PROGRAM_INFO.unpack(_info(descriptor, request))
+    return program_id, list(ids)[:count]
+
+
+def _info(descriptor: int, request: bytes) -> bytes:
+    info, size = ctypes.create_string_buffer(request, len(request)), c_uint32(len(request))
+    result = _load().bpf_obj_get_info_by_fd(descriptor, info, ctypes.byref(size))
+    _check(result, "inspect a BPF object")
+    return info.raw
+
+
+def _check(result: int, action: str) -> int:
+    if result < 0:
+        raise HostError(f"cannot {action}: {os.strerror(-result)}")
+    return result
+
+
+@functools.cache
+def _load() -> ctypes.CDLL:
+    try:
+        library = ctypes.CDLL(LIBRARY, use_errno=True)
+    except OSError as error:
+        raise HostError(f"{LIBRARY} is missing: install the Debian package libbpf1") from error
+    for name, (result, *arguments) in _SIGNATURES.items():
+        function = getattr(library, name)
+        function.restype, function.argtypes = result, arguments
+    library.libbpf_set_print(None)  # it would write into the daemon's log
+    return library

@@ -1,0 +1,117 @@
+"""The ``clsact`` qdiscs and ``bpf`` filters that run the programs, in the calling thread's network namespace.
+
+libbpf's own functions for this cannot share filters between interfaces, which lets a port get them with one request.
+
+Source: Linux ``include/uapi/linux/{rtnetlink,pkt_sched,pkt_cls}.h``; tc-bpf(8).
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from typing import Final, NamedTuple
+
+from agent.linux.netlink import (
+    CREATE,
+    CREATE_OR_REPLACE,
+    NOT_FOUND,
+    Message,
+    NetlinkSocket,
+    attribute,
+    attributes,
+    nested,
+    to_int,
+    to_text,
+)
+
+PRIORITY: Final = 0xF076
+"""Of our filters. It is late, so that other programs' filters still see every packet."""
+
+_NEWQDISC, _DELQDISC, _GETQDISC, _NEWFILTER, _DELFILTER, _GETFILTER = 36, 37, 38, 44, 45, 46
+_KIND, _OPTIONS, _INGRESS_BLOCK, _EGRESS_BLOCK = 1, 2, 13, 14
+_BPF_FD, _BPF_NAME, _BPF_FLAGS, _BPF_ID, _DIRECT_ACTION = 6, 7, 8, 11, 1
+_CLSACT, _CLSACT_HANDLE, _INGRESS, _EGRESS = 0xFFFF_FFF1, 0xFFFF_0000, 0xFFFF_FFF2, 0xFFFF_FFF3
+_BLOCK: Final = 0xFFFF_FFFF  # TCM_IFINDEX_MAGIC_BLOCK
+_HANDLE: Final = 0x6F76
+_INFO: Final = PRIORITY << 16 | socket.htons(3)  # ETH_P_ALL
+_TCMSG: Final = struct.Struct("=4xIIII")  # interface, handle, parent, info
+
+
+class Hook(NamedTuple):
+    """A list of filters."""
+
+    index: int
+    parent: int
+
+
+SHARED_INGRESS: Final = Hook(_BLOCK, 1)
+SHARED_EGRESS: Final = Hook(_BLOCK, 2)
+"""Filters that all interfaces with a shared qdisc have in common. They exist as long as one of these does."""
+
+
+def ingress(index: int) -> Hook:
+    return Hook(index, _INGRESS)
+
+
+def egress(index: int) -> Hook:
+    return Hook(index, _EGRESS)
+
+
+def add_qdisc(index: int, *, shared: bool = False) -> Message:
+    """Give an interface hooks, unless it has a qdisc for that."""
+    body = _TCMSG.pack(index, _CLSACT_HANDLE, _CLSACT, 0) + attribute(_KIND, "clsact")
+    if shared:
+        body += attribute(_INGRESS_BLOCK, SHARED_INGRESS.parent)
+        body += attribute(_EGRESS_BLOCK, SHARED_EGRESS.parent)
+    return Message(_NEWQDISC, CREATE, body, accepted=frozenset({errno.EEXIST, errno.ENODEV}))
+
+
+def delete_qdisc(index: int) -> Message:
+    body = _TCMSG.pack(index, _CLSACT_HANDLE, _CLSACT, 0)
+    return Message(_DELQDISC, 0, body, accepted=NOT_FOUND)
+
+
+def qdiscs(netlink: NetlinkSocket) -> dict[int, str]:
+    """Return the kind of qdisc in the place of ``clsact``, by the index of each interface that has one."""
+    found = {}
+    for body in netlink.dump(Message(_GETQDISC, 0, _TCMSG.pack(0, 0, 0, 0))):
+        index, _, parent, _ = _TCMSG.unpack_from(body)
+        if parent == _CLSACT:
+            found[index] = to_text(attributes(body, _TCMSG.size).get(_KIND))
+    return found
+
+
+def put_filter(hook: Hook, program: int) -> Message:
+    """Attach a program by its descriptor; every packet passes either it or the one that it replaces."""
+    options = nested(
+        _OPTIONS,
+        attribute(_BPF_FD, program),
+        attribute(_BPF_NAME, "overswarm"),
+        attribute(_BPF_FLAGS, _DIRECT_ACTION),
+    )
+    return Message(_NEWFILTER, CREATE_OR_REPLACE, _filter(hook) + options)
+
+
+def delete_filter(hook: Hook) -> Message:
+    """Remove our filter, if the hook and the filter exist."""
+    return Message(_DELFILTER, 0, _filter(hook), accepted=NOT_FOUND | {errno.EINVAL})
+
+
+def _filter(hook: Hook) -> bytes:
+    return _TCMSG.pack(hook.index, _HANDLE, hook.parent, _INFO) + attribute(_KIND, "bpf")
+
+
+def filters(netlink: NetlinkSocket, hook: Hook) -> list[bytes]:
+    """Return the filters of all programs, encoded."""
+    return netlink.dump(Message(_GETFILTER, 0, _TCMSG.pack(hook.index, 0, hook.parent, 0)))
+
+
+def program_id(netlink: NetlinkSocket, hook: Hook) -> int | None:
+    """Return the id of the program in our filter; None if there is no such filter."""
+    for body in filters(netlink, hook):
+        _, handle, _, info = _TCMSG.unpack_from(body)
+        if (handle, info) == (_HANDLE, _INFO):
+            options = attributes(body, _TCMSG.size).get(_OPTIONS, b"")
+            return to_int(attributes(options).get(_BPF_ID))
+    return None
