@@ -102,6 +102,7 @@ async def serve(
             engine=engine,
             outbound_pool=options.outbound_pool,
             outbound_pool6=options.outbound_pool6,
+            fast_path=options.fast_path,
         ),
         dns=dns,
         runtime=runtime,

@@ -23,6 +23,7 @@ class MemberSettings:
         engine: socket of the container engine; None to look for one (:func:`agent.engines.detect.find_engine`).
         outbound_pool: addresses of the containers' outbound interfaces; None to choose them automatically.
         outbound_pool6: the same for IPv6.
+        fast_path: whether established connections may take the fast path.
     """
 
     state_dir: Path
@@ -33,6 +34,7 @@ class MemberSettings:
     engine: Path | None = None
     outbound_pool: ipaddress.IPv4Network | None = None
     outbound_pool6: ipaddress.IPv6Network | None = None
+    fast_path: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

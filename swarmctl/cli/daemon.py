@@ -50,6 +50,7 @@ _UNIT: Final = "swarm.service"
     metavar="CIDR",
 )
 @option("--outbound-pool6", "IPv6 addresses for containers' outbound interfaces", metavar="CIDR")
+@flag("--fast-path/--no-fast-path", "Carry established connections on a shorter path")
 @option("--log-level", "Log level", type=click.Choice(LEVELS), default="info")
 @click.pass_context
 def daemon(ctx: click.Context, /, **flags: Any) -> None:
