@@ -1,0 +1,59 @@
+"""The connections that nodes record on networks with a policy; ``diagnostics.proto`` documents the fields."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+ALLOWED: Final = "allowed"
+AUDITED: Final = "audited"
+REFUSED: Final = "refused"
+
+SERVICE: Final = "service"
+CONTAINER: Final = "container"
+UNKNOWN: Final = "unknown"
+OUTSIDE: Final = "outside"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FlowsQuestion:
+    network_id: str = ""
+    within: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FlowKey:
+    network_id: str = ""
+    client_kind: str = ""
+    client: str = ""
+    server_kind: str = ""
+    server: str = ""
+    protocol: str = ""
+    port: int = 0
+    verdict: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FlowFacts:
+    key: FlowKey = FlowKey()
+    connections: int = 0
+    first_seen: int = 0
+    last_seen: int = 0
+
+    def plus(self, other: FlowFacts) -> FlowFacts:
+        """Return the sum of two counts of the same flow."""
+        return FlowFacts(
+            key=self.key,
+            connections=self.connections + other.connections,
+            first_seen=min(self.first_seen, other.first_seen),
+            last_seen=max(self.last_seen, other.last_seen),
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordingFacts:
+    network_id: str = ""
+    network: str = ""
+    lost: int = 0
+    last_lost: int = 0
+    error: str = ""
