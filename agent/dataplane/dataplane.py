@@ -14,6 +14,7 @@ from typing import Concatenate, Final, ParamSpec, TypeVar
 import structlog
 
 from agent.dataplane import drops, firewall
+from agent.dataplane.fast_kernel import FastKernel
 from agent.dataplane.kernel import Kernel
 from agent.dataplane.model import (
     DataplaneSettings,
@@ -92,6 +93,7 @@ class Dataplane:
         self._ready = asyncio.Event()
         self._worker: ThreadPoolExecutor | None = None
         self._reconciler: Reconciler | None = None
+        self._kernel: FastKernel  # while running
         self._stats = DataplaneStats()
         self._watchers: list[Callable[[str], None]] = []
         self._prober: PathProber | None = None
@@ -107,6 +109,11 @@ class Dataplane:
         """Whether ``problem`` is that no interface has the data path address."""
         return self.problem == missing_address(self._settings)
 
+    @property
+    def fast_path(self) -> str:
+        """``on``, or ``off:`` and the reason; empty while the data plane is not running."""
+        return self._kernel.fast_path_status if self._reconciler else ""
+
     # --- life cycle --------------------------------------------------------------------------
 
     async def run(self) -> None:
@@ -117,7 +124,7 @@ class Dataplane:
         """
         with ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane") as worker:
             loop = asyncio.get_running_loop()
-            kernel = await loop.run_in_executor(worker, Kernel, self._settings)
+            kernel = self._kernel = await loop.run_in_executor(worker, FastKernel, self._settings)
             self._worker, self._reconciler = worker, Reconciler(self._settings, kernel)
             try:
                 await self.run_in_router("", drops.stop)
@@ -361,6 +368,7 @@ class Dataplane:
             for start in range(0, len(ids), CONTAINERS_PER_STEP):
                 batch = ids[start : start + CONTAINERS_PER_STEP]
                 steps.append(await self._check(Reconciler.check_containers, network_id, batch))
+        steps.append(await self._check(lambda _: self._kernel.check_fast_path()))
         steps.append(await self._check(Reconciler.check_host))
         if steps[-1].drift:
             self._tell_watchers(HOST)
@@ -557,11 +565,12 @@ class Dataplane:
         vteps = await self._call(Reconciler.vteps)
         table = await self.run_in_router("", lambda nft: nft.list_table("inet", TUNNEL_TABLE))
         received = firewall.received_bytes(table)
+        bypassed = await self._call(lambda _: self._kernel.fast_received_bytes(vteps))
         return tuple(
             PeerFacts(
                 vtep=str(vtep),
                 silent=self._unanswered[vtep] >= SILENT_AFTER,
-                received_bytes=received.get(str(vtep), 0),
+                received_bytes=received.get(str(vtep), 0) + bypassed[vtep],
             )
             for vtep in vteps
         )
