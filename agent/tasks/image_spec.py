@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from agent.tasks.spec import resource_variables, task_labels
+from agent.tasks.spec import has_restricted_host_port, resource_variables, task_labels
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.convert import to_json
@@ -262,6 +262,10 @@ def _security_options(privileges: specs_pb2.Privileges) -> list[str]:
 
 def _host_ports(task: Task) -> dict[str, list[dict[str, str]]]:
     """Return the engine's ``PortBindings``; an empty ``HostPort`` is any free port."""
+    if has_restricted_host_port(task):
+        raise InvalidArgumentError(
+            "a host-mode port can be published on some addresses only by a task on overlay networks"
+        )
     bindings: dict[str, list[dict[str, str]]] = {}
     for port in () if task.endpoint is None else task.endpoint.ports:
         if port.publish_mode is PublishMode.HOST:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+from dataclasses import replace
 from typing import Final
 
 from google.protobuf.any_pb2 import Any as Packed
@@ -16,12 +17,13 @@ from agent.engines.detect import TASK_LABEL
 from agent.networks import ServiceConfig
 from agent.runtime import messages
 from agent.runtime.spec import ContainerSpec
-from swarm import balancing, specs
+from swarm import addressing, balancing, specs
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError, UnimplementedError
-from swarm.model import NetworkAttachment, PortProtocol, PublishMode, Task
+from swarm.ip import IPNetwork
+from swarm.model import NetworkAttachment, PortConfig, PublishMode, Task
 
 KIND: Final = "process"
 MAX_PAYLOAD: Final = 512 * 1024
@@ -113,12 +115,32 @@ def resource_variables(task: Task) -> list[str]:
 
 
 def published_ports(task: Task, mode: PublishMode) -> tuple[str, ...]:
-    """Return the ports that a task publishes in a mode, as ``PUBLISHED:TARGET/PROTOCOL``."""
+    """Return the ports that a task publishes in a mode, as ``[PREFIXES:]PUBLISHED:TARGET/PROTOCOL``."""
     return tuple(
-        f"{port.published_port}:{port.target_port}/{PortProtocol(port.protocol).name.lower()}"
-        for port in (() if task.endpoint is None else task.endpoint.ports)
+        (f"{','.join(map(str, prefixes))}:" if prefixes else "")
+        + f"{port.published_port}:{port.target_port}/{port.protocol.name.lower()}"
+        for port, prefixes in _ports(task)
         if port.publish_mode is mode
     )
+
+
+def has_restricted_host_port(task: Task) -> bool:
+    """Return whether a host-mode port is published on some addresses only, which engines cannot do for us."""
+    return any(
+        port.publish_mode is PublishMode.HOST and prefixes for port, prefixes in _ports(task)
+    )
+
+
+def _ports(task: Task) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:
+    """Return a task's ports with their prefixes. Invalid labels raise InvalidArgumentError, and so open nothing."""
+    if task.endpoint is None or not task.endpoint.ports:
+        return []
+    settings = addressing.parse(task.service_annotations.labels)
+    in_spec = set((task.endpoint.spec or task.endpoint).ports)
+    return [
+        (port, settings.prefixes(port if port in in_spec else replace(port, published_port=0)))
+        for port in task.endpoint.ports
+    ]
 
 
 def service_config(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
@@ -126,6 +148,9 @@ def service_config(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
     network = assigned.network
     virtual_ips = () if task.endpoint is None else task.endpoint.virtual_ips
     options = balancing_options(task)
+    names = addressing.parse_lenient(
+        {} if network.spec.ingress else task.service_annotations.labels
+    )
     return ServiceConfig(
         service_id=task.service_id,
         service_name=task.service_annotations.name,
@@ -139,6 +164,11 @@ def service_config(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
         weight=options.weight,
         sticky=options.sticky,
         prefer_local=options.prefer_local,
+        slot=0 if network.spec.ingress else task.slot,
+        early=names.early,
+        named_ports=tuple(
+            f"{name}:{number}/{protocol}" for (name, protocol), number in names.named_ports.items()
+        ),
     )
 
 

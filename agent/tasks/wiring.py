@@ -62,11 +62,16 @@ class Wiring:
         """Return the network through which the agent provides outbound access, if the engine cannot.
 
         Docker's gateway bridge has no IPv6, and no engine connects a container that it sees on internal networks only.
+        Nor do engines follow the host's addresses for a port that is published on some of them.
         """
         external = [each for each in self._through_engine if not each.network.spec.internal]
         if not external:
             return self._bypassed
-        if podman or not all(is_overlay(each.network) for each in external):
+        if not all(is_overlay(each.network) for each in external):
+            return None
+        if spec.has_restricted_host_port(self._task):
+            return external[0]
+        if podman:
             return None
         return next((each for each in external if overlay_network(each.network).has_ipv6), None)
 

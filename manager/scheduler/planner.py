@@ -13,6 +13,7 @@ from itertools import count, islice
 from typing import Final
 
 from manager.cluster.nodes import can_run
+from manager.cluster.service_addressing import addressing_of, has_stable_slots
 from manager.cluster.tasks import (
     ended_by_itself,
     is_active,
@@ -149,6 +150,7 @@ class _Planner:
             chooser=lambda: self._chooser,
             start_first=self._start_first,
             may_prepare=not self._has_old_manager,
+            fixed=addressing_of(self._service.spec).slots,
         ).run(slots)
 
     def _finish(self, slots: Collection[Slot]) -> ServicePlan:
@@ -166,6 +168,10 @@ class _Planner:
         used = [slot for slot in slots.values() if slot.head is not None and slot.key[0]]
         if (unnumbered := slots.get((0, ""))) is not None:  # another scheduler's tasks
             unnumbered.remove(task for task in unnumbered.tasks if self._is_lost(task))
+        if has_stable_slots(self._service.spec):
+            for slot in used:
+                slot.remove(slot.tasks if slot.key[0] > replicated.replicas else ())
+            return [slot for slot in used if slot.key[0] <= replicated.replicas]
         if len(used) <= replicated.replicas:
             return used
         used.sort(key=lambda slot: not slot.is_running)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 
 from manager.cluster.tasks import is_active, is_assigned, is_live
@@ -21,6 +21,7 @@ class Starter:
         chooser: returns the service's node chooser, which most plans do not need.
         start_first: a task does not wait for the earlier ones in its slot.
         may_prepare: a task that must wait may go to its node already, which then pulls the image.
+        fixed: slots with a fixed address, which the earlier task has until it ends.
     """
 
     view: View
@@ -29,6 +30,7 @@ class Starter:
     chooser: Callable[[], NodeChooser]
     start_first: bool
     may_prepare: bool
+    fixed: Container[int] = ()
 
     def run(self, slots: Sequence[Slot]) -> None:
         """Complete the plans of the slots."""
@@ -77,7 +79,8 @@ class Starter:
         if may_start:
             new.desired_state = TaskState.RUNNING
         # A desired state never goes back, so a pending task that is to run stays pending while it must wait.
-        if may_start or (self.may_prepare and new.desired_state is TaskState.READY):
+        may_prepare = self.may_prepare and slot.key[0] not in self.fixed
+        if may_start or (may_prepare and new.desired_state is TaskState.READY):
             choice = self._choose(slot)
             if choice is not None:
                 new.node_id, new.resources = choice
