@@ -25,6 +25,7 @@ class RemoteEndpoints:
         network: as the data plane has it.
         by_key: the endpoint of each valid record, in use or not.
         changed: addresses whose endpoint has changed since the data plane was last updated.
+        touched: addresses whose record may have changed since the policy last looked.
     """
 
     def __init__(self, network: OverlayNetwork, vtep: IPAddress) -> None:
@@ -32,6 +33,8 @@ class RemoteEndpoints:
         self._vtep = vtep
         self.by_key: dict[str, RemoteEndpoint] = {}
         self.changed: set[IPAddress] = set()
+        self.touched: set[IPAddress] = set()
+        self._records: dict[str, PeerRecord] = {}
         self._keys: dict[IPAddress, list[str]] = {}  # the first is in use, stale ones are last
         self._stale: set[str] = set()
         self._local: set[IPAddress] = set()
@@ -49,6 +52,10 @@ class RemoteEndpoints:
             return None
         return self.by_key[self._keys[ip][0]]
 
+    def record(self, ip: IPAddress) -> PeerRecord | None:
+        """Return the record of the remote endpoint that has an address."""
+        return None if self.get(ip) is None else self._records[self._keys[ip][0]]
+
     def put(self, key: str, record: PeerRecord) -> None:
         """Add or replace a record.
 
@@ -56,10 +63,10 @@ class RemoteEndpoints:
             WireError: it cannot be true; the old record is still there.
         """
         endpoint = self._validate(record)
-        if self.by_key.get(key) != endpoint or key in self._stale:
+        if self._records.get(key) != record or key in self._stale:
             self.remove(key)
             with self._track(endpoint.ip):
-                self.by_key[key] = endpoint
+                self.by_key[key], self._records[key] = endpoint, record
                 keys = self._keys.setdefault(endpoint.ip, [])
                 keys.insert(sum(other not in self._stale for other in keys), key)
 
@@ -72,7 +79,7 @@ class RemoteEndpoints:
             keys.remove(key)
             if not keys:
                 del self._keys[endpoint.ip]
-            del self.by_key[key]
+            del self.by_key[key], self._records[key]
             self._stale.discard(key)
 
     def mark_stale(self, key: str) -> None:
@@ -100,6 +107,7 @@ class RemoteEndpoints:
         """Note which addresses have another endpoint afterwards."""
         before = [self.get(ip) for ip in ips]
         yield
+        self.touched.update(ips)
         self.changed.update(ip for ip, old in zip(ips, before, strict=True) if self.get(ip) != old)
 
     def _validate(self, record: PeerRecord) -> RemoteEndpoint:

@@ -13,6 +13,7 @@ from typing import Final
 
 from manager.cluster.annotations import check_labels, check_name
 from manager.store import Subnet, parse_address, parse_subnet, vnis_of
+from swarm import policy
 from swarm.contract import (
     ENCRYPTED_OPTION,
     LAYER2_OPTION,
@@ -134,6 +135,11 @@ def check_network_spec(spec: NetworkSpec) -> None:
     check_name(name)
     _check_size("labels", labels)
     check_labels(labels)
+    policy.check_network_labels(labels)
+    if policy.mode_of(labels) is not policy.Mode.OPEN and (spec.ingress or is_local(spec)):
+        raise InvalidArgumentError(
+            "only overlay networks other than the ingress network can have a policy"
+        )
     if PREDEFINED_LABEL in labels:
         raise PermissionDeniedError(
             f"label {PREDEFINED_LABEL} is for internally created predefined networks and cannot be"

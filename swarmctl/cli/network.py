@@ -57,6 +57,11 @@ def network() -> None:
 @flag("--attachable", "Enable manual container attachment")
 @flag("--ingress", "Create swarm routing-mesh network")
 @flag("--ipv6", "Enable IPv6 address assignment")
+@option(
+    "--policy",
+    "Connections that no rule allows: open, audit or enforce",
+    type=click.Choice(["open", "audit", "enforce"]),
+)
 @option("--ipam-driver", "IP address management driver", default="default")
 @repeatable("--ipam-opt", "Set IPAM driver specific options", type=KEY_VALUE)
 @repeatable("--subnet", "Subnet in CIDR format that represents a network segment", "CIDR")
@@ -67,9 +72,10 @@ def network() -> None:
 def create(api: Api, name: str, **flags: Any) -> None:
     """Create a network."""
     options = dict(flags["opt"])
+    policy = {"overswarm.policy": flags["policy"]} if flags["policy"] else {}
     spec = {
         "Name": name,
-        "Labels": dict(flags["label"]),
+        "Labels": dict(flags["label"]) | policy,
         "Driver": flags["driver"],
         "Options": options,
         "Scope": "swarm",
