@@ -2,6 +2,9 @@
 
 The kernel cannot translate between the IP versions, so the agent accepts these connections and relays them to
 127.0.0.1. Unlike all other traffic, they hide the client's address and end with the agent.
+
+A port that is restricted to some addresses may be closed on 127.0.0.1. It is relayed from each of these addresses to
+:data:`~agent.balancer.mesh_rules.RELAY_TARGET`.
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import structlog
 
+from agent.balancer.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.linux.descriptors import lifted
+from swarm.ip import IPAddress
 
 MAX_FLOWS: Final = 4096
 """TCP connections and UDP clients at one time, of all ports. Further ones are dropped."""
@@ -27,10 +32,18 @@ UDP_TIMEOUT: Final = 30.0
 _KINDS: Final = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _CHUNK: Final = 1 << 16
 _ERROR_PAUSE: Final = 0.1
+_IP_FREEBIND: Final = 15
 
 Port = tuple[str, int]
 
 log = structlog.get_logger(component="mesh")
+
+
+class _Route(NamedTuple):
+    protocol: str
+    number: int
+    address: str
+    target: str
 
 
 class Ipv6Relay:
@@ -39,8 +52,8 @@ class Ipv6Relay:
     def __init__(self, address: str) -> None:
         self._address = address
         self._group: asyncio.TaskGroup | None = None
-        self._ports: dict[Port, tuple[str, asyncio.Task[None]]] = {}
-        self._failed: set[Port] = set()
+        self._ports: dict[_Route, tuple[str, asyncio.Task[None]]] = {}
+        self._failed: set[_Route] = set()
         self._flows = 0
 
     @property
@@ -57,17 +70,21 @@ class Ipv6Relay:
             self._group = None
             self._ports.clear()
 
-    async def set_ports(self, ports: Collection[Port]) -> None:
-        """Listen on exactly these ports. TCP connections that were already accepted continue."""
-        if surplus := [self._ports.pop(port)[1] for port in self._ports.keys() - set(ports)]:
+    async def set_ports(
+        self, ports: Collection[Port], restricted: Collection[tuple[str, int, IPAddress]] = ()
+    ) -> None:
+        """Listen on exactly these ports, some on single addresses. Accepted TCP connections continue."""
+        routes = {_Route(*port, self._address, str(LOOPBACK[4])) for port in ports}
+        routes.update(_Route(*each[:2], str(each[2]), str(RELAY_TARGET)) for each in restricted)
+        if surplus := [self._ports.pop(port)[1] for port in self._ports.keys() - routes]:
             for task in surplus:
                 task.cancel()
             await asyncio.wait(surplus)
-        self._failed.intersection_update(ports)
-        for port in ports:
+        self._failed.intersection_update(routes)
+        for port in routes:
             if port not in self._ports and port[0] in _KINDS and self._group is not None:
                 try:
-                    self._listen(*port)
+                    self._listen(port)
                 except OSError as error:  # for example, the host has no IPv6
                     if port not in self._failed:
                         log.info(
@@ -75,7 +92,8 @@ class Ipv6Relay:
                         )
                     self._failed.add(port)
 
-    def _listen(self, protocol: str, number: int) -> None:
+    def _listen(self, route: _Route) -> None:
+        protocol, number = route.protocol, route.number
         sock = _prepared(socket.socket(socket.AF_INET6, _KINDS[protocol]))
         try:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -83,15 +101,17 @@ class Ipv6Relay:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             else:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-            sock.bind((self._address, number))
+            if route.address != self._address:  # a new address is tentative at first
+                sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+            sock.bind((route.address, number))
             if protocol == "tcp":
                 sock.listen(socket.SOMAXCONN)
         except OSError:
             sock.close()
             raise
         serve = self._serve_tcp if protocol == "tcp" else self._serve_udp
-        task = self._start(serve(sock, number), sock.close)
-        self._ports[protocol, number] = str(os.fstat(sock.fileno()).st_ino), task
+        task = self._start(serve(sock, (route.target, number)), sock.close)
+        self._ports[route] = str(os.fstat(sock.fileno()).st_ino), task
 
     def _start(
         self, work: Coroutine[Any, Any, None], done: Callable[[], object]
@@ -109,7 +129,7 @@ class Ipv6Relay:
         self._flows += 1
         self._start(work, done)
 
-    async def _serve_tcp(self, listener: socket.socket, number: int) -> None:
+    async def _serve_tcp(self, listener: socket.socket, target: tuple[str, int]) -> None:
         while True:
             await _readable(listener)
             try:
@@ -118,11 +138,11 @@ class Ipv6Relay:
                 await asyncio.sleep(_ERROR_PAUSE)
                 continue
             if self._flows < MAX_FLOWS:
-                self._start_flow(_relay_connection(client, number), client)
+                self._start_flow(_relay_connection(client, target), client)
             else:
                 client.close()
 
-    async def _serve_udp(self, listener: socket.socket, number: int) -> None:
+    async def _serve_udp(self, listener: socket.socket, target: tuple[str, int]) -> None:
         clients: dict[object, socket.socket] = {}
 
         async def return_replies(key: object, client: object, arrival: list[Any]) -> None:
@@ -144,7 +164,7 @@ class Ipv6Relay:
                 if key not in clients and self._flows < MAX_FLOWS:
                     clients[key] = _prepared(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
                     self._start_flow(return_replies(key, client, arrival), clients[key])
-                    clients[key].connect(("127.0.0.1", number))
+                    clients[key].connect(target)
                 if key in clients:
                     clients[key].send(data)
 
@@ -163,10 +183,10 @@ async def _readable(sock: socket.socket) -> None:
         loop.remove_reader(number)
 
 
-async def _relay_connection(client: socket.socket, number: int) -> None:
+async def _relay_connection(client: socket.socket, target: tuple[str, int]) -> None:
     try:
         with _prepared(socket.socket()) as server:
-            await asyncio.get_running_loop().sock_connect(server, ("127.0.0.1", number))
+            await asyncio.get_running_loop().sock_connect(server, target)
             for sock in (client, server):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from ipaddress import IPv4Interface, IPv6Interface
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from agent.balancer.backends import LINGER, Backend, PublishedPort
 from agent.balancer.balancer import CHECK_INTERVAL, HOST, RETRY_DELAY, Balancer
 from agent.balancer.host_listeners import HostListeners
 from agent.balancer.ipv6_relay import Ipv6Relay
-from agent.balancer.mesh_rules import IngressTask, MeshNode
+from agent.balancer.mesh_rules import IngressTask, MeshNode, Prefixes
 from agent.balancer.nft_tables import Elements, delete_commands, element_commands
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
@@ -235,6 +236,7 @@ class RoutingMesh:
     async def run(self) -> None:
         """Write changes into the kernel until cancelled; tables and links stay."""
         self._dataplane.watch(self._changed_by_others)
+        self._balancer.host_addresses.watch(self._wake.set)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._relay.run())
             group.create_task(self._check_periodically())
@@ -353,12 +355,23 @@ class RoutingMesh:
             ignored.add((protocol, number))
             return True
 
+        @cache
+        def addresses(protocol: str, number: int, prefixes: Prefixes) -> list[IPAddress]:
+            own = self._balancer.host_addresses.within(prefixes)
+            free = [each for each in own if not self._listeners.has_at(protocol, number, each)]
+            if self._taken(protocol, number):
+                free = []
+            if free != own:
+                ignored.add((protocol, number))
+            return free
+
         backends = mesh_rules.port_backends(
             tasks,
             reachable=reachable,
             engines=engines,
             taken=taken,
             taken_on_loopback=self._listeners.on_loopback,
+            addresses=addresses,
         )
         for protocol, number in ignored - ingress.ignored:
             log.warning("mesh.port.in_use", port=number, protocol=protocol)
@@ -372,11 +385,10 @@ class RoutingMesh:
         for key, backend in backends.items():
             self._balancer.put_backend(HOST, key, backend)
         ingress.published, ingress.ignored = backends, frozenset(ignored)
-        ports: dict[int, set[tuple[str, int]]] = {4: set(), 6: set()}
-        for port in (each.frontend for each in backends.values()):
-            if isinstance(port, PublishedPort) and port.address is not None:
-                ports[port.version].add((port.protocol, port.number))
-        await self._relay.set_ports(ports[4] - ports[6])
+        restricted = mesh_rules.restricted_ports(tasks.values())
+        await self._relay.set_ports(
+            *mesh_rules.relayed_ports(backends.values(), restricted, addresses)
+        )
 
     async def _forget_nodes(self, ingress: _Ingress, nodes: Iterable[int]) -> None:
         """Delete connections through nodes that are gone: their clients may use another node."""

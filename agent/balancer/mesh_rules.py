@@ -18,7 +18,7 @@ ingress address as their source. In the other direction, engines send connection
 of our tasks, which is translated to the target port.
 
 New connections reach only the published ports of tasks. None lead from the overlay to the host, so nobody gets past
-its firewall.
+its firewall. A port that is restricted to some addresses of the nodes is also closed to other tasks on the ingress network.
 
 The number of a node is the end of its IPv4 ingress address, with the position of its subnet if the ingress
 network has several. Each subnet has a VXLAN device, and replies leave through that of the node's subnet.
@@ -28,7 +28,7 @@ Source: libnetwork ``service_linux.go`` (for engines).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
@@ -39,6 +39,7 @@ from agent.balancer.rules import MARK
 from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
 from agent.gossip.records import EndpointRecord
 from swarm.ip import IPAddress, IPNetwork
+from swarm.model import PortConfig
 
 TABLE: Final = f"inet {MESH_MARK_TABLE}"
 EGRESS_TABLE: Final = f"netdev {MESH_MARK_TABLE}"
@@ -53,6 +54,12 @@ SUBNET_MASK: Final = 0xFF000000
 HOST_ADDRESSES: Final = {4: ip_address("169.254.6.5"), 6: ip_address("fd6f:7673:7761:726e::5")}
 """What tasks see instead of a client's address if replies could not return to it, such as 127.0.0.1."""
 LOOPBACK: Final = {4: ip_address("127.0.0.1"), 6: ip_address("::1")}
+RELAY_TARGET: Final = ip_address("127.0.6.5")
+"""Where a restricted port is published for the IPv6 relay. Only the host's own processes get there."""
+
+Prefixes = tuple[IPNetwork, ...]
+Restrictions = dict[tuple[str, str, int], Prefixes]
+"""The prefixes of restricted ports, by service id, protocol and number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +122,8 @@ def create(
         sets[f"targets{version}"] = (
             f"{address} . inet_proto . inet_service : {address} . inet_service"
         )
-        sets[f"open{version}"] = f"{address} . inet_proto . inet_service"
+        for name in ("open", "restricted"):
+            sets[f"{name}{version}"] = f"{address} . inet_proto . inet_service"
     rules = ['in-mark iifname != "vx-*" ct mark != 0 ct direction reply meta mark set ct mark']
     for version in sorted({subnet.version for subnet in subnets}):
         ip = "ip" if version == 4 else "ip6"
@@ -133,9 +141,11 @@ def create(
             for address in addresses
             if address.version == version
         ]
-        rules.append(
-            f'forward oifname "{PORT_PREFIX}*" {ip} daddr . meta l4proto . th dport @open{version} accept'
-        )
+        to_task, port = f'oifname "{PORT_PREFIX}*"', f"{ip} daddr . meta l4proto . th dport"
+        rules += [
+            f"forward {to_task} {port} @open{version} accept",
+            f"forward {to_task} {from_client} {port} @restricted{version} accept",
+        ]
     rules = [
         "forward ct state established,related accept",
         *rules,
@@ -233,7 +243,7 @@ def task_elements(tasks: Iterable[IngressTask], engines: Container[IPAddress]) -
     """Return the elements for all tasks; ``engines`` has the addresses of those on Docker engines."""
     found: dict[str, dict[str, str]] = {
         f"{TABLE} {name}{version}": {}
-        for name in ("engines", "targets", "open")
+        for name in ("engines", "targets", "open", "restricted")
         for version in (4, 6)
     }
     for task in tasks:
@@ -246,6 +256,10 @@ def task_elements(tasks: Iterable[IngressTask], engines: Container[IPAddress]) -
             if port.published_port != port.target_port:
                 target = f"{ip} . {port.target_port}"
                 found[f"{TABLE} targets{ip.version}"][f"{key} . {port.published_port}"] = target
+        for group in task.record.restricted_ports if task.local else ():
+            for port in group.ports:
+                key = f"{ip} . {port.protocol.name.lower()} . {port.target_port}"
+                found[f"{TABLE} restricted{ip.version}"][key] = ""
     return found
 
 
@@ -256,6 +270,7 @@ def port_backends(
     engines: Container[IPAddress],
     taken: Callable[[str, int], bool],
     taken_on_loopback: Container[tuple[str, int]] = (),
+    addresses: Callable[[str, int, Prefixes], Sequence[IPAddress]] = lambda *_: (),
 ) -> dict[str, Backend]:
     """Return the backends of published ports on this host.
 
@@ -267,20 +282,25 @@ def port_backends(
         engines: those of them that are on Docker engines.
         taken: returns whether a port (protocol, number) of this host has another use.
         taken_on_loopback: ports that have another use on 127.0.0.1 or ::1 only.
+        addresses: returns where a restricted port (protocol, number, prefixes) can be published on this host.
     """
     found: dict[str, Backend] = {}
+    restricted = restricted_ports(tasks.values())
     for key, task in tasks.items():
         ip = task.ip
-        for each in task.record.ingress_ports if task.local or ip in reachable else ():
+        for each, prefixes in _ports_of(task, restricted) if task.local or ip in reachable else ():
             protocol = each.protocol.name.lower()
             on_engine = ip in engines and not task.local
             port = each.published_port if on_engine else each.target_port
             number = each.published_port
-            if not number or not port or taken(protocol, number):
+            if not number or not port or (not prefixes and taken(protocol, number)):
                 continue
             # "All addresses" does not include the loopback address, which needs a frontend of its own.
             loopback = () if (protocol, number) in taken_on_loopback else (LOOPBACK[ip.version],)
-            for address in (None, *loopback):
+            hosts: Sequence[IPAddress | None] = (None, *loopback)
+            if prefixes:
+                hosts = _restricted_hosts(addresses(protocol, number, prefixes), ip.version)
+            for address in hosts:
                 found[f"{key} {protocol} {number} {address or 'all'}"] = backend_of_record(
                     task.record,
                     PublishedPort(ip.version, protocol, number, address),
@@ -289,3 +309,60 @@ def port_backends(
                     silent=task.silent,
                 )
     return found
+
+
+def restricted_ports(tasks: Iterable[IngressTask]) -> Restrictions:
+    """Return the ports that any task restricts, with the prefixes of all tasks."""
+    found: dict[tuple[str, str, int], dict[IPNetwork, None]] = {}
+    for task in tasks:
+        for group in task.record.restricted_ports:
+            for port in group.ports:
+                found.setdefault(_key(task, port), {}).update(dict.fromkeys(group.prefixes))
+    return {key: tuple(prefixes) for key, prefixes in found.items()}
+
+
+def _ports_of(task: IngressTask, restricted: Restrictions) -> Iterator[tuple[PortConfig, Prefixes]]:
+    """Yield a task's ports with their prefixes. During an update, one restricted task restricts the port for all."""
+    for port in task.record.ingress_ports:
+        yield port, restricted.get(_key(task, port), ()) if restricted else ()
+    for group in task.record.restricted_ports:
+        for port in group.ports:
+            yield port, group.prefixes
+
+
+def _key(task: IngressTask, port: PortConfig) -> tuple[str, str, int]:
+    return task.record.service_id, port.protocol.name.lower(), port.published_port
+
+
+def _restricted_hosts(addresses: Sequence[IPAddress], version: int) -> list[IPAddress]:
+    hosts = [address for address in addresses if address.version == version]
+    return [*hosts, RELAY_TARGET] if version == 4 and len(hosts) < len(addresses) else hosts
+
+
+def relayed_ports(
+    backends: Iterable[Backend],
+    restricted: Restrictions,
+    addresses: Callable[[str, int, Prefixes], Sequence[IPAddress]],
+) -> tuple[set[tuple[str, int]], set[tuple[str, int, IPAddress]]]:
+    """Return the ports that have backends only in IPv4: those on all addresses, and restricted ones by address."""
+    frontends = {each.frontend for each in backends}
+
+    def has(protocol: str, number: int, address: IPAddress | None, version: int) -> bool:
+        return PublishedPort(version, protocol, number, address) in frontends
+
+    everywhere = {
+        port
+        for each in frontends
+        if isinstance(each, PublishedPort) and (each.version, each.address) == (4, None)
+        if has(*(port := (each.protocol, each.number)), LOOPBACK[4], 4)
+        and not has(*port, LOOPBACK[6], 6)
+    }
+    by_address = {
+        (protocol, number, address)
+        for (_, protocol, number), prefixes in restricted.items()
+        if has(protocol, number, RELAY_TARGET, 4)
+        for address in addresses(protocol, number, prefixes)
+        if address.version == 6 and not has(protocol, number, address, 6)
+    }
+    # While one service hands a port over to another, a relay for all addresses could reach the restricted one.
+    return everywhere - {key[1:] for key in restricted}, by_address

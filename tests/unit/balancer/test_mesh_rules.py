@@ -63,6 +63,8 @@ def test_engines_get_connections_at_the_published_port_and_we_at_the_target_port
         "inet overswarm-mesh targets6": {},
         "inet overswarm-mesh open4": {"10.0.1.12 . udp . 53": ""},
         "inet overswarm-mesh open6": {},
+        "inet overswarm-mesh restricted4": {},
+        "inet overswarm-mesh restricted6": {},
     }
 
 

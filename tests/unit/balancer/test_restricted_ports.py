@@ -1,0 +1,139 @@
+"""Ports that are published on some addresses only: from a task's labels to the frontends of a host."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_address
+
+import pytest
+
+from agent.balancer import mesh_rules
+from agent.balancer.host_addresses import select
+from agent.balancer.host_listeners import HostListeners
+from agent.balancer.hostports import HostPort
+from agent.gossip.records import decode_endpoint_untrusted
+from agent.linux.sockets import Listener
+from agent.networks import Attachment, Stage
+from agent.networks.records import endpoint_records
+from agent.tasks import spec
+from swarm import model
+from swarm.api.networkdb import endpoint_pb2
+from swarm.errors import InvalidArgumentError, WireError
+
+OWN = [ip_address(each) for each in ("127.0.0.1", "::1", "10.1.0.5", "192.0.2.5", "fd01::5")]
+INGRESS = model.NetworkAttachment(network=model.Network(spec=model.NetworkSpec(ingress=True)))
+PORT = model.PortConfig(target_port=80, published_port=30000)
+
+
+def records(labels, *addresses, in_spec=PORT):
+    endpoint = model.Endpoint(spec=model.EndpointSpec(ports=(in_spec,)), ports=(PORT,))
+    task = model.Task(service_annotations=model.Annotations(labels=labels), endpoint=endpoint)
+    attachment = Attachment(
+        **dict.fromkeys(("attachment_id", "network_id", "target", "netns", "interface", "mac"), ""),
+        endpoint_id=addresses[0],
+        container_id="c",
+        container_name="web",
+        addresses=addresses,
+        service=replace(spec.service_config(task, INGRESS), stage=Stage.SERVING),
+    )
+    return {
+        key: mesh_rules.IngressTask(record=decode_endpoint_untrusted(each.encode()), local=True)
+        for key, each in endpoint_records(attachment).items()
+    }
+
+
+def published(tasks):
+    """Return the addresses of the frontends, and of the relay for all addresses and for single ones."""
+
+    def addresses(_, __, prefixes):
+        return select(OWN, prefixes)
+
+    backends = mesh_rules.port_backends(
+        tasks, reachable=(), engines=(), taken=lambda *_: False, addresses=addresses
+    ).values()
+    restricted = mesh_rules.restricted_ports(tasks.values())
+    everywhere, single = mesh_rules.relayed_ports(backends, restricted, addresses)
+    relayed = {"all" for _ in everywhere} | {str(each[2]) for each in single}
+    return {str(each.frontend.address or "all") for each in backends}, relayed
+
+
+@pytest.mark.parametrize(
+    ("prefixes", "addresses", "frontends", "relayed"),
+    [
+        ("10.1.0.0/16", 2, {"10.1.0.5"}, set()),
+        ("127.0.0.1", 1, {"127.0.0.1"}, set()),
+        ("127.0.0.9,172.16.0.0/12", 2, {"127.0.0.9"}, set()),
+        ("172.16.0.0/12", 2, set(), set()),
+        ("0.0.0.0", 2, {"127.0.0.1", "10.1.0.5", "192.0.2.5"}, set()),
+        ("fd01::/64", 2, {"fd01::5", "127.0.6.5"}, set()),
+        ("fd01::/64", 1, {"127.0.6.5"}, {"fd01::5"}),
+        ("0.0.0.0,::", 1, {"all", "127.0.0.1"}, {"all"}),
+    ],
+)
+def test_frontends_and_relays(prefixes, addresses, frontends, relayed):
+    tasks = records({"overswarm.publish": prefixes}, *("10.0.0.9/24", "fd00::9/64")[:addresses])
+    assert published(tasks) == (frontends, relayed)
+
+
+def test_nodes_without_the_feature_see_no_port_and_other_tasks_do_not_reach_it():
+    (task,) = records({"overswarm.publish.30000": "127.0.0.1"}, "10.0.0.9/24").values()
+    assert not task.record.ingress_ports
+    elements = {
+        name: found for name, found in mesh_rules.task_elements([task], ()).items() if found
+    }
+    assert elements == {"inet overswarm-mesh restricted4": {"10.0.0.9 . tcp . 80": ""}}
+
+
+def test_a_port_that_the_managers_chose_is_named_by_its_target():
+    labels = {"overswarm.publish.80": "127.0.0.1"}
+    tasks = records(labels, "10.0.0.9/24", in_spec=replace(PORT, published_port=0))
+    assert published(tasks) == ({"127.0.0.1"}, set())
+
+
+def test_the_first_restricted_task_of_an_update_closes_the_port_for_all():
+    tasks = records({}, "10.0.0.8/24") | records(
+        {"overswarm.publish": "10.1.0.0/16"}, "10.0.0.9/24"
+    )
+    assert published(tasks) == ({"10.1.0.5"}, set())
+
+
+def test_invalid_labels_and_records_open_nothing():
+    with pytest.raises(InvalidArgumentError):
+        records({"overswarm.publish": "nowhere"}, "10.0.0.9/24")
+    for prefixes in ([], ["nowhere"]):
+        message = endpoint_pb2.EndpointRecord(name="a", endpoint_ip="10.0.0.9")
+        message.restricted_ports.add(prefixes=prefixes).ports.add(published_port=80)
+        with pytest.raises(WireError):
+            decode_endpoint_untrusted(message.SerializeToString())
+
+
+@pytest.mark.parametrize(
+    ("bound", "blocks"),
+    [
+        ("10.1.0.5", True),
+        ("0.0.0.0", True),
+        ("::", True),
+        ("::ffff:10.1.0.5", True),
+        ("192.0.2.5", False),
+    ],
+)
+def test_a_program_of_the_host_keeps_its_address_only(bound, blocks):
+    listeners = HostListeners()
+    listeners.update([Listener(protocol="tcp", ip=ip_address(bound), port=80, inode="1")], 0)
+    assert listeners.has_at("tcp", 80, ip_address("10.1.0.5")) is blocks
+
+
+@pytest.mark.parametrize(
+    ("other", "conflicts"),
+    [
+        ("", True),
+        ("10.1.2.3:", True),
+        ("10.0.0.0/8:", True),
+        ("[::]:", True),
+        ("10.2.0.0/16:", False),
+    ],
+)
+def test_host_ports_conflict_if_their_prefixes_overlap(other, conflicts):
+    text = "10.1.0.0/16,fd01::/64:80:80/tcp"
+    assert str(HostPort.parse(text)) == text
+    assert HostPort.parse(text).conflicts(HostPort.parse(f"{other}80:80/tcp")) is conflicts
