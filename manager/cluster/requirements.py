@@ -1,7 +1,7 @@
 """Which features the stored settings need, so that every node that takes part honours them.
 
 A setting is refused while a node lacks its feature (:mod:`manager.cluster.features`). Here is the other direction: a
-node that lacks a feature is refused while a setting needs it.
+node that lacks a feature is refused while a setting needs it, and a manager of release 0.1.0 from its first use on.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Final, TypeAlias
 from manager.cluster import service_addressing
 from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
-from manager.store import View
+from manager.store import Transaction, View
 from swarm.features import REFUSED_PREFIX, Feature
-from swarm.model import NetworkSpec, Node, NodeDescription, ServiceSpec
+from swarm.model import NetworkSpec, Node, NodeDescription, NodeRole, ServiceSpec
 
 Requirement: TypeAlias = tuple[Feature, str]
 """A feature and the setting that needs it, such as ``label overswarm.vip``."""
@@ -25,6 +25,17 @@ _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] 
 _OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] = ()
 
 
+_PER_TASK: Final = frozenset({Feature.POLICY})
+"""Features that only managers must have. Other nodes stay, and get no containers that need them."""
+
+
+def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
+    """Check that all nodes can honour a spec that is about to be stored. Raises as :func:`require_features`."""
+    if _requirements(spec):
+        require_features(tx.nodes.all(), spec)
+        tx.use_features()
+
+
 def require_features(nodes: Collection[Node], spec: ServiceSpec | NetworkSpec) -> None:
     """Check that these nodes can honour the settings of a service or network.
 
@@ -33,6 +44,8 @@ def require_features(nodes: Collection[Node], spec: ServiceSpec | NetworkSpec) -
     """
     for feature, setting in _requirements(spec):
         concerned = [node for node in nodes if not _is_exempt(node.description, feature, spec)]
+        if feature in _PER_TASK:
+            concerned = [node for node in concerned if node.role is NodeRole.MANAGER]
         require_feature(concerned, feature, setting)
 
 
@@ -68,6 +81,8 @@ def _unmet(
 ) -> Iterator[tuple[Feature, str]]:
     kind = "service" if isinstance(spec, ServiceSpec) else "network"
     for feature, setting in _requirements(spec):
+        if feature in _PER_TASK:
+            continue
         if (why := lacks(description, feature)) and not _is_exempt(description, feature, spec):
             owner = f"{kind} {spec.annotations.name}"
             yield feature, f"{why}, which does not support {setting} of {owner}"

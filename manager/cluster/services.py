@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from manager.cluster.endpoints import allocate_endpoint
-from manager.cluster.requirements import require_features
+from manager.cluster.requirements import use_features
 from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job, mode_of, service_networks
@@ -186,7 +186,7 @@ def remove_service(tx: Transaction, service_id: str) -> None:
 
 def _with_endpoint(tx: Transaction, service: Service) -> Service:
     check_files_exist(tx, service.spec.task)
-    require_features(tx.nodes.all(), service.spec)
+    use_features(tx, service.spec)
     try:
         endpoint = allocate_endpoint(tx, service, _resolve_networks(tx, service.spec))
     except ConflictError as error:  # engines expect INVALID_ARGUMENT for a port in use

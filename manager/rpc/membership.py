@@ -30,6 +30,7 @@ from manager.rpc.log_access import check_not_moving
 from manager.rpc.requests import StoreClient, retry_quorum_check
 from swarm.api.docker.swarmkit import membership_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
+from swarm.contract import VERSION_KEY
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -89,6 +90,11 @@ class RaftMembership:
         if raft_id is not None:
             await self._update_address(raft_id, node_id, addr, caller.address)
             return self._join_response(raft_id)
+        if view.has_used_features and str(caller.metadata.get(VERSION_KEY)).startswith("0.1."):
+            raise PreconditionError(
+                "this swarm has used settings that Overswarm 0.1 does not support, so its managers"
+                " need the current release"
+            )
         async with self._log_changes:
             return await self._add(node_id, addr, caller.address)
 

@@ -66,6 +66,12 @@ MAX_ENTRY_BYTES = 1600 * 1024
 FORMAT: Final = 0
 """Increase it with a change that would mislead older managers, one release after they can read it (:mod:`swarm.release`)."""
 
+FEATURES_FORMAT: Final = 1
+"""The same encoding, from the first use of a setting that release 0.1.0 would store and ignore (:mod:`swarm.features`).
+
+All managers know such a setting when it is accepted. One that is downgraded later stops, so it can never lead.
+"""
+
 NetworkOf: TypeAlias = Callable[[str], Network | None]
 """Returns the stored network with an id."""
 
@@ -187,14 +193,19 @@ class StoreSnapshot:
 # Entries ------------------------------------------------------------------------------------------
 
 
-def encode_entry(transactions: Iterable[store_pb2.StoreTransaction]) -> bytes:
-    """Return an entry that contains encoded transactions."""
-    entry = store_pb2.StoreEntry(transactions=transactions, format=FORMAT)
+def encode_entry(transactions: Iterable[store_pb2.StoreTransaction], number: int = FORMAT) -> bytes:
+    """Return an entry that contains encoded transactions, in the format with a number."""
+    entry = store_pb2.StoreEntry(transactions=transactions, format=number)
     return entry.SerializeToString(deterministic=True)
 
 
 def decode_entry(data: bytes) -> tuple[StoreTransaction, ...]:
-    """Return the transactions of an entry.
+    """Return the transactions of an entry. Raises as :func:`read_entry`."""
+    return read_entry(data)[1]
+
+
+def read_entry(data: bytes) -> tuple[int, tuple[StoreTransaction, ...]]:
+    """Return the format and the transactions of an entry.
 
     Raises:
         WireError: malformed or too large.
@@ -216,7 +227,7 @@ def decode_entry(data: bytes) -> tuple[StoreTransaction, ...]:
     transactions = tuple([codec.decode(StoreTransaction, each) for each in entry.transactions])
     for each in transactions:
         _check(each)
-    return transactions
+    return entry.format, transactions
 
 
 def check_format(number: int) -> None:
@@ -224,7 +235,7 @@ def check_format(number: int) -> None:
 
     This manager must stop then: if it skipped what it cannot read, its state would differ from the others'.
     """
-    if number > FORMAT:
+    if number > FEATURES_FORMAT:
         raise InvariantError(
             f"a newer release has written the managers' log (format {number}), which Overswarm {version()} cannot"
             " read: install the other managers' release on this node"

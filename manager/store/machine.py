@@ -9,7 +9,6 @@ from typing import Any
 
 from manager.replication import DroppedError
 from manager.store.log_format import (
-    FORMAT,
     StoreAction,
     StoreChange,
     StoreOutcome,
@@ -21,7 +20,7 @@ from manager.store.log_format import (
     StoreSnapshot,
     StoreTransaction,
     check_format,
-    decode_entry,
+    read_entry,
     read_object,
     unchanged_attributes,
     updated_node,
@@ -121,7 +120,8 @@ class StoreMachine:
             raise InvariantError(f"entry {index} arrives after entry {self.index}")
         self.index = index
         entry = _AppliedEntry(index)
-        transactions = decode_entry(data)
+        log_format, transactions = read_entry(data)
+        self.state.format = max(self.state.format, log_format)
         errors = [
             self._apply_transaction(entry, number, transaction)
             for number, transaction in enumerate(transactions, 1)
@@ -274,7 +274,7 @@ class StoreMachine:
                 StorePort(protocol=protocol, port=port)
                 for protocol, port in sorted(state.last_ports.items())
             ),
-            format=FORMAT,
+            format=state.format,
         )
 
         def encode() -> bytes:
@@ -305,7 +305,7 @@ class StoreMachine:
         snapshot = codec.loads(StoreSnapshot, data)
         check_format(snapshot.format)
         new = StoreMachine()
-        new.index = index
+        new.index, new.state.format = index, snapshot.format
         try:
             # Networks first, because the others have addresses on them.
             for record in sorted(snapshot.records, key=lambda each: each.table != TableId.NETWORK):

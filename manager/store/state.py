@@ -9,6 +9,7 @@ from typing import Any
 
 from manager.store.addresses import LEASE, AddressPool, Subnets
 from manager.store.claims import Claims, UniqueKey, claims_of, vnis_of
+from manager.store.log_format import FORMAT
 from manager.store.tables import (
     ClusterTable,
     ConfigTable,
@@ -56,6 +57,7 @@ class StoreState:
         subnets: the subnets of all networks.
         last_vni: the last VNI that was allocated in order, or 0.
         last_ports: protocol (``tcp``) to the last published port that was allocated in order.
+        format: the highest format that the log has had.
     """
 
     def __init__(self) -> None:
@@ -81,6 +83,7 @@ class StoreState:
         self.pools: dict[str, tuple[AddressPool, ...]] = {}
         self.subnets = Subnets()
         self.last_vni = 0
+        self.format = FORMAT
         self.last_ports: dict[str, int] = {}
         self._holders: dict[UniqueKey, str] = {}
 

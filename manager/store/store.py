@@ -227,7 +227,7 @@ class Store:
         generation = self._generation
         try:
             errors: tuple[SwarmError | None, ...] = await log.propose(
-                encode_entry(batch.transactions)
+                encode_entry(batch.transactions, batch.format)
             )
         except SwarmError as error:
             for write in writes:

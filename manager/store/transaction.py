@@ -10,6 +10,8 @@ from typing import NamedTuple, TypeVar
 from manager.store.addresses import LEASE, AddressPool
 from manager.store.claims import UniqueKey
 from manager.store.log_format import (
+    FEATURES_FORMAT,
+    FORMAT,
     MAX_CHANGES,
     MAX_ID_BYTES,
     StoreAction,
@@ -65,6 +67,11 @@ class View:
         """The last VNI that was allocated in order, or 0."""
         return self._state.last_vni
 
+    @property
+    def has_used_features(self) -> bool:
+        """Whether managers of release 0.1.0 can no longer read the log; see :meth:`Transaction.use_features`."""
+        return self._state.format >= FEATURES_FORMAT
+
     def last_port(self, protocol: str) -> int:
         """Return the last port that was allocated in order for ``tcp``, ``udp`` or ``sctp``, or 0."""
         return self._state.last_ports.get(protocol, 0)
@@ -97,6 +104,7 @@ class TransactionBatch:
     """Objects written so far, and by which transaction (the first is 1)."""
     transactions: list[store_pb2.StoreTransaction] = field(default_factory=list)
     """Encoded, in order."""
+    format: int = FORMAT
 
 
 class _Draft(NamedTuple):
@@ -136,6 +144,7 @@ class Transaction(View):
         """The object of each draft; of a deletion, the old one."""
         self._leases: list[tuple[AddressPool, int]] = []
         self._open = True
+        self._format = FORMAT
 
     def create(self, item: T) -> T:
         """Add an object and return it as stored.
@@ -216,6 +225,10 @@ class Transaction(View):
         pool.take(number, LEASE, self._undo, in_order=in_order)
         self._leases.append((pool, number))
 
+    def use_features(self) -> None:
+        """Make the log unreadable, from now on, for managers that would ignore a setting of this transaction."""
+        self._format = FEATURES_FORMAT
+
     @contextmanager
     def part(self) -> Iterator[None]:
         """If the block raises, undo what it did, but nothing before it."""
@@ -248,6 +261,7 @@ class Transaction(View):
         """End the transaction and return it as a protobuf message. Only the store calls this."""
         self._check_open()
         self._open = False
+        self._batch.format = max(self._batch.format, self._format)
         for pool, number in self._leases:
             if pool.holders.get(number) == LEASE:
                 pool.release(number, self.now, self._undo)

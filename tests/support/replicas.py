@@ -42,7 +42,7 @@ class Replicas:
         finally:
             batch.undo.undo()
         self.index += 1
-        data = encode_entry([message])
+        data = encode_entry([message], batch.format)
         for machine in self.machines:
             assert machine.apply(self.index, data).errors == (None,)
         return result

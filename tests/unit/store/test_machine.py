@@ -338,9 +338,9 @@ def test_what_a_newer_release_has_written_stops_the_manager() -> None:
     """Otherwise its state would differ from that of the managers that can read it."""
     target = StoreMachine()
     with pytest.raises(InvariantError, match="install the other managers' release"):
-        target.apply(1, store_pb2.StoreEntry(format=1).SerializeToString())
+        target.apply(1, store_pb2.StoreEntry(format=2).SerializeToString())
     with pytest.raises(InvariantError, match="install the other managers' release"):
-        target.restore(1, store_pb2.StoreSnapshot(format=1).SerializeToString())
+        target.restore(1, store_pb2.StoreSnapshot(format=2).SerializeToString())
 
 
 def test_entries_beyond_the_limits_are_rejected() -> None:
