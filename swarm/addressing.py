@@ -62,7 +62,10 @@ class Addressing:
 
     def prefixes(self, port: PortConfig) -> tuple[IPNetwork, ...]:
         """Return where a port of the service's spec is published; empty if on all addresses."""
-        number, protocol = port_key(port)
+        return self.prefixes_of(*port_key(port))
+
+    def prefixes_of(self, number: int, protocol: str) -> tuple[IPNetwork, ...]:
+        """Return the same for a result of :func:`port_key`."""
         for key in ((number, protocol), (number, ""), (0, "")):
             if key in self.publish:
                 return () if _EVERYWHERE.issubset(self.publish[key]) else self.publish[key]

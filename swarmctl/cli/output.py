@@ -177,15 +177,20 @@ def since(nanoseconds: int) -> str:
 def show_ports(ports: Iterable[Row], mode: str) -> str:
     """Return the ports that are published in a mode (``ingress`` or ``host``), in docker's form ``*:8080->80/tcp``.
 
-    Consecutive ports are shown as ranges.
+    Consecutive ports are shown as ranges. A port with ``Addresses`` has these in place of the asterisk.
     """
+    by_address: dict[str, list[Row]] = {}
+    for port in ports:
+        for address in port.get("Addresses", ["*"]) if port["PublishMode"] == mode else ():
+            by_address.setdefault(f"[{address}]" if ":" in address else address, []).append(port)
+    return ",".join(_show_ports(address, by_address[address]) for address in sorted(by_address))
+
+
+def _show_ports(address: str, ports: Iterable[Row]) -> str:
     ranges: list[tuple[str, int, int, int]] = []
     for protocol, published, target in sorted(
-        (
-            (_PROTOCOLS.index(port["Protocol"]), port.get("PublishedPort", 0), port["TargetPort"])
-            for port in ports
-            if port["PublishMode"] == mode
-        ),
+        (_PROTOCOLS.index(port["Protocol"]), port.get("PublishedPort", 0), port["TargetPort"])
+        for port in ports
     ):
         name = _PROTOCOLS[protocol]
         if ranges:
@@ -195,7 +200,7 @@ def show_ports(ports: Iterable[Row], mode: str) -> str:
                 continue
         ranges.append((name, published, target, 1))
     return ",".join(
-        f"*:{_range(published, length)}->{_range(target, length)}/{protocol}"
+        f"{address}:{_range(published, length)}->{_range(target, length)}/{protocol}"
         for protocol, published, target, length in ranges
     )
 

@@ -8,27 +8,31 @@ from typing import Any, Final
 
 import click
 
+from swarm.errors import InvalidArgumentError
+
 Port = dict[str, Any]
-"""A ``PortConfig`` of the Docker API."""
+"""A ``PortConfig`` of the Docker API. If it is restricted, it also has ``Addresses``, which belong into a label."""
 
 MAX_SERVICE_PORTS: Final = 1024
 
 _SHORT_FORM: Final = re.compile(
-    r"(?:(?P<address>\[[0-9a-fA-F:.]+\]|\d+(?:\.\d+){3}):(?=.*:))?"
+    r"(?:(?P<address>\[[0-9a-fA-F:.]+(?:/\d+)?\]|\d+(?:\.\d+){3}(?:/\d+)?):(?=.*:))?"
     r"(?:(?P<published>\d*(?:-\d+)?):)?"
     r"(?P<target>\d+(?:-\d+)?)"
     r"(?:/(?P<protocol>\w+))?"
 )
-_LONG_FORM_KEYS: Final = frozenset({"target", "published", "protocol", "mode"})
+_LONG_FORM_KEYS: Final = frozenset({"target", "published", "protocol", "mode", "address"})
 
 
 def container_ports(text: str) -> list[str]:
-    """Parse ``[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]``, with single ports or ranges.
+    """Parse ``[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]``, with single ports or ranges; ADDRESS may be a prefix.
 
     Returns:
         ``[ADDRESS:]PUBLISHED:TARGET/PROTOCOL`` for each port.
     """
     address, ports = _parse_short(text)
+    if "/" in address:
+        address = address.replace("[", "").replace("]", "")
     return [
         f"{address}{port['PublishedPort']}:{port['TargetPort']}/{port['Protocol']}"
         for port in ports
@@ -43,16 +47,14 @@ def show_container_port(text: str) -> str:
 
 
 def service_ports(texts: Iterable[str]) -> tuple[Port, ...]:
-    """Parse ``[PUBLISHED:]TARGET[/PROTOCOL]`` or ``published=PORT,target=PORT,protocol=...,mode=...``."""
+    """Parse ``[[PREFIX:]PUBLISHED:]TARGET[/PROTOCOL]`` or ``published=PORT,target=PORT,protocol=,mode=,address=``."""
     ports: list[Port] = []
     for text in texts:
         if "=" in text:
             ports.append(_parse_long(text))
             continue
         address, found = _parse_short(text)
-        if address:
-            raise _invalid(f"{text!r}: services cannot publish a port on a single address")
-        ports += found
+        ports += (_restricted(port, [address[:-1]] if address else []) for port in found)
     if len(ports) > MAX_SERVICE_PORTS:
         raise _invalid(f"a service can publish up to {MAX_SERVICE_PORTS} ports")
     return tuple(ports)
@@ -76,8 +78,12 @@ def _parse_short(text: str) -> tuple[str, list[Port]]:
 
 def _parse_long(text: str) -> Port:
     fields: dict[str, str] = {}
+    addresses = []
     for part in text.split(","):
         key, equals, value = part.partition("=")
+        if key == "address":
+            addresses.append(value)
+            continue
         if key not in _LONG_FORM_KEYS or not equals or key in fields:
             raise _invalid(
                 f"{text!r}: expected {', '.join(sorted(_LONG_FORM_KEYS))}, each once, not {part!r}"
@@ -89,9 +95,20 @@ def _parse_long(text: str) -> Port:
     if mode not in {"ingress", "host"}:
         raise _invalid(f"{text!r}: mode must be ingress or host")
     published = _port(fields["published"]) if fields.get("published", "0") not in {"", "0"} else 0
-    return _config(
-        _protocol(fields.get("protocol", "tcp")), _port(fields["target"]), published, mode
-    )
+    protocol = _protocol(fields.get("protocol", "tcp"))
+    return _restricted(_config(protocol, _port(fields["target"]), published, mode), addresses)
+
+
+def _restricted(port: Port, addresses: list[str]) -> Port:
+    if not addresses:
+        return port
+    from swarm.addressing import parse_prefixes, show_prefix
+
+    try:
+        prefixes = parse_prefixes(",".join(address.strip("[]") for address in addresses))
+    except InvalidArgumentError as error:
+        raise _invalid(str(error)) from error
+    return port | {"Addresses": list(map(show_prefix, prefixes))}
 
 
 def _config(protocol: str, target: int, published: int, mode: str) -> Port:

@@ -22,6 +22,7 @@ from swarmctl.cli.options import (
 )
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.service import send_update
+from swarmctl.cli.service_addressing import addressing_options
 from swarmctl.cli.service_flags import COLLECTIONS, SETTINGS
 from swarmctl.cli.service_spec import MODES, Flags, is_given, new_spec, update_spec
 from swarmctl.cli.service_values import Json, words
@@ -38,6 +39,7 @@ def _options(*, for_update: bool) -> list[Any]:
         ),
         option("--max-concurrent", "Number of a job's tasks that run at a time", type=COUNT),
         *_collection_options(for_update=for_update),
+        *addressing_options(for_update=for_update),
         *(
             switch(setting.names, setting.help)
             if setting.type is bool

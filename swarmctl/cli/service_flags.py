@@ -17,10 +17,12 @@ from swarmctl.cli import service_values as values
 from swarmctl.cli.inputs import variable
 from swarmctl.cli.mounts import mount
 from swarmctl.cli.options import COUNT, CPUS, DURATION, KEY_VALUE, SIZE
-from swarmctl.cli.ports import matches_target, service_ports
 
 PROCESS_FIELDS: Final = frozenset({"Args", "Env", "Dir", "Hostname", "User", "ReadOnly", "Mounts"})
 """The fields of ``Container`` that services without an image have."""
+
+PORTS: Final = "EndpointSpec.Ports"
+"""Published ports have labels too, so :mod:`swarmctl.cli.service_addressing` edits them."""
 
 
 class Setting(NamedTuple):
@@ -95,11 +97,6 @@ def _files(kind: str) -> Collection:
     )
 
 
-def _port_key(port: Any) -> tuple[Any, ...]:
-    published = port.get("PublishedPort", 0)
-    return port["Protocol"], port["PublishMode"], published, published or port["TargetPort"]
-
-
 def _removes_host(line: str, text: str) -> bool:
     address, *names = line.split()
     return text in names or any(
@@ -145,10 +142,7 @@ SETTINGS: Final = (
 )  # fmt: skip
 
 COLLECTIONS: Final = (
-    Collection(
-        "-p, --publish", "EndpointSpec.Ports", "a published port", "[PORT:]PORT|target=PORT,...",
-        lambda text: list(service_ports([text])), _port_key, matches_target, "TARGET[/PROTOCOL]",
-    ),
+    Collection("-p, --publish", PORTS, "a published port", "[[PREFIX:]PORT:]PORT|target=PORT,...", removed_by="TARGET[/PROTOCOL]"),
     Collection("--network", "Task.Networks", "a network", "NAME|name=NAME,alias=ALIAS", values.network, itemgetter("Target"), removed_by="NAME"),
     Collection("-e, --env", "Container.Env", "an environment variable", "KEY[=VALUE]", variable, lambda entry: entry.partition("=")[0], removed_by="KEY"),
     _map("-l, --label", "Labels", "a service label"),

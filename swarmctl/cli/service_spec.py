@@ -14,7 +14,8 @@ from swarm.contract import PROCESS_KIND
 from swarmctl.cli.inputs import env_file
 from swarmctl.cli.options import put
 from swarmctl.cli.service import set_replicas
-from swarmctl.cli.service_flags import COLLECTIONS, PROCESS_FIELDS, SETTINGS, Collection
+from swarmctl.cli.service_addressing import apply_addressing, edit_ports
+from swarmctl.cli.service_flags import COLLECTIONS, PORTS, PROCESS_FIELDS, SETTINGS, Collection
 from swarmctl.cli.service_values import Json
 
 Flags = Mapping[str, Any]
@@ -99,16 +100,19 @@ class _Editor:
                 if setting.path.startswith(("UpdateConfig", "RollbackConfig")):
                     self._spec.setdefault(setting.path.partition(".")[0], {"Parallelism": 1})
                 self.set(name, setting.path, value)
-        for collection in COLLECTIONS:
+        for collection in sorted(COLLECTIONS, key=lambda each: each.path == PORTS):  # after --label
             name = collection.names.split()[-1]
             added, removed = self._flags[name + suffix], self._flags.get(f"{name}-rm", ())
             given = name + suffix if added else f"{name}-rm"
             try:
-                if added or removed:
+                if (added or removed) and collection.path == PORTS:
+                    edit_ports(self._spec, added, removed)
+                elif added or removed:
                     self._edit(given, collection, added, removed)
             except click.BadParameter as error:
                 error.param_hint = given
                 raise
+        apply_addressing(self._spec, self._flags, suffix)
 
     def set(self, option: str, path: str, value: object) -> None:
         put(self._spec, self._keys(option, path), value)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from swarm.contract import AGENT_VERSION_LABEL
+from swarm.features import REFUSED_PREFIX
 from swarmctl.cli.api import SWARM_INFO, Api, path
 from swarmctl.cli.output import (
     ListOptions,
@@ -52,7 +53,9 @@ def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
         }
         for each in sorted(nodes, key=lambda each: natural(hostname(each)))
     ]
-    explain = any(row["Status"] == "Disconnected" for row in rows)
+    explain = any(
+        row["Status"] == "Disconnected" or row["Message"].startswith(REFUSED_PREFIX) for row in rows
+    )
     options.print(rows, _NODE_COLUMNS | (columns("Message") if explain else {}))
 
 
@@ -162,7 +165,9 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
             "Mode": _mode(each),
             "Replicas": _replicas(each),
             "Image": _image(each),
-            "Ports": show_ports(each["Endpoint"].get("Ports", ()), "ingress"),
+            "Ports": show_ports(
+                _with_addresses(each, each["Endpoint"].get("Ports", ())), "ingress"
+            ),
         }
         for each in sorted(services, key=lambda each: natural(each["Spec"]["Name"]))
     ]
@@ -172,6 +177,12 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
 def list_tasks(api: Api, names: Sequence[str], options: ListOptions = _DEFAULT) -> None:
     """Print the tasks of services."""
     tasks, nodes = api.get(path("tasks", filters={"service": names}), "/nodes")
+    publishing = [each for each in tasks if each["Status"].get("PortStatus", {}).get("Ports")]
+    if publishing:
+        ids = sorted({each["ServiceID"] for each in publishing})
+        services = {each["ID"]: each for each in api.get(path("services", filters={"id": ids}))}
+        for each in (task for task in publishing if task["ServiceID"] in services):
+            _with_addresses(services[each["ServiceID"]], each["Status"]["PortStatus"]["Ports"])
     print_tasks(tasks, {each["ID"]: hostname(each) for each in nodes}, options)
 
 
@@ -182,6 +193,7 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
     for each in services:
         own_tasks = [task for task in tasks if task["ServiceID"] == each["ID"]]
         each["Endpoint"]["SourceAddress"] = source_address(each, own_tasks, nodes)  # ours
+        _with_addresses(each, each["Endpoint"].get("Ports", ()))
         if placement := each["Spec"]["TaskTemplate"].get("Placement"):
             placement.setdefault("MaxReplicas", 0)  # the API omits it, but this command never has
     if not pretty:
@@ -189,6 +201,36 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
         return
     for each in services:
         _print_pretty(each)
+
+
+def _with_addresses(service: Row, ports: Sequence[Row]) -> Sequence[Row]:
+    """Add ``Addresses`` to those ports of a service or its tasks that are published on some addresses only."""
+    spec = service["Spec"]
+    if any(key.startswith("overswarm.publish") for key in spec.get("Labels") or ()):
+        from swarmctl.cli.service_addressing import published_on  # slow to import
+
+        chosen = {
+            (each["Protocol"], each.get("PublishedPort"))
+            for each in spec.get("EndpointSpec", {}).get("Ports") or ()
+        }
+        for port in ports:
+            is_chosen = (port["Protocol"], port.get("PublishedPort")) in chosen
+            in_spec = port if is_chosen else {**port, "PublishedPort": 0}
+            if addresses := published_on(spec["Labels"], in_spec):
+                port["Addresses"] = addresses
+    return ports
+
+
+def _addressing(labels: Mapping[str, str]) -> Iterable[tuple[str, str]]:
+    from swarm.addressing import parse_lenient
+
+    settings = parse_lenient(labels)
+    for slot, addresses in sorted(settings.slots.items()):
+        yield f"Address of slot {slot}", ", ".join(map(str, addresses))
+    if settings.early:
+        yield "Tasks in DNS", "before they are healthy"
+    for (name, protocol), number in settings.named_ports.items():
+        yield "SRV record", f"_{name}._{protocol}, port {number}"
 
 
 def _replicas(service: Row) -> str:
@@ -232,6 +274,7 @@ def _print_pretty(service: Row) -> None:
                 ("Virtual address", f"{each['Addr']} on {each['NetworkID']}")
                 for each in endpoint.get("VirtualIPs", ())
             ),
+            *_addressing(spec["Labels"]),
             ("Published", show_ports(ports, "ingress")),
             ("Client address", show_source_address(endpoint["SourceAddress"])),
             ("Published on hosts", show_ports(ports, "host")),

@@ -269,3 +269,53 @@ def test_invalid_mounts_are_refused(text: str, reason: str) -> None:
 def test_invalid_volumes_are_refused(text: str) -> None:
     with pytest.raises(click.BadParameter, match="SOURCE:TARGET"):
         volume(text)
+
+
+def labels(spec):
+    return {key.removeprefix("overswarm."): value for key, value in spec["Labels"].items()}
+
+
+def test_addresses_of_ports_become_labels(run):
+    spec = run(
+        "create -p 10.1.0.0/16:5432:5432 -p [fd00::/64]:5432:5432 -p 127.0.0.1::53/udp -p 80:80"
+        " -p mode=host,published=9000,target=90,address=::1,address=0.0.0.0 true"
+    )
+    assert len(stored(spec)["EndpointSpec"]["Ports"]) == 4
+    expected = {
+        "publish.5432/tcp": "10.1.0.0/16,fd00::/64",
+        "publish.53/udp": "127.0.0.1",
+        "publish.9000/tcp": "::1,0.0.0.0/0",
+    }
+    assert labels(spec) == expected
+    assert labels(run("update --publish-add 5432:6432 db", stored(spec))) == expected
+    changed = run(
+        "update --publish-rm 53/udp --publish-rm [fd00::/64]:5432:5432"
+        " --publish-rm 90 --publish-add 9000:90 --publish-add 127.0.0.1:80:80 db",
+        stored(spec),
+    )
+    assert labels(changed) == {"publish.5432/tcp": "10.1.0.0/16", "publish.80/tcp": "127.0.0.1"}
+    with pytest.raises(click.BadParameter, match=r"on all addresses, not on 127\.0\.0\.1"):
+        run("update --publish-rm 127.0.0.1:80:80 db", stored(spec))
+    with pytest.raises(click.BadParameter, match="with different addresses"):
+        run("create -p 127.0.0.1:80:80 -p 80:80 true")
+
+
+def test_fixed_addresses_and_names_become_labels(run):
+    spec = run(
+        "create --vip 10.0.1.9 --vip fd00::9 --slot-address 1=10.0.1.11 --slot-address 1=fd00::11"
+        " --slot-address 2=10.0.1.12 --srv pg=5432 --srv dns=53/udp --discovery early true"
+    )
+    assert labels(spec) == {
+        "vip": "10.0.1.9,fd00::9",
+        "address.1": "10.0.1.11,fd00::11",
+        "address.2": "10.0.1.12",
+        "srv.pg": "5432",
+        "srv.dns/udp": "53",
+        "discovery": "early",
+    }
+    changed = run(
+        "update --vip '' --slot-address-rm 1 --slot-address-add 2=10.0.1.22 --srv-rm pg/tcp"
+        " --discovery healthy db",
+        stored(spec),
+    )
+    assert labels(changed) == {"address.2": "10.0.1.22", "srv.dns/udp": "53"}

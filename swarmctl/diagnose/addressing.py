@@ -1,0 +1,78 @@
+"""Explains a failed trace by the addresses and names that services have chosen. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_address
+
+from swarm import addressing
+from swarm.ip import IPAddress
+from swarm.model import Service
+from swarmctl.diagnose.check import Check, failed
+from swarmctl.diagnose.names import Names
+
+
+def explain(check: Check, names: Names, port: int, services: Iterable[Service]) -> Check:
+    """Return a better reason why the target of a trace was not found or does not answer, or else ``check``."""
+    if check.fault not in {"unknown-name", "outside"}:
+        return check
+    texts = (names.target, *(names.resolved.addresses if names.resolved else ()))
+    addresses = list(_addresses(texts))
+    for service in services:
+        for found in (
+            *_empty_slot(service, names.target, addresses),
+            *_closed(service, addresses, port),
+        ):
+            return found
+    return check
+
+
+def _empty_slot(service: Service, target: str, addresses: list[IPAddress]) -> Iterator[Check]:
+    spec, name = service.spec, service.spec.annotations.name
+    settings = addressing.parse_lenient(spec.annotations.labels)
+    fix = f"'swarm service ps {name}' shows why"
+    for address, slot in settings.fixed():
+        if address in addresses:
+            owner = f"slot {slot} of service {name}" if slot else f"service {name}"
+            text = f"{address} is reserved for {owner}, which has no running task"
+            yield failed("name", text, fix, "not-running")
+    label, _, number = target.rpartition(".")
+    aliases = (alias for each in spec.task.networks or spec.networks for alias in each.aliases)
+    if number.isdecimal() and label.lower() in map(str.lower, (name, *aliases)):
+        if not settings.early:
+            fix += f". With the label {addressing.DISCOVERY}=early, tasks have names before they are healthy"
+        yield failed(
+            "name", f"slot {number} of service {name} has no running task", fix, "not-running"
+        )
+
+
+def _closed(service: Service, addresses: list[IPAddress], port: int) -> Iterator[Check]:
+    spec, name = service.spec, service.spec.annotations.name
+    settings = addressing.parse_lenient(spec.annotations.labels)
+    wanted = spec.endpoint.ports if spec.endpoint else ()
+    for in_spec, actual in zip(
+        wanted, service.endpoint.ports if service.endpoint else (), strict=False
+    ):
+        prefixes = settings.prefixes(in_spec)
+        is_open = not prefixes or any(each in prefix for each in addresses for prefix in prefixes)
+        if (
+            port
+            and addresses
+            and (actual.published_port, actual.protocol.name) == (port, "TCP")
+            and not is_open
+        ):
+            yield failed(
+                "outside",
+                f"{addresses[0]} does not answer on port {port}, which service {name} publishes only on"
+                f" {', '.join(map(addressing.show_prefix, prefixes))}",
+                f"connect to such an address of a node, or to {name} on one of its networks",
+                "outside",
+            )
+
+
+def _addresses(texts: Iterable[str]) -> Iterator[IPAddress]:
+    for text in texts:
+        try:
+            yield ip_address(text)
+        except ValueError:
+            continue
