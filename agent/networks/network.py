@@ -11,7 +11,8 @@ from agent.balancer import Balancer
 from agent.balancer.backends import backend_of_record
 from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, OverlayNetwork, OverlaySubnet, overlay_mtu
-from agent.dns.names import NameRecord, NameTable
+from agent.dns.names import NameTable
+from agent.dns.records import name_record
 from agent.gossip.records import (
     ENDPOINT_TABLE,
     PEER_TABLE,
@@ -212,21 +213,7 @@ class LocalNetwork:
         ip = ipaddress.ip_address(record.endpoint_ip)
         vip = self._virtual_ip(record)
         stale = not local and key in self._stale
-        self._names.put(
-            self.id,
-            key,
-            NameRecord(
-                name=record.name,
-                addresses=(ip,),
-                service_name=record.service_name,
-                service_id=record.service_id,
-                virtual_ips=() if vip is None else (vip,),
-                aliases=record.aliases,
-                task_aliases=record.task_aliases,
-                disabled=record.service_disabled,
-            ),
-            local=local,
-        )
+        self._names.put(self.id, key, name_record(record, vip), local=local)
         self._mesh.put_endpoint(self.id, key, record, local=local, silent=stale)
         if vip is None:
             self._balancer.remove_backend(self.id, key)
