@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from swarm.flows import FlowFacts, FlowsQuestion, RecordingFacts
+
 FAST_PATH_DISABLED: Final = "the daemon's option fast-path is false"
 """The reason in :attr:`NodeFacts.fast_path` that is no problem."""
 
@@ -23,6 +25,13 @@ class FindQuestion:
 class PathQuestion:
     endpoint_id: str = ""
     address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PolicyQuestion:
+    endpoint_id: str = ""
+    address: str = ""
+    port: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +71,8 @@ class Question:
     connect: ConnectQuestion | None = None
     node: NodeQuestion | None = None
     status: StatusQuestion | None = None
+    flows: FlowsQuestion | None = None
+    policy: PolicyQuestion | None = None
 
 
 # Answers
@@ -101,10 +112,36 @@ class DifferenceFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PolicyFacts:
+    mode: str = ""
+    outbound: bool = False
+    client: str = ""
+    server: str = ""
+    is_service: bool = False
+    rules: tuple[str, ...] = ()
+    rule: str = ""
+    ping: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KeyFacts:
     spi: int = 0
     outbound: bool = False
     fingerprint: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeliveryFacts:
+    kind: str = ""
+    routed: bool = False
+    target: str = ""
+    wanted: str = ""
+    holder: str = ""
+    scope: str = ""
+    receivers: int = 0
+    nodes: int = 0
+    rate: int = 0
+    dropped: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,6 +152,7 @@ class PathFacts:
     encrypted: bool = False
     differences: tuple[DifferenceFacts, ...] = ()
     keys: tuple[KeyFacts, ...] = ()
+    delivery: DeliveryFacts | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,6 +193,7 @@ class NodeFacts:
     path_mtu: int = 0
     software_checksums: bool = False
     drift: int = 0
+    fast_path: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,3 +223,6 @@ class Facts:
     connections: tuple[ConnectionFacts, ...] = ()
     node: NodeFacts | None = None
     status: StatusFacts | None = None
+    flows: tuple[FlowFacts, ...] = ()
+    recordings: tuple[RecordingFacts, ...] = ()
+    policy: PolicyFacts | None = None

@@ -198,6 +198,7 @@ class Answers:
                 path_mtu=stats.path_mtu,
                 software_checksums=stats.software_checksums,
                 drift=stats.drift,
+                fast_path=running.dataplane.fast_path,
             )
         if running.gossip is not None:
             gossip = running.gossip.stats()
