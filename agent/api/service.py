@@ -64,6 +64,7 @@ class LocalService:
             response.local_data_path_addr = info.addresses.data_path_nat
         if (running := member.running) is not None:
             response.data_path_port = running.data_path_port
+            response.fast_path = running.dataplane.fast_path if running.dataplane else ""
             response.managers.extend(
                 types_pb2.Peer(node_id=peer.node_id, addr=peer.addr)
                 for peer in running.session.managers

@@ -205,6 +205,7 @@ def info(client: Client, form: str) -> None:
         "LocalNodeAddress": answer.local_advertise_addr,
         "LocalDataPathAddress": answer.local_data_path_addr,
         "DataPathPort": answer.data_path_port,
+        "FastPath": answer.fast_path,
         "Managers": [{"NodeID": peer.node_id, "Addr": peer.addr} for peer in answer.managers],
         "Containers": answer.containers_total,
         "ContainersRunning": answer.containers_running,
