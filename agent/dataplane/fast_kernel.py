@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from agent.dataplane import names
@@ -116,7 +117,8 @@ class FastKernel(Kernel):
 
     def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
         ordinary, fast = super().counters(router, devices), self._fast.traffic(router)
-        return VxlanCounters(
+        return replace(
+            ordinary,
             rx_packets=ordinary.rx_packets + fast[0],
             tx_packets=ordinary.tx_packets + fast[1],
             rx_bytes=ordinary.rx_bytes + fast[2],
