@@ -1,0 +1,227 @@
+"""Combines the flows of all nodes. Each connection is recorded by one node, so their counts add up."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from swarm.client import Client
+from swarm.facts import Question
+from swarm.features import FEATURES_LABEL, Feature
+from swarm.flows import FlowFacts, FlowKey, FlowsQuestion, RecordingFacts
+from swarm.model import Network, Node, TaskState
+from swarm.policy import Mode, mode_of
+from swarmctl.diagnose.nodes import TIMEOUT, Answer, Nodes
+from swarmctl.text import natural, printable
+
+FULL_INTERVAL: Final = 60.0
+"""Seconds after which a repeated poll asks for all flows again, and not only for those that have changed."""
+
+_OVERLAP: Final = (
+    5.0  # seconds; the kernel's times are rounded, and a question takes a while to arrive
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Gap:
+    """A reason why flows may be missing.
+
+    Attributes:
+        text: for the user, without a full stop.
+        network_id: the network that is affected; None for all, and empty for outbound connections.
+        until: when the latest missing connection was made, in nanoseconds since the epoch; None if unknown.
+    """
+
+    text: str
+    network_id: str | None = None
+    until: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observed:
+    """The flows of a cluster.
+
+    Attributes:
+        flows: all of them, in the order for display.
+        new: the connections since the previous poll.
+        names: of the networks, by id.
+        networks: as the managers describe them; None if they cannot be asked from here.
+        gaps: why flows may be missing.
+    """
+
+    flows: tuple[FlowFacts, ...] = ()
+    new: tuple[FlowFacts, ...] = ()
+    names: Mapping[str, str] = field(default_factory=dict)
+    networks: tuple[Network, ...] | None = None
+    gaps: tuple[Gap, ...] = ()
+
+    def only(self, network_ids: Iterable[str] | None = None, since: int = 0) -> Observed:
+        """Return the part that concerns these networks (None for all) and the time from ``since`` on."""
+        wanted = None if network_ids is None else set(network_ids)
+
+        def is_wanted(flow: FlowFacts) -> bool:
+            return flow.last_seen >= since and (wanted is None or flow.key.network_id in wanted)
+
+        gaps = tuple(
+            gap
+            for gap in self.gaps
+            if (wanted is None or gap.network_id is None or gap.network_id in wanted)
+            and (gap.until is None or gap.until >= since)
+        )
+        flows, new = tuple(filter(is_wanted, self.flows)), tuple(filter(is_wanted, self.new))
+        return replace(self, flows=flows, new=new, gaps=gaps)
+
+
+class Collector:
+    """Polls the nodes. A node that stops answering keeps the flows that it has reported."""
+
+    def __init__(self) -> None:
+        self._flows: dict[str, dict[FlowKey, FlowFacts]] = {}  # by node id
+        self._last_poll = 0.0
+        self._next_full = 0.0
+
+    def poll(self, client: Client, timeout: float = TIMEOUT) -> Observed:
+        """Ask all nodes, or only this one if it is a worker. Raises SwarmError."""
+        nodes, now = Nodes(client), time.monotonic()
+        is_full = now >= self._next_full
+        question = FlowsQuestion(within=0 if is_full else now - self._last_poll + _OVERLAP)
+        unable = {node.id for node in nodes.all if not _records_flows(node)}
+        able = [node.id for node in nodes.all if node.id not in unable] or [nodes.local]
+        answers = list(nodes.ask(Question(flows=question), *able, timeout=timeout))
+        self._last_poll = now
+        if any(answer.error for answer in answers):
+            self._next_full = now
+        elif is_full:
+            self._next_full = now + FULL_INTERVAL
+        if nodes.limit:
+            gap = Gap(text=f"only this node was asked, because {nodes.limit}")
+            return self.combine(answers, is_full=is_full, gaps=[gap])
+        networks = tuple(client.networks())
+        gaps = list(_unrecorded(client, nodes, unable, networks))
+        return self.combine(answers, is_full=is_full, networks=networks, gaps=gaps)
+
+    def combine(
+        self,
+        answers: Iterable[Answer],
+        *,
+        is_full: bool = True,
+        networks: tuple[Network, ...] | None = None,
+        gaps: Iterable[Gap] = (),
+    ) -> Observed:
+        """Add the answers of one poll; unless ``is_full``, they have only the flows that have changed."""
+        answers = sorted(answers, key=lambda answer: natural(answer.node))
+        new = [flow for answer in answers for flow in self._update(answer, is_full=is_full)]
+        self._flows = {
+            each.node_id: self._flows[each.node_id]
+            for each in answers
+            if each.node_id in self._flows
+        }
+        if networks is None:
+            names = {
+                each.network_id: each.network
+                for answer in answers
+                for each in answer.facts.recordings
+            }
+        else:  # nodes also remember the flows of networks that were removed
+            names = {each.id: each.spec.annotations.name for each in networks}
+        names[""] = ""
+        known = (flow for flows in self._flows.values() for flow in flows.values())
+        return Observed(
+            flows=_summed(known, names),
+            new=_summed(new, names),
+            names=names,
+            networks=networks,
+            gaps=(*gaps, *(gap for answer in answers for gap in _gaps(answer, names))),
+        )
+
+    def _update(self, answer: Answer, *, is_full: bool) -> list[FlowFacts]:
+        """Store a node's flows, and return their new connections; those of the first poll are not new."""
+        if answer.error:
+            return []
+        before = self._flows.get(answer.node_id)
+        reported = {flow.key: flow for flow in answer.facts.flows}
+        self._flows[answer.node_id] = reported if is_full else {**(before or {}), **reported}
+        if before is None:
+            return [] if is_full else list(reported.values())  # it has just joined
+        new = []
+        for key, flow in reported.items():
+            old = before.get(key)
+            is_same = old is not None and old.first_seen == flow.first_seen
+            if (added := flow.connections - (old.connections if old and is_same else 0)) > 0:
+                new.append(replace(flow, connections=added))
+        return new
+
+
+def port_text(key: FlowKey) -> str:
+    """Return ``5432/tcp``, or the protocol alone if it has no ports."""
+    return f"{key.port}/{key.protocol}" if key.port else key.protocol
+
+
+def _summed(flows: Iterable[FlowFacts], names: Mapping[str, str]) -> tuple[FlowFacts, ...]:
+    """Return one flow for each key, sorted, without those of unknown networks."""
+    sums: dict[FlowKey, FlowFacts] = {}
+    for flow in flows:
+        if flow.key.network_id in names:
+            sums[flow.key] = flow.plus(sums[flow.key]) if flow.key in sums else flow
+
+    def order(flow: FlowFacts) -> tuple[object, ...]:
+        key = flow.key
+        network = not key.network_id, names[key.network_id]
+        return network, key.client, key.server, key.protocol, key.port, flow.last_seen
+
+    return tuple(sorted(sums.values(), key=order))
+
+
+def _gaps(answer: Answer, names: Mapping[str, str]) -> Iterator[Gap]:
+    node = printable(answer.node)
+    if answer.error:
+        yield Gap(text=f"the flows of {node} are missing: {printable(answer.error)}")
+    for each in answer.facts.recordings:
+        if each.network_id in names:
+            yield from _recording_gaps(node, each, names[each.network_id])
+
+
+def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Iterator[Gap]:
+    where = f"on {printable(network)}" if recording.network_id else "to the outside"
+    if recording.error:
+        text = f"{node} cannot read its connections {where}: {printable(recording.error)}"
+        yield Gap(text=text, network_id=recording.network_id)
+    if recording.lost:
+        count = f"{recording.lost} connection{'' if recording.lost == 1 else 's'}"
+        when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(recording.last_lost // 10**9 + 1))
+        text = f"{node} reached a limit, and has no record of {count} {where} before {when}"
+        yield Gap(text=text, network_id=recording.network_id, until=recording.last_lost)
+
+
+def _records_flows(node: Node) -> bool:
+    engine = node.description.engine if node.description is not None else None
+    return engine is not None and Feature.POLICY in engine.labels.get(FEATURES_LABEL, "").split(",")
+
+
+def _unrecorded(
+    client: Client, nodes: Nodes, unable: set[str], networks: Iterable[Network]
+) -> Iterator[Gap]:
+    """Yield a gap for each node that cannot record flows, but has containers on a network with a policy."""
+    recorded = {
+        each.id: each.spec.annotations.name
+        for each in networks
+        if mode_of(each.spec.annotations.labels) is not Mode.OPEN
+    }
+    if not unable or not recorded:
+        return
+    places = {
+        (task.node_id, attachment.network.id)
+        for task in client.tasks(node_ids=unable)
+        if task.desired_state <= TaskState.RUNNING
+        for attachment in task.networks
+        if attachment.network.id in recorded
+    }
+    for node_id, network_id in sorted(places):
+        runs = "a Docker engine" if nodes.is_docker_engine(node_id) else "an older release"
+        text = (
+            f"{printable(nodes.name(node_id))} has containers on {recorded[network_id]}, but runs"
+            f" {runs}, which records no flows"
+        )
+        yield Gap(text=text, network_id=network_id)

@@ -1,0 +1,70 @@
+"""Prints a suggestion as YAML that ``docker stack deploy`` can merge into a stack file."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from swarmctl.flows.suggest import ServiceLabels, Suggestion
+from swarmctl.text import printable
+
+MAX_COMMENTS: Final = 20
+"""Lines of a list in a comment."""
+
+
+def lines(suggestion: Suggestion, version: str = "") -> Iterator[str]:
+    """Yield one document for each stack. What belongs to no stack follows as commands in comments."""
+    yield f"# These labels allow the connections that were observed on {suggestion.network}."
+    yield from _comments("INCOMPLETE:", suggestion.gaps)
+    yield from _comments(
+        "Left out, because they were refused (see --include-refused):", suggestion.refused
+    )
+    stacks = sorted({each.stack for each in suggestion.services} - {""})
+    for stack in stacks:
+        if len(stacks) > 1:
+            yield "---"
+        yield f"# Stack {printable(stack)}"
+        if version:
+            yield f"version: {json.dumps(version)}"
+        yield "services:"
+        for each in suggestion.services:
+            if each.stack == stack:
+                yield from _service(each)
+    commands = [
+        ["swarm", "service", "update", "--label-add", f"{label}={text}", each.service]
+        for each in suggestion.services
+        if not each.stack
+        for label, text in each.labels.items()
+    ]
+    commands += (
+        ["swarm", "network", "update", "--allow", f"{target}={text}", suggestion.network]
+        for target, text in suggestion.targets.items()
+    )
+    if commands:
+        yield "# For servers that are not part of a stack, run:"
+        yield from (f"#   {shlex.join(words)}" for words in commands)
+
+
+def _service(service: ServiceLabels) -> Iterator[str]:
+    name = service.service.removeprefix(f"{service.stack}_")
+    is_plain = name[0].isalpha() and name.lower() not in _YAML_WORDS
+    yield f"  {name if is_plain else json.dumps(name)}:"
+    yield "    deploy:"
+    yield "      labels:"
+    for label, text in service.labels.items():
+        if label in service.replaces:
+            yield f"        # was: {printable(' '.join(service.replaces[label].split()))}"
+        yield f"        {label}: {json.dumps(text)}"
+
+
+_YAML_WORDS: Final = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null"})
+
+
+def _comments(title: str, items: Iterable[str]) -> Iterator[str]:
+    if listed := list(items):
+        yield f"# {title}"
+        yield from (f"#   {printable(item)}" for item in listed[:MAX_COMMENTS])
+        if len(listed) > MAX_COMMENTS:
+            yield f"#   and {len(listed) - MAX_COMMENTS} more"
