@@ -4,6 +4,7 @@
   :mod:`~swarmctl.ui.logs` reads the output of failed tasks.
 - :mod:`~swarmctl.ui.state` describes it as JSON, and :mod:`~swarmctl.ui.problems` and :mod:`~swarmctl.ui.history` add what is wrong
   and what has happened. They are pure functions of what was collected.
+- :mod:`~swarmctl.ui.graph` adds the connections between services.
 - :mod:`~swarmctl.ui.server` serves the page, sends it every change (:mod:`~swarmctl.ui.patch`), and traces paths for it.
 - ``static/`` contains the page. It needs no build step.
 """

@@ -11,6 +11,8 @@ from swarmctl.ui.state import Json
 MAX_EVENTS: Final = 100
 SAMPLE_SECONDS: Final = 60.0
 SAMPLES: Final = 61
+RECENT_REFUSAL: Final = 60.0
+"""Seconds after which a refusal is no longer news."""
 
 _NEUTRAL, _GOOD, _WARN, _BAD = "", "good", "warn", "bad"
 
@@ -28,7 +30,7 @@ class History:
     def add(self, state: Json, now: float) -> None:
         """Add events, the traffic of the last hour, and since when each problem exists to a state."""
         if self._last is not None:
-            for kind, text in _changes(self._last, state):
+            for kind, text in (*_changes(self._last, state), *_refusals(self._last, state, now)):
                 self._events.appendleft({"time": round(now), "kind": kind, "text": text})
         # Problems that exist at the start have begun earlier, but nobody knows when.
         start = 0.0 if self._last is None else now
@@ -79,6 +81,27 @@ def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
             each in new["hosts"] or each in new["services"] for each in subjects
         ):
             yield _GOOD, problem["recovered"]
+
+
+def _refusals(old: Json, new: Json, now: float) -> Iterator[tuple[str, str]]:
+    """Yield an event for each client that a server has begun to refuse, however many ports it tries."""
+
+    def refused(state: Json) -> dict[tuple[str, str], Json]:
+        flows = state.get("flows", {}).values()
+        return {
+            (each["client"], each["server"]): each for each in flows if each["verdict"] == "refused"
+        }
+
+    before = refused(old)
+    for ends, flow in refused(new).items():
+        # The first flows may arrive after the first state, and be much older.
+        if ends not in before and flow["last"] > now - RECENT_REFUSAL:
+            known = new["services"] | new["containers"] | new["parties"]
+            client, server = (known[each]["name"] for each in ends)
+            yield (
+                _BAD,
+                f"A connection from {client} to {flow.get('address', server)} on {flow['port']} was refused",
+            )
 
 
 def _host_changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,9 @@ from swarm.scheduler import ClusterState, connect_local
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.output import as_json
 from swarmctl.diagnose.trace import trace
+from swarmctl.flows.collect import Collector, Observed
 from swarmctl.ui import logs
+from swarmctl.ui.graph import describe_flows
 from swarmctl.ui.history import History
 from swarmctl.ui.problems import find_problems, with_cause
 from swarmctl.ui.state import Json, NodeReport, PeerReport, describe
@@ -46,6 +49,8 @@ class Source:
         self._nodes: list[Node] = []
         self._reports: dict[str, NodeReport] = {}
         self._received: dict[tuple[str, str], tuple[float, int]] = {}
+        self._collector = Collector()
+        self._observed = Observed()
         self._server = ""
         self._state: Json = {"version": 0}
         self._causes: dict[str, Json] = {}
@@ -59,7 +64,8 @@ class Source:
         """Collect until cancelled; raise a SwarmError if the managers refuse."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch())
-            group.create_task(self._ask_periodically())
+            group.create_task(self._repeat(self._ask))
+            group.create_task(self._repeat(self._ask_for_flows))
             group.create_task(self._find_causes())
             group.create_task(self._read_logs())
             while True:
@@ -163,10 +169,10 @@ class Source:
                 if self._cluster.version:
                     self._changed.set()
 
-    async def _ask_periodically(self) -> None:
+    async def _repeat(self, ask: Callable[[], None]) -> None:
         while True:
             try:
-                await asyncio.to_thread(self._ask)
+                await asyncio.to_thread(ask)
                 self._changed.set()
             except SwarmError as error:  # the watch finds out if it is permanent
                 log.warning("ui.nodes.unknown", reason=str(error))
@@ -185,6 +191,10 @@ class Source:
             }
         self._nodes, self._reports = nodes.all, reports
 
+    def _ask_for_flows(self) -> None:
+        with connect(f"unix://{self._path}") as client:
+            self._observed = self._collector.poll(client, ANSWER_SECONDS)
+
     def _report(self, node_id: str, facts: StatusFacts) -> NodeReport:
         now, peers = time.monotonic(), []
         for each in facts.peers:
@@ -200,6 +210,7 @@ class Source:
             return
         state = describe(self._cluster, self._nodes, self._reports)
         state["server"], state["version"] = self._server, self._state["version"] + 1
+        state |= describe_flows(self._observed, state, self._cluster.services, time.time())
         failing = {key for key, service in state["services"].items() if "failed" in service}
         self._logs = {key: found for key, found in self._logs.items() if key in failing}
         for key, found in self._logs.items():

@@ -20,12 +20,12 @@ from swarm.model import (
     Task,
     TaskState,
 )
+from swarm.policy import STACK_LABEL, Mode, mode_of
 from swarm.scheduler import ClusterState
 
 Json: TypeAlias = dict[str, Any]
 
 SHORT_ID: Final = 12
-STACK_LABEL: Final = "com.docker.stack.namespace"
 
 _NODE_STATES: Final = {
     NodeState.READY: "ready",
@@ -111,7 +111,8 @@ def _network(network: Network) -> Json:
     configs = network.ipam.configs if network.ipam else ()
     driver = network.spec.driver_config
     options = driver.options if driver else {}
-    return {
+    mode = mode_of(network.spec.annotations.labels)
+    return ({} if mode is Mode.OPEN else {"policy": str(mode)}) | {
         "name": network.spec.annotations.name,
         "subnets": [each.subnet for each in configs],
         "encrypted": ENCRYPTED_OPTION in options,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import shutil
 from collections.abc import AsyncIterator
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 from playwright.async_api import Page, async_playwright, expect
-from support.sample_cluster import sample_state
+from support.sample_cluster import sample_state, with_flows
 
 from swarm.errors import NotFoundError
 from swarmctl.ui.server import UiServer
@@ -82,7 +83,7 @@ class Browser:
         await page.goto(f"{self.address}?secret={server.secret}")
         if path:
             await page.goto(self.address + path)
-        await page.wait_for_selector(".host")
+        await page.wait_for_selector(".tabs button")
         return page
 
 
@@ -265,3 +266,108 @@ async def test_networks_keep_their_colours(browser: Browser) -> None:
     after = await colours(state)
     assert after.pop("new") not in before.values()
     assert after == before
+
+
+TIERS = (
+    "web api 8080/tcp allowed 1800",
+    "web orders-db 5432/tcp refused 12",
+    "api orders-db 5432/tcp allowed 240",
+    "worker orders-db 5432/tcp audited 31",
+    "thumbs logs 514/udp allowed 7",
+)
+GRAPH = "#view=connections"
+
+
+async def test_the_graph_marks_refused_connections(browser: Browser) -> None:
+    source = Given(with_flows(sample_state(3, 30, failing=False), *TIERS))
+    page = await browser.open(source)
+    await page.get_by_role("button", name="Connections 1 refused").click()
+    await expect(page.locator(".arrow")).to_have_count(5)
+    assert page.url.endswith(GRAPH), "the address can be shared"
+    refused = page.locator(".arrow.refused[data-client=web][data-server=orders-db]")
+    await expect(refused.locator(".mark")).to_be_visible()
+    await expect(page.locator(".arrow .mark")).to_have_count(2)
+    await expect(page.locator(".side .refused tbody tr")).to_contain_text(["web → orders-db"])
+    await expect(page.locator(".side code")).to_have_text("swarm policy suggest front")
+    await expect(page.locator(".card[data-id=api] .port")).to_have_text(["8080/tcp1.8K"])
+    boxes = [
+        await page.locator(f".card[data-id={id_}]").bounding_box()
+        for id_ in ("web", "api", "orders-db")
+    ]
+    lefts = [box["x"] for box in boxes if box]
+    assert lefts[0] < lefts[1] < lefts[2], "clients are left of their servers"
+
+    await page.locator(".card[data-id=web]").focus()
+    await page.keyboard.press("Enter")
+    await expect(page.locator(".arrow:not(.dim)")).to_have_count(2)
+    await expect(page.locator(".side .flows tbody button")).to_have_text(["orders-db", "api"])
+    await page.keyboard.press("Escape")
+
+    allowed = {key: each | {"verdict": "allowed"} for key, each in source.state["flows"].items()}
+    await source.change(flows=allowed, flowGaps=["the flows of h2 are missing"])
+    await expect(page.locator(".arrow .mark")).to_have_count(0)
+    await expect(page.locator("#graph")).to_contain_text("Incomplete: the flows of h2 are missing")
+    await page.keyboard.press("3")
+    await expect(page.locator(".arrow")).to_have_count(5)
+    await page.keyboard.press("1")
+    await expect(page.locator("#graph code")).to_have_text(
+        "swarm network update --policy audit app"
+    )
+    await page.keyboard.press("c")
+    await expect(page.locator(".host").first).to_be_visible()
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_arrows_end_at_their_ports_and_cross_no_card(browser: Browser, seed: int) -> None:
+    """Also with cycles, and with services that connect to themselves."""
+    dice = random.Random(seed)
+    flows = {
+        f"s{dice.randrange(12)} s{dice.randrange(12)} {dice.randint(1, 3)}/tcp allowed 1"
+        for _ in range(22)
+    }
+    page = await browser.open(Given(with_flows(sample_state(3, 6), *sorted(flows))), GRAPH)
+    await expect(page.locator(".arrow")).to_have_count(len(flows))
+    faults = await page.evaluate(
+        """() => {
+        const origin = document.getElementById('arrows').getBoundingClientRect(), faults = []
+        const cards = [...document.querySelectorAll('.card')].map(card => [card, card.getBoundingClientRect()])
+        for (const arrow of document.querySelectorAll('.arrow')) {
+          const line = arrow.querySelector('.line'), { client, server, port } = arrow.dataset
+          const points = Array.from({ length: line.getTotalLength() }, (_, i) => line.getPointAtLength(i))
+            .map(({ x, y }) => [x + origin.left, y + origin.top])
+          for (const [card, box] of cards) {
+            if (points.some(([x, y]) => x > box.left + 1 && x < box.right - 1 && y > box.top && y < box.bottom))
+              faults.push(`${client} to ${server} crosses ${card.title}`)
+          }
+          const row = [...document.querySelectorAll(`.card[data-id=${server}] .port`)]
+            .find(each => each.firstChild.textContent === port).getBoundingClientRect()
+          const [x, y] = points.at(-1)
+          if (y < row.top || y > row.bottom || Math.abs(x - row.left) > 20) faults.push(`${client} misses ${server} ${port}`)
+        }
+        for (const [one, a] of cards) for (const [other, b] of cards) {
+          if (one !== other && a.left === b.left && a.top <= b.top && b.top < a.bottom) faults.push(`${one.title} covers ${other.title}`)
+        }
+        return faults }"""
+    )
+    assert faults == []
+
+
+async def test_a_large_graph_shows_refusals_and_says_what_it_omits(browser: Browser) -> None:
+    name = "<img/src=x>\"'"
+    flows = [f"proxy app{number} 80/tcp allowed 9" for number in range(200)]
+    flows += [f"{name} app1 {port}/tcp refused 1" for port in range(1, 21)]
+    page = await browser.open(Given(with_flows(sample_state(3, 6), *flows)), GRAPH)
+    await expect(page.locator("#graph-notes")).to_contain_text("Showing 150 of 220 arrows")
+    await expect(page.locator(".arrow.refused")).to_have_count(20)
+    await expect(page.locator(".card[data-id=app1] .port").last).to_contain_text("14 more ports")
+    await expect(page.locator(".card b", has_text=name)).to_have_count(1)
+    assert await page.locator("img").count() == 0
+
+
+async def test_a_phone_lists_connections(browser: Browser) -> None:
+    source = Given(with_flows(sample_state(3, 30), *TIERS))
+    page = await browser.open(source, GRAPH, viewport={"width": 390, "height": 844})
+    await expect(page.locator("#graph-list li").first).to_have_text(
+        "web → orders-db 5432/tcprefused"
+    )
+    assert await page.evaluate("document.documentElement.scrollWidth") <= 390

@@ -20,6 +20,27 @@ SERVICES = (
 )
 
 
+def with_flows(state: dict[str, Any], *flows: str) -> dict[str, Any]:
+    """Add flows on the first network, each given as ``CLIENT SERVER PORT VERDICT COUNT``."""
+    network = next(iter(state["networks"]))
+    state["networks"][network]["policy"] = "enforce"
+    state["flows"], state["parties"] = {}, {}
+    for flow in flows:
+        client, server, port, verdict, count = flow.split()
+        for name in {client, server} - state["services"].keys():
+            state["parties"][name] = {"name": name, "detail": "removed service"}
+        state["flows"][flow] = {
+            "client": client,
+            "server": server,
+            "network": network,
+            "port": port,
+            "verdict": verdict,
+            "count": int(count),
+            "last": state["time"] - 5,
+        }
+    return state
+
+
 def sample_state(hosts: int, containers: int, *, failing: bool = True) -> dict[str, Any]:
     dice = random.Random(hosts)
     names = [f"h{number}" for number in range(1, hosts + 1)]

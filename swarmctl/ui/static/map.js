@@ -81,7 +81,7 @@ export function moveFocus(from, key) {
   const middle = element => { const box = element.getBoundingClientRect(); return [box.left + box.width / 2, box.top + box.height / 2] }
   const [x, y] = middle(from)
   let best, least = Infinity
-  for (const element of $('map').querySelectorAll('.go')) {
+  for (const element of from.closest('.map').querySelectorAll('.go')) {
     const [u, v] = middle(element), along = (u - x) * right + (v - y) * down, aside = Math.abs((u - x) * down) + Math.abs((v - y) * right)
     if (along > 4 && along + 3 * aside < least) { least = along + 3 * aside; best = element }
   }

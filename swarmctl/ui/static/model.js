@@ -12,7 +12,7 @@ export function merge(target, change) {
 }
 
 const COLOURS = 6
-const natural = new Intl.Collator('en', { numeric: true }).compare
+export const natural = new Intl.Collator('en', { numeric: true }).compare
 const byName = (a, b) => natural(a.name, b.name)
 const listed = objects => Object.entries(objects ?? {}).map(([id, object]) => ({ ...object, id }))
 
@@ -36,6 +36,8 @@ export function groupBy(objects, key) {
 }
 
 export const sum = values => values.reduce((total, value) => total + value, 0)
+
+export const severity = verdict => ['allowed', 'audited', 'refused'].indexOf(verdict)
 
 export class Model {
   constructor(state) {
@@ -64,18 +66,25 @@ export class Model {
     for (const path of this.paths) {
       for (const id of path.hosts) if (this.host.has(id)) this.host.get(id).rate += path.rate ?? 0
     }
+    this.party = new Map(listed(state.parties).map(each => [each.id, each])) // clients and servers that are not on the map
+    this.flows = listed(state.flows).filter(each => this.find(each.client) && this.find(each.server))
+    this.flowGaps = state.flowGaps ?? []
     this.failing = new Set(this.problems.filter(each => each.severity === 'bad').flatMap(each => each.hosts ?? []))
   }
 
   get layout() { return this.hosts.length <= 4 ? 'rooms' : this.hosts.length <= 30 ? 'shelves' : 'tiles' }
 
-  find(id) { return this.container.get(id) ?? this.service.get(id) ?? this.host.get(id) }
+  find(id) { return this.container.get(id) ?? this.service.get(id) ?? this.host.get(id) ?? this.party.get(id) }
 
-  kind(id) { return this.container.has(id) ? 'container' : this.service.has(id) ? 'service' : 'host' }
+  kind(id) { return this.container.has(id) ? 'container' : this.service.has(id) ? 'service' : this.party.has(id) ? 'party' : 'host' }
+
+  canTrace(id) { return this.container.has(id) || this.service.has(id) }
+
+  flowsOn(network) { return this.flows.filter(each => !network || each.network === network) }
 
   where(id) {
     const container = this.container.get(id)
-    return container ? `on ${this.host.get(container.host)?.name ?? 'an unknown host'}` : this.kind(id)
+    return container ? `on ${this.host.get(container.host)?.name ?? 'an unknown host'}` : this.party.get(id)?.detail ?? this.kind(id)
   }
 
   // The host on which a container runs, or the host itself.

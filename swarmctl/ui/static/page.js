@@ -1,5 +1,6 @@
 // Receives the state of the cluster from the manager, and draws it. The address of the page contains what is selected, so it can be shared.
 
+import { drawGraph } from './graph.js'
 import { drawLines } from './lines.js'
 import { drawMap, moveFocus } from './map.js'
 import { merge, Model, sum } from './model.js'
@@ -10,7 +11,7 @@ const SILENCE = 10_000 // milliseconds without a message after which the page co
 
 const $ = id => document.getElementById(id)
 const address = new URLSearchParams(location.hash.slice(1))
-const view = { network: null, query: '', problem: 0, pointed: undefined, picked: address.getAll('select'), trace: null }
+const view = { graph: address.get('view') === 'connections', network: null, query: '', problem: 0, pointed: undefined, picked: address.getAll('select'), trace: null }
 let state = {}, model = null, heard = 0, frame = 0
 
 // ---- The connection to the manager ----
@@ -50,11 +51,18 @@ function redraw() {
   $('main').hidden = false
   drawVerdict()
   drawCounts()
+  drawTabs()
   drawNetworks()
-  drawMap(model, view)
-  drawLines(model, view)
+  $('map').hidden = view.graph
+  $('graph').hidden = !view.graph
+  if (view.graph) drawGraph(model, view)
+  else {
+    drawMap(model, view)
+    drawLines(model, view)
+  }
   drawSide(model, view)
   const hash = new URLSearchParams(view.picked.map(id => ['select', id]))
+  if (view.graph) hash.set('view', 'connections')
   history.replaceState(null, '', hash.size ? `#${hash}` : location.pathname + location.search)
 }
 
@@ -93,10 +101,16 @@ function drawCounts() {
   ].filter(Boolean).join(''))
 }
 
+function drawTabs() {
+  const refused = model.flows.filter(each => each.verdict === 'refused').length
+  put($('tabs'), html`<button data-view="hosts" aria-pressed="${String(!view.graph)}">Hosts</button><button data-view="connections" aria-pressed="${
+    String(view.graph)}">Connections${refused > 0 && html` <span class="bad">${refused.toLocaleString('en')} refused</span>`}</button>`)
+}
+
 function drawNetworks() {
-  put($('networks'), html`<button data-network="" aria-pressed="${!view.network}">All <span class="soft">${model.containers.length.toLocaleString('en')}</span></button>${
-    model.networks.map(each => html`<button data-network="${each.id}" aria-pressed="${view.network === each.id}" title="${each.subnets?.join(', ')}${each.encrypted ? ', encrypted' : ''}">
-      <span class="dot ${each.colour}"></span>${each.name} <span class="soft">${each.size}</span></button>`)}`)
+  put($('networks'), html`<button data-network="" aria-pressed="${String(!view.network)}">All ${!view.graph && html`<span class="soft">${model.containers.length.toLocaleString('en')}</span>`}</button>${
+    model.networks.map(each => html`<button data-network="${each.id}" aria-pressed="${String(view.network === each.id)}" title="${each.subnets?.join(', ')}${each.encrypted ? ', encrypted' : ''}">
+      <span class="dot ${each.colour}"></span>${each.name} <span class="soft">${view.graph ? each.policy ?? 'open' : each.size}</span></button>`)}`)
 }
 
 // ---- What the user does ----
@@ -110,7 +124,7 @@ function pick(...ids) {
 
 function select(id) {
   const [first, second] = view.picked
-  pick(...(first && !second && first !== id && model.kind(first) !== 'host' && model.kind(id) !== 'host' ? [first, id] : [id]))
+  pick(...(first && !second && first !== id && model.canTrace(first) && model.canTrace(id) ? [first, id] : [id]))
 }
 
 async function trace() {
@@ -155,6 +169,7 @@ async function copy(button) {
 const actions = {
   copy: (_, element) => copy(element),
   network: id => { view.network = id === view.network ? null : id || null; draw() },
+  view: name => { view.graph = name === 'connections'; draw() },
   problem: number => { view.problem = Number(number); draw() },
   trace: traceProblem,
   again: trace,
@@ -166,7 +181,8 @@ const actions = {
 }
 
 addEventListener('hashchange', event => { // a redraw may already have replaced location.hash
-  const picked = new URLSearchParams(new URL(event.newURL).hash.slice(1)).getAll('select')
+  const wanted = new URLSearchParams(new URL(event.newURL).hash.slice(1)), picked = wanted.getAll('select')
+  actions.view(wanted.get('view'))
   if (picked.join() !== view.picked.join()) pick(...picked)
 })
 
@@ -220,11 +236,13 @@ document.addEventListener('keydown', event => {
   if (event.key === 'Escape') { event.target.blur(); clear(); return }
   if (event.target === $('search') || event.metaKey || event.ctrlKey || event.altKey || !model) return
   if (event.key === '/') { event.preventDefault(); $('search').focus() }
+  if (event.key === 'c') actions.view(view.graph ? 'hosts' : 'connections')
   if (event.key === 't') traceProblem()
   const network = /^[1-9]$/.test(event.key) && model.networks[event.key - 1]
   if (network) actions.network(network.id)
   if (event.key.startsWith('Arrow') && event.target.classList.contains('go')) { event.preventDefault(); moveFocus(event.target, event.key) }
 })
 
-new ResizeObserver(() => { if (model) drawLines(model, view) }).observe($('map'))
+new ResizeObserver(() => { if (model && !view.graph) drawLines(model, view) }).observe($('map'))
+new ResizeObserver(draw).observe($('graph'))
 if (view.picked.length === 2) trace()

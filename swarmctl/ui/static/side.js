@@ -1,15 +1,17 @@
 // The side: services and events, or what was selected, or the trace between two selected objects.
 
-import { groupBy, isBroken } from './model.js'
+import { TONES, VERDICTS } from './graph.js'
+import { groupBy, isBroken, severity } from './model.js'
 import { clock, command, duration, html, icon, plural, put, rate } from './text.js'
 
 const $ = id => document.getElementById(id)
+const MAX_FLOWS = 50 // in a table
 const MARKS = { ok: 'good', warning: 'warn', failed: 'bad', unknown: 'soft' }
 
 export function drawSide(model, view) {
   const [from, to] = view.picked
   $('side').classList.toggle('open', view.picked.length > 0)
-  put($('side'), to ? traced(model, view) : from ? selected(model, from) : overview(model, view))
+  put($('side'), to ? traced(model, view) : from ? selected(model, from) : view.graph ? refusals(model, view) : overview(model, view))
 }
 
 function overview(model, view) {
@@ -37,6 +39,30 @@ function serviceRow(service, view) {
     <td><button data-id="${service.id}" title="${service.name}">${name}</button>${service.ports?.length > 0 && html` <span class="soft">port ${service.ports.join(', ')}</span>`}
     <td class="soft">${service.addresses?.[view.network] ?? Object.values(service.addresses ?? {})[0]}
     <td>${service.running < service.wanted ? html`<b class="warn">${service.running} of ${service.wanted}</b>` : service.running}</tr>`
+}
+
+// Beside the graph: what the policy refuses or would refuse, and how to allow it.
+function refusals(model, view) {
+  const flows = model.flowsOn(view.network)
+  const section = (title, verdict, none) => {
+    const found = flows.filter(each => each.verdict === verdict)
+    return html`<section class="${verdict}"><h2>${title} <span class="right">${found.length}</span></h2>${found.length === 0 ? html`<p class="soft">${none}</p>`
+      : flowTable(model, found, 'Client and server', each => html`${party(model, each.client)} → ${party(model, each.server, each.address)}`)}</section>`
+  }
+  const networks = model.networks.filter(network => flows.some(each => each.network === network.id && each.verdict === 'audited'))
+  return html`${section('Refused', 'refused', 'No refused connections.')}${section('Would be refused', 'audited', 'No connections that enforcing would refuse.')}${
+    networks.length > 0 && html`<section><p>Print the labels that allow them:</p>${networks.slice(0, 3).map(each => command(`swarm policy suggest ${each.name}`))}</section>`}`
+}
+
+const party = (model, id, address) => html`<button data-show="${id}">${address ?? model.find(id).name}</button>`
+
+function flowTable(model, flows, heading, ends) {
+  if (flows.length === 0) return ''
+  const shown = flows.toSorted((a, b) => severity(b.verdict) - severity(a.verdict) || b.count - a.count).slice(0, MAX_FLOWS)
+  return html`<table class="flows"><thead><tr><th>${heading}<th>Port<th>Connections</tr></thead><tbody>${shown.map(each => html`<tr>
+    <td>${ends(each)}<br><span class="soft">${model.network.get(each.network)?.name}, ${duration(Math.max(0, model.time - each.last))} ago</span>
+    <td>${each.port}<td>${each.count.toLocaleString('en')}<br><span class="${TONES[each.verdict]}">${VERDICTS[each.verdict]}</span></tr>`)}</tbody></table>${
+    flows.length > shown.length && html`<p class="soft">And ${(flows.length - shown.length).toLocaleString('en')} more:</p>${command('swarm flows')}`}`
 }
 
 // A service's last error, and the output of the task that failed.
@@ -76,14 +102,17 @@ function selected(model, id) {
       fact('State', isBroken(object) ? html`<b class="warn">${object.state}${object.error && `: ${object.error}`}</b>` : object.state),
       addresses, fact('Service', model.service.get(object.service)?.name)],
     service: () => [fact('Stack', object.stack), addresses, fact('Ports', object.ports?.join(', ')), fact('Running', `${object.running} of ${object.wanted}`)],
+    party: () => [],
     host: () => [
       fact('Address', object.address), fact('Role', object.role), fact('State', object.state !== 'ready' ? html`<b class="bad">${object.state}</b>` : object.state),
       fact('Zone', object.zone), fact('Message', object.message), object.rate > 0 && fact('Traffic', rate(object.rate)), fact('Note', object.note)],
   }[model.kind(id)]()
   const containers = object.containers ?? []
   return html`<section><h2>${object.name} <span class="soft">${model.where(id)}</span><span class="right"><button class="button" data-clear="">Close</button></span></h2>
-    ${model.kind(id) !== 'host' && html`<p class="hint">Select a second container or service to trace the path to it.</p>`}
+    ${model.canTrace(id) && html`<p class="hint">Select a second container or service to trace the path to it.</p>`}
     <dl class="facts">${facts}</dl>${model.kind(id) === 'service' && failure(model, object)}
+    ${flowTable(model, model.flows.filter(each => each.server === id), 'Clients', each => html`${party(model, each.client)}${each.address && ` → ${each.address}`}`)}
+    ${flowTable(model, model.flows.filter(each => each.client === id), 'Connects to', each => party(model, each.server, each.address))}
     ${containers.length > 0 && html`<table class="list"><thead><tr><th>${plural(containers.length, 'container')}<th>${object.role ? 'Address' : 'Host'}</tr></thead><tbody>${containers.map(each => html`<tr>
       <td><button data-id="${each.id}">${each.name}</button><td class="${isBroken(each) ? 'warn' : 'soft'}">${isBroken(each) ? each.state : object.role ? Object.values(each.addresses ?? {})[0] : model.host.get(each.host)?.name}</tr>`)}</tbody></table>`}</section>`
 }

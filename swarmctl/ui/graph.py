@@ -1,0 +1,130 @@
+"""The connections between services, as the page receives them."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from swarm.errors import InvalidArgumentError
+from swarm.flows import ALLOWED, AUDITED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowFacts, FlowKey
+from swarm.model import Service
+from swarm.policy import ALLOW, STACK_LABEL, parse_allow, service_identity
+from swarmctl.flows.collect import Observed, port_text
+from swarmctl.ui.state import Json
+
+RECENT: Final = 3600.0
+"""Seconds for which refusals stay on the page, and so do clients and servers that no longer exist."""
+
+MAX_FLOWS: Final = 2000
+MAX_PORTS: Final = 5
+"""Ports of a server for which one client gets separate arrows."""
+
+_SEVERITY: Final = {ALLOWED: 0, AUDITED: 1, REFUSED: 2}
+_ID_FIELDS: Final = ("client", "server", "network", "address", "port", "verdict")
+_DETAILS: Final = {SERVICE: "removed service", CONTAINER: "removed container"}
+_NO_ADDRESS: Final = ipaddress.ip_address("0.0.0.0")  # flows have names, so only 'any' matches
+
+
+def describe_flows(
+    observed: Observed, state: Json, services: Mapping[str, Service], now: float
+) -> Json:
+    """Return ``flows``, their ends that are not in ``state`` as ``parties``, and ``flowGaps``.
+
+    The page shows the present: a client and port appear once, with their latest verdict.
+    """
+    ids = {(SERVICE, each["name"]): key for key, each in state["services"].items()}
+    ids |= {
+        (CONTAINER, each["name"]): key
+        for key, each in state["containers"].items()
+        if "service" not in each
+    }
+    parties: Json = {OUTSIDE: {"name": "Outside", "detail": "outbound connections"}}
+
+    def party(kind: str, name: str) -> str:
+        if kind == OUTSIDE or (kind, name) in ids:
+            return str(ids.get((kind, name), OUTSIDE))
+        parties[f"{kind} {name}"] = {"name": name, "detail": _DETAILS.get(kind, "unknown owner")}
+        return f"{kind} {name}"
+
+    histories: dict[tuple[str, ...], list[FlowFacts]] = defaultdict(list)
+    for flow in observed.flows:
+        key = flow.key
+        client, server = party(key.client_kind, key.client), party(key.server_kind, key.server)
+        exist = client not in parties and (server not in parties or server == OUTSIDE)
+        is_recent = flow.last_seen / 1e9 > now - RECENT
+        if key.verdict in _SEVERITY and (is_recent or (exist and key.verdict != REFUSED)):
+            histories[client, server, key.network_id, key.server, port_text(key)].append(flow)
+    found = _without_scans(
+        _present(client, server, flows, services)
+        for (client, server, *_), flows in histories.items()
+    )
+    gaps = [gap.text for gap in observed.only(since=round((now - RECENT) * 1e9)).gaps]
+    if len(found) > MAX_FLOWS:
+        gaps.append(f"the page has only {MAX_FLOWS} of {len(found)} flows; 'swarm flows' lists all")
+        found.sort(key=lambda each: (-_SEVERITY[each["verdict"]], -each["count"]))
+        del found[MAX_FLOWS:]
+    shown = {each[end] for each in found for end in ("client", "server")}
+    return {
+        "flows": {" ".join(each.get(field, "") for field in _ID_FIELDS): each for each in found},
+        "parties": {key: each for key, each in parties.items() if key in shown},
+        "flowGaps": gaps,
+    }
+
+
+def _present(
+    client: str, server: str, flows: list[FlowFacts], services: Mapping[str, Service]
+) -> Json:
+    """Describe flows that differ only in their verdicts."""
+    latest = max(flows, key=lambda each: (each.last_seen, _SEVERITY[each.key.verdict]))
+    key, verdict = latest.key, latest.key.verdict
+    if verdict != ALLOWED and _is_allowed(key, services.get(client), services.get(server)):
+        verdict = ALLOWED
+    counted = (each for each in flows if (each.key.verdict == REFUSED) == (verdict == REFUSED))
+    return {
+        "client": client,
+        "server": server,
+        "network": key.network_id,
+        "port": port_text(key),
+        "verdict": verdict,
+        "count": sum(each.connections for each in counted),
+        "last": latest.last_seen // 10**9,
+    } | ({"address": key.server} if key.server_kind == OUTSIDE else {})
+
+
+def _without_scans(flows: Iterable[Json]) -> list[Json]:
+    """Replace the flows of a client to many ports of a server by one, so that a port scan does not hide the rest."""
+    groups: dict[tuple[str, ...], list[Json]] = defaultdict(list)
+    for flow in flows:
+        groups[flow["client"], flow["server"], flow["network"], flow["verdict"]].append(flow)
+    found = []
+    for members in groups.values():
+        ports = {each["port"] for each in members}
+        if len(ports) <= MAX_PORTS:
+            found += members
+            continue
+        merged = members[0] | {
+            "port": f"{len(ports)} ports",
+            "count": sum(each["count"] for each in members),
+            "last": max(each["last"] for each in members),
+        }
+        merged.pop("address", None)
+        found.append(merged)
+    return found
+
+
+def _is_allowed(key: FlowKey, client: Service | None, server: Service | None) -> bool:
+    """Return whether a rule allows a flow between two services by now. A connection is recorded only when it begins."""
+    if client is None or server is None:
+        return False
+    labels = server.spec.annotations.labels
+    try:
+        rules = parse_allow(labels.get(ALLOW, "none"))
+    except InvalidArgumentError:
+        return False
+    identity = service_identity(key.client, client.spec.annotations.labels)
+    stack = labels.get(STACK_LABEL, "")
+    return any(
+        rule.allows(identity, _NO_ADDRESS, key.protocol, key.port, stack=stack) for rule in rules
+    )

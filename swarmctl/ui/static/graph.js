@@ -1,0 +1,116 @@
+// The graph of services: a card for each, with a row for each port that others connect to, and an arrow for each client.
+
+import { arrange } from './layout.js'
+import { groupBy, natural, severity, sum } from './model.js'
+import { command, html, plural, put } from './text.js'
+
+const $ = id => document.getElementById(id)
+const HEAD = 46, ROW = 22, FOOT = 5 // heights in a card, as in page.css
+const MARGIN = 22 // room for arrows that turn around
+const MAX_ROWS = 8, MAX_ARROWS = 150
+const compact = new Intl.NumberFormat('en', { notation: 'compact' }).format
+const worst = flows => flows.map(each => each.verdict).reduce((a, b) => severity(b) > severity(a) ? b : a)
+const bySeverity = (a, b) => severity(b.verdict) - severity(a.verdict) || b.count - a.count
+export const VERDICTS = { allowed: 'allowed', audited: 'would be refused', refused: 'refused' }
+export const TONES = { allowed: 'soft', audited: 'warn', refused: 'bad' }
+
+export function drawGraph(model, view) {
+  const flows = model.flowsOn(view.network), all = bundle(flows)
+  // A large graph shows only the neighbours of the selection, or else what is refused and what is busiest.
+  const near = all.length > MAX_ARROWS ? all.filter(each => touches(each, view.picked)) : []
+  const arrows = (near.length > 0 ? near : all).toSorted(bySeverity).slice(0, MAX_ARROWS)
+    .sort((a, b) => natural(model.find(a.server).name, model.find(b.server).name) || natural(a.key, b.key))
+  put($('graph-notes'), flows.length === 0 ? empty(model, view) : legend(model, arrows.length, all.length))
+  put($('graph-list'), arrows.toSorted(bySeverity).map(each => html`<li><span>${model.find(each.client).name} → ${
+    model.find(each.server).name} <span class="soft">${each.port}</span></span><span class="${TONES[each.verdict]}">${VERDICTS[each.verdict]}</span></li>`).join(''))
+  const cards = cardsOf(model, arrows)
+  const layout = arrange([...cards.values()], arrows.map(each => ({
+    from: each.client, to: each.server, start: HEAD / 2, end: each.y, bundle: `${each.server} ${each.y} ${each.verdict}`,
+    weight: each.verdict === 'refused' ? 0 : String(each.count).length }))) // by magnitude, so that cards rarely move
+  const room = $('graph-notes').clientWidth - 2 * MARGIN
+  const width = Math.round(Math.max(116, Math.min(190, room / (1.5 * layout.columns - .5))))
+  const pitch = Math.floor(Math.max(width + 56, Math.min(width + 170, (room - width) / Math.max(1, layout.columns - 1))))
+  const grid = { width, left: column => MARGIN + column * pitch, right: column => MARGIN + column * pitch + width }
+  const matches = view.query && new Set(model.search(view.query).map(each => each.id))
+  const focus = matches ? [...matches] : view.picked.filter(id => cards.has(id))
+  const lit = new Set(matches || focus.length > 0 ? arrows.filter(each => touches(each, focus)) : arrows)
+  const litCards = new Set([...focus, ...[...lit].flatMap(each => [each.client, each.server])])
+  put($('cards'), [...cards.values()].map(each => card(each, view.picked.includes(each.id), !litCards.has(each.id))).join(''))
+  const stops = [...$('cards').children], current = stops.find(each => each === document.activeElement) ?? stops[0]
+  for (const element of stops) { // the page's security policy forbids style attributes
+    const { column, top } = layout.places.get(element.dataset.id)
+    Object.assign(element.style, { left: `${grid.left(column)}px`, top: `${top}px`, width: `${width}px` })
+    element.tabIndex = element === current ? 0 : -1
+  }
+  $('arrows').setAttribute('width', grid.right(layout.columns - 1) + MARGIN)
+  $('arrows').setAttribute('height', layout.height + 2)
+  put($('arrows'), arrows.map((each, i) => [each, layout.routes[i]]).sort(([a], [b]) => severity(a.verdict) - severity(b.verdict))
+    .map(([each, lanes]) => arrow(each, lanes, layout.places, grid, !lit.has(each))).join(''))
+}
+
+const touches = (arrow, ids) => ids.includes(arrow.client) || ids.includes(arrow.server)
+
+// One arrow stands for the flows of a client to a port, whatever the network or outside address.
+const bundle = flows => [...groupBy(flows, each => `${each.client} ${each.server} ${each.port}`)].map(([key, members]) =>
+  ({ ...members[0], key, verdict: worst(members), count: sum(members.map(each => each.count)) }))
+
+// Returns the cards by id, and notes in each arrow where it ends.
+function cardsOf(model, arrows) {
+  const incoming = groupBy(arrows, each => each.server)
+  const parties = [...new Set(arrows.flatMap(each => [each.client, each.server]))].map(id => model.find(id)).sort((a, b) => natural(a.name, b.name))
+  return new Map(parties.map(party => {
+    const toRow = (label, members) => ({ label, members, verdict: worst(members), count: sum(members.map(each => each.count)) })
+    let rows = [...groupBy(incoming.get(party.id) ?? [], each => each.port)].map(([port, members]) => toRow(port, members)).sort(bySeverity)
+    const rest = rows.length > MAX_ROWS ? rows.splice(MAX_ROWS - 1) : []
+    rows = rows.sort((a, b) => natural(a.label, b.label))
+    if (rest.length > 0) rows.push(toRow(plural(rest.length, 'more port'), rest.flatMap(each => each.members)))
+    rows.forEach((row, i) => { for (const each of row.members) each.y = HEAD + ROW * i + ROW / 2 + 2 })
+    return [party.id, { id: party.id, name: party.name, detail: detail(model, party), rows, height: HEAD + (rows.length && ROW * rows.length + FOOT) }]
+  }))
+}
+
+const detail = (model, party) => model.kind(party.id) === 'service' ? plural(party.running, 'task') : model.where(party.id)
+
+const card = ({ id, name, detail, rows }, picked, faded) =>
+  html`<button class="card go ${id === 'outside' && 'outside'} ${picked && 'picked'} ${faded && 'dim'}" data-id="${id}" title="${name}">
+    <span class="title"><b>${name}</b><span class="soft">${detail}</span></span>${rows.length > 0 && html`<span class="ports">${rows.map(each =>
+      html`<span class="port"><span>${each.label}</span><span class="soft">${compact(each.count)}</span></span>`)}</span>`}</button>`
+
+// Draws from the right side of the client, along the lanes, to the left side of the server.
+function arrow({ client, server, port, verdict, y }, lanes, places, grid, faded) {
+  const from = places.get(client), to = places.get(server), forward = from.column < to.column
+  const points = [[grid.right(from.column), from.top + HEAD / 2]]
+  const sides = forward ? [grid.left, grid.right] : [grid.right, grid.left]
+  for (const lane of lanes) points.push(...sides.map(side => [side(lane.column), lane.y]))
+  const tip = [grid.left(to.column), to.top + y]
+  points.push([tip[0] - 7, tip[1]])
+  let line = `M${points[0]}`, middle
+  for (let i = 1; i < points.length; i += 2) {
+    const [x1, y1] = points[i - 1], [x2, y2] = points[i], isFirst = i === 1, isLast = i === points.length - 1
+    const pull = !forward && isFirst ? x1 + MARGIN : !forward && isLast ? x2 - MARGIN + 4 : (x1 + x2) / 2
+    line += `C${pull} ${y1} ${pull} ${y2} ${x2} ${y2}${isLast ? '' : `L${points[i + 1]}`}`
+    if (isFirst) middle = forward ? [pull, (y1 + y2) / 2] : [x2 - grid.width / 2, y2]
+  }
+  return html`<g class="arrow ${verdict} ${faded && 'dim'}" data-client="${client}" data-server="${server}" data-port="${port}">
+    <path class="line" d="${line}"/><path class="tip" d="M${tip.join()}l-8 -4v8z"/>${mark(verdict, ...middle)}</g>`
+}
+
+const mark = (verdict, x, y) => verdict !== 'allowed' && html`<circle class="mark" cx="${x}" cy="${y}" r="9"/><path class="sign" d="${
+  verdict === 'refused' ? `M${x - 3} ${y - 3}l6 6m0 -6l-6 6` : `M${x} ${y - 4}v4.4m0 3.4v.2`}"/>`
+
+function legend(model, shown, all) {
+  const sample = verdict => html`<span><svg width="46" height="20" aria-hidden="true"><g class="key ${verdict}"><path class="line" d="M0 10H46"/>${
+    mark(verdict, 23, 10)}</g></svg>${VERDICTS[verdict]}</span>`
+  return html`<p class="keys soft">${Object.keys(VERDICTS).map(sample)}<span>Numbers count connections.</span></p>${
+    shown < all && html`<p class="warn">Showing ${shown} of ${all.toLocaleString('en')} arrows. Select a network or search for a service to see the others.</p>`}${gaps(model)}`
+}
+
+const gaps = model => model.flowGaps.slice(0, 3).map((each, i) =>
+  html`<p class="warn">Incomplete: ${each}${i === 2 && model.flowGaps.length > 3 && ` (and ${model.flowGaps.length - 3} more)`}.</p>`)
+
+function empty(model, view) {
+  const networks = view.network ? model.networks.filter(each => each.id === view.network) : model.networks
+  if (networks.some(each => each.policy)) return html`<p class="hint">No connections have been recorded yet.</p>${gaps(model)}`
+  return html`<div class="nothing"><p><b>Connections are recorded on networks in audit or enforce mode.</b> Audit mode refuses nothing:</p>${
+    command(`swarm network update --policy audit ${networks[0]?.name ?? 'NETWORK'}`)}</div>`
+}
