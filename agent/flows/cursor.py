@@ -1,0 +1,69 @@
+"""Turns the kernel's running totals into the connections that are new.
+
+The kernel cannot list and reset a set in one step, so the sets are only read, and a cursor remembers how far.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+
+class Element(NamedTuple):
+    """The key of an element. ``client`` is an address, or an interface's name for outbound connections."""
+
+    client: str
+    server: str
+    protocol: str
+    port: int
+
+
+class Count(NamedTuple):
+    """The connections of an element, the time of the latest, and when the kernel forgets them (Unix times)."""
+
+    connections: int
+    last: float
+    expiry: float
+
+
+@dataclass(slots=True)
+class Cursor:
+    """How much of one verdict's counts has been read.
+
+    Attributes:
+        total: the counter of all connections, at the latest reading.
+        accounted: connections that were found in an element or reported as lost; at least ``total``.
+        checked: when ``total`` was last known to be current.
+        counts: the elements at the latest reading.
+    """
+
+    total: int = 0
+    accounted: int = 0
+    checked: float = 0.0
+    counts: dict[Element, Count] = field(default_factory=dict)
+
+    def advance(
+        self, total: int, counts: Mapping[Element, Count], now: float
+    ) -> tuple[dict[Element, Count], int]:
+        """Return the new connections by element, and how many more the kernel has no element for.
+
+        ``total`` must have been read before ``counts``.
+        """
+        new = {}
+        for element, count in counts.items():
+            old = self.counts.get(element)
+            # An element that expired while nothing happened has started again from zero.
+            is_same = old and old.expiry > self.checked and old.connections <= count.connections
+            if added := count.connections - (old.connections if old and is_same else 0):
+                new[element] = count._replace(connections=added)
+        self.accounted += sum(count.connections for count in new.values())
+        lost = max(total - self.accounted, 0)
+        self.accounted += lost
+        self.total, self.checked, self.counts = total, now, dict(counts)
+        return new, lost
+
+    def forget(self, elements: Iterable[Element]) -> None:
+        """Note that these elements were deleted."""
+        for element in elements:
+            self.counts.pop(element, None)

@@ -1,0 +1,137 @@
+"""Reads the connection counters of a policy's table."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final
+
+from agent.flows.cursor import Count, Cursor, Element
+from swarm.flows import ALLOWED, AUDITED, REFUSED
+from swarm.linux.nftables import Nftables, NftablesError
+
+MARKER: Final = "reader-"
+"""Prefix of a counter with a random name, which tells a table from an earlier one of the same name."""
+
+PRUNE_ABOVE: Final = 1024
+"""Elements of a verdict above which idle ones are deleted, to make room and to keep readings short."""
+
+MAX_PRUNE: Final = 4096
+"""Elements that one reading deletes."""
+
+_PRUNE_MARGIN: Final = 10.0  # seconds: deleting an element that has just expired would fail
+_PROTOCOLS: Final = {
+    "1": "icmp",
+    "6": "tcp",
+    "17": "udp",
+    "58": "icmp",
+    "132": "sctp",
+    "ipv6-icmp": "icmp",
+    "icmpv6": "icmp",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """The counts of one verdict.
+
+    Attributes:
+        total: all connections since the table was created.
+        counts: the elements; None if the total has not changed.
+        pruned: elements of ``counts`` that were deleted afterwards.
+    """
+
+    total: int
+    counts: Mapping[Element, Count] | None = None
+    pruned: Sequence[Element] = ()
+
+
+def read_table(
+    nft: Nftables, table: str, marker: str, cursors: Mapping[str, Cursor]
+) -> tuple[str, dict[str, Reading]]:
+    """Return a table's marker and its counts by verdict; no marker if there is no such table.
+
+    Args:
+        nft: of the table's network namespace.
+        table: family and name.
+        marker: of the table that ``cursors`` belong to.
+        cursors: by verdict; they are not changed.
+    """
+    try:
+        listing = nft.query(f"list counters table {table}")
+    except NftablesError as error:
+        if "No such file or directory" in str(error):
+            return "", {}
+        raise
+    totals = {
+        item["counter"]["name"]: item["counter"]["packets"] for item in listing if "counter" in item
+    }
+    if not totals:
+        return "", {}
+    found = next((name for name in totals if name.startswith(MARKER)), None)
+    if found is None:
+        found = MARKER + secrets.token_hex(8)
+        nft.run(f"add counter {table} {found}")
+    readings = {}
+    for verdict in totals.keys() & {ALLOWED, AUDITED, REFUSED}:
+        cursor = cursors.get(verdict, Cursor()) if found == marker else Cursor()
+        if totals[verdict] == cursor.total:
+            readings[verdict] = Reading(cursor.total)
+            continue
+        counts = {
+            **dict(_list(nft, table, f"{verdict}4")),
+            **dict(_list(nft, table, f"{verdict}6")),
+        }
+        pruned = _prune(nft, table, verdict, counts, cursor) if len(counts) > PRUNE_ABOVE else ()
+        readings[verdict] = Reading(totals[verdict], counts, pruned)
+    return found, readings
+
+
+def protocol_name(element: Element) -> str:
+    """Return the protocol as rules name it, or else as nft does."""
+    return _PROTOCOLS.get(element.protocol, element.protocol)
+
+
+def _list(nft: Nftables, table: str, name: str) -> Iterator[tuple[Element, Count]]:
+    listed: Any = nft.query(f"list set {table} {name}")[0]["set"]
+    now = time.time()
+    for item in listed.get("elem", ()):
+        element = item["elem"]
+        client, server, protocol, port = element["val"]["concat"]
+        expiry = now + element.get("expires", 0) + 1  # nft rounds down to seconds
+        last = min(expiry - element.get("timeout", listed["timeout"]), now)
+        yield (
+            Element(client, server, str(protocol), int(port)),
+            Count(element["counter"]["packets"], last, expiry),
+        )
+
+
+def _prune(
+    nft: Nftables, table: str, verdict: str, counts: Mapping[Element, Count], cursor: Cursor
+) -> list[Element]:
+    """Delete elements without a connection since the previous reading, and return them."""
+    deadline = time.time() + _PRUNE_MARGIN
+    unchanged = (
+        element
+        for element, count in counts.items()
+        if element in cursor.counts
+        and cursor.counts[element].connections == count.connections
+        and count.expiry > deadline
+    )
+    idle = list(islice(unchanged, MAX_PRUNE))
+    commands = [
+        f"delete element {table} {verdict}{6 if ':' in each.server else 4} {{ {_text(each)} }}"
+        for each in idle
+    ]
+    if commands:
+        nft.run("\n".join(commands))
+    return idle
+
+
+def _text(element: Element) -> str:
+    is_address = ":" in element.client or element.client.replace(".", "").isdecimal()
+    client = element.client if is_address else f'"{element.client}"'
+    return f"{client} . {element.server} . {element.protocol} . {element.port}"

@@ -1,0 +1,220 @@
+"""Reads the kernel's connection counts, and attributes them to services and containers."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from agent.dataplane import Dataplane
+from agent.flows import state
+from agent.flows.cursor import Count, Cursor, Element
+from agent.flows.kernel import protocol_name, read_table
+from agent.flows.ledger import Loss
+from agent.networks import Networks
+from agent.policy.rules import OUTBOUND_TABLE, TABLE
+from swarm.errors import HostError, NotFoundError, SwarmError
+from swarm.facts import Facts
+from swarm.flows import (
+    CONTAINER,
+    OUTSIDE,
+    SERVICE,
+    UNKNOWN,
+    FlowFacts,
+    FlowKey,
+    FlowsQuestion,
+    RecordingFacts,
+)
+from swarm.policy import Identity, Mode
+
+READ_INTERVAL: Final = 5.0
+SAVE_INTERVAL: Final = 60.0
+"""Seconds."""
+
+_HOST: Final = ""
+"""The network id of outbound connections."""
+
+log = structlog.get_logger(component="flows")
+
+
+class FlowRecorder:
+    """Keeps the flows of this node's containers. It does nothing while none of them has a policy.
+
+    Attributes:
+        totals: connections since the agent started, by network id and verdict.
+    """
+
+    def __init__(self, networks: Networks, dataplane: Dataplane, state_dir: Path) -> None:
+        self.totals: Counter[tuple[str, str]] = Counter()
+        self._networks = networks
+        self._dataplane = dataplane
+        self._state_dir = state_dir
+        self._state = state.load(state_dir)
+        self._unsaved = False
+        self._errors: dict[str, str] = {}
+        self._reading = asyncio.Lock()
+        networks.policy.before_change(self._read)
+
+    @property
+    def size(self) -> int:
+        """The number of flows."""
+        return len(self._state.ledger)
+
+    async def run(self) -> None:
+        await self._networks.ready()
+        next_save = time.monotonic() + SAVE_INTERVAL
+        try:
+            while True:
+                await self.refresh()
+                if time.monotonic() >= next_save:
+                    next_save = time.monotonic() + SAVE_INTERVAL
+                    self._save()
+                await asyncio.sleep(READ_INTERVAL)
+        finally:
+            self._save()
+
+    async def refresh(self) -> None:
+        """Read all tables."""
+        for network_id in dict.fromkeys([*self._recorded(), *self._state.tables]):
+            await self._read(network_id)
+
+    async def answer(self, question: FlowsQuestion) -> Facts:
+        await self.refresh()
+        start = time.time_ns() - question.within * 1e9 if question.within else 0
+        flows = tuple(
+            flow
+            for flow in self._state.ledger
+            if flow.last_seen >= start and question.network_id in {"", flow.key.network_id}
+        )
+        recordings = tuple(
+            each for each in self.recordings() if question.network_id in {"", each.network_id}
+        )
+        return Facts(flows=flows, recordings=recordings)
+
+    def recordings(self) -> list[RecordingFacts]:
+        """Describe every network that is recorded or has flows."""
+        losses = self._state.ledger.losses
+        return [
+            RecordingFacts(
+                network_id=network_id,
+                network=name,
+                lost=losses.get(network_id, Loss()).connections,
+                last_lost=losses.get(network_id, Loss()).last,
+                error=self._errors.get(network_id, ""),
+            )
+            for network_id, name in (self._state.names | self._recorded()).items()
+        ]
+
+    def _recorded(self) -> dict[str, str]:
+        """Return the names of the networks that have a policy now, by id."""
+        policy = self._networks.policy
+        networks = (each for each in self._networks.in_use() if policy.mode(each.id) != Mode.OPEN)
+        return {each.id: each.name for each in networks} | (
+            {_HOST: ""} if policy.has_outbound else {}
+        )
+
+    async def _read(self, network_id: str) -> None:
+        """Add a table's new connections to the flows. Errors are kept for the answers, not raised."""
+        name = TABLE if network_id else OUTBOUND_TABLE
+        async with self._reading:
+            table = self._state.tables.get(network_id, state.Table())
+            try:
+                marker, readings = await self._dataplane.run_in_router(
+                    network_id, lambda nft: read_table(nft, name, table.marker, table.cursors)
+                )
+            except NotFoundError:  # this node has left the network
+                marker, readings = "", {}
+            except SwarmError as error:
+                if self._errors.get(network_id) != str(error):
+                    log.warning("flows.unreadable", network=network_id, reason=str(error))
+                self._errors[network_id] = str(error)
+                return
+            self._errors.pop(network_id, None)
+            if not marker:
+                self._state.tables.pop(network_id, None)
+                return
+            if marker != table.marker:
+                table = self._state.tables[network_id] = state.Table(marker)
+            now = time.time()
+            for verdict, reading in readings.items():
+                cursor = table.cursors.setdefault(verdict, Cursor())
+                if reading.counts is None:
+                    cursor.checked = now
+                    continue
+                new, lost = cursor.advance(reading.total, reading.counts, now)
+                cursor.forget(reading.pruned)
+                self._record(network_id, verdict, new, lost)
+
+    def _record(self, network_id: str, verdict: str, new: dict[Element, Count], lost: int) -> None:
+        ledger, names = self._state.ledger, self._state.names
+        names[network_id] = self._recorded().get(network_id) or names.get(network_id, "")
+        for element, count in sorted(new.items(), key=lambda item: item[1].last):
+            seen = round(count.last * 1e9)
+            key = self._key(network_id, verdict, element)
+            ledger.add(
+                FlowFacts(key=key, connections=count.connections, first_seen=seen, last_seen=seen)
+            )
+        if lost:
+            ledger.lose(network_id, lost, time.time_ns())
+        self.totals[network_id, verdict] += lost + sum(each.connections for each in new.values())
+        self._unsaved = True
+
+    def _key(self, network_id: str, verdict: str, element: Element) -> FlowKey:
+        if network_id:
+            client = self._owner(network_id, element.client)
+            server = self._owner(network_id, element.server)
+        else:
+            identity = self._networks.policy.outbound_identity(element.client)
+            client, server = (
+                _named(identity) or (UNKNOWN, element.client),
+                (OUTSIDE, element.server),
+            )
+        return FlowKey(
+            network_id=network_id,
+            client_kind=client[0],
+            client=client[1],
+            server_kind=server[0],
+            server=server[1],
+            protocol=protocol_name(element),
+            port=element.port,
+            verdict=verdict,
+        )
+
+    def _owner(self, network_id: str, address: str) -> tuple[str, str]:
+        """Return the kind and name of whoever has an address now."""
+        ip = ipaddress.ip_address(address)
+        identity = self._networks.policy.identity(network_id, ip)
+        if identity is not None and not _named(identity):  # its node announces only DNS names
+            records = (
+                record
+                for network in self._networks.in_use()
+                if network.id == network_id
+                for record in network.records.values()
+                if record.endpoint_ip == address
+            )
+            if record := next(records, None):
+                identity = Identity(service=record.service_name, container=record.name)
+        return _named(identity) or (UNKNOWN, address)
+
+    def _save(self) -> None:
+        if not self._unsaved:
+            return
+        ledger = self._state.ledger
+        used = {flow.key.network_id for flow in ledger} | ledger.losses.keys()
+        self._state.names = {key: name for key, name in self._state.names.items() if key in used}
+        try:
+            state.save(self._state, self._state_dir)
+            self._unsaved = False
+        except HostError as error:
+            log.warning("flows.unsaved", reason=str(error))
+
+
+def _named(identity: Identity | None) -> tuple[str, str] | None:
+    if identity is None or not (identity.service or identity.container):
+        return None
+    return (SERVICE, identity.service) if identity.service else (CONTAINER, identity.container)
