@@ -14,6 +14,8 @@ const bySeverity = (a, b) => severity(b.verdict) - severity(a.verdict) || b.coun
 export const VERDICTS = { allowed: 'allowed', audited: 'would be refused', refused: 'refused' }
 export const TONES = { allowed: 'soft', audited: 'warn', refused: 'bad' }
 
+let revealed // the selection that was last scrolled into view
+
 export function drawGraph(model, view) {
   const flows = model.flowsOn(view.network), all = bundle(flows)
   // A large graph shows only the neighbours of the selection, or else what is refused and what is busiest.
@@ -44,6 +46,8 @@ export function drawGraph(model, view) {
   }
   $('arrows').setAttribute('width', grid.right(layout.columns - 1) + MARGIN)
   $('arrows').setAttribute('height', layout.height + 2)
+  if (view.picked !== revealed) $('cards').querySelector('.picked')?.scrollIntoView({ block: 'nearest', inline: 'nearest' })
+  revealed = view.picked
   put($('arrows'), arrows.map((each, i) => [each, layout.routes[i]]).sort(([a], [b]) => severity(a.verdict) - severity(b.verdict))
     .map(([each, lanes]) => arrow(each, lanes, layout.places, grid, !lit.has(each))).join(''))
 }
@@ -76,23 +80,28 @@ const card = ({ id, name, detail, rows }, picked, faded) =>
     <span class="title"><b>${name}</b><span class="soft">${detail}</span></span>${rows.length > 0 && html`<span class="ports">${rows.map(each =>
       html`<span class="port"><span>${each.label}</span><span class="soft">${compact(each.count)}</span></span>`)}</span>`}</button>`
 
-// Draws from the right side of the client, along the lanes, to the left side of the server.
 function arrow({ client, server, port, verdict, y }, lanes, places, grid, faded) {
-  const from = places.get(client), to = places.get(server), forward = from.column < to.column
-  const points = [[grid.right(from.column), from.top + HEAD / 2]]
+  const from = places.get(client), to = places.get(server), tip = [grid.left(to.column), to.top + y]
+  const { line, middle } = from === to ? loop(from.top + HEAD / 2, tip) : way(from, lanes, tip, from.column < to.column, grid)
+  return html`<g class="arrow ${verdict} ${faded && 'dim'}" data-client="${client}" data-server="${server}" data-port="${port}">
+    <path class="line" d="${line}"/><path class="tip" d="M${tip.join()}l-8 -4v8z"/>${mark(verdict, ...middle)}</g>`
+}
+
+// The tasks of a service connect to each other.
+const loop = (start, [x, y]) => ({ line: `M${x} ${start}C${x - MARGIN} ${start} ${x - MARGIN - 4} ${y} ${x - 7} ${y}`, middle: [x - 16, (start + y) / 2 - 4] })
+
+// From the right side of the client, along the lanes, to the left side of the server. The middle is where a mark has room.
+function way(from, lanes, tip, forward, grid) {
   const sides = forward ? [grid.left, grid.right] : [grid.right, grid.left]
-  for (const lane of lanes) points.push(...sides.map(side => [side(lane.column), lane.y]))
-  const tip = [grid.left(to.column), to.top + y]
-  points.push([tip[0] - 7, tip[1]])
-  let line = `M${points[0]}`, middle
+  const points = [[grid.right(from.column), from.top + HEAD / 2], ...lanes.flatMap(lane => sides.map(side => [side(lane.column), lane.y])), [tip[0] - 7, tip[1]]]
+  let line = `M${points[0]}`
   for (let i = 1; i < points.length; i += 2) {
     const [x1, y1] = points[i - 1], [x2, y2] = points[i], isFirst = i === 1, isLast = i === points.length - 1
     const pull = !forward && isFirst ? x1 + MARGIN : !forward && isLast ? x2 - MARGIN + 4 : (x1 + x2) / 2
     line += `C${pull} ${y1} ${pull} ${y2} ${x2} ${y2}${isLast ? '' : `L${points[i + 1]}`}`
-    if (isFirst) middle = forward ? [pull, (y1 + y2) / 2] : [x2 - grid.width / 2, y2]
   }
-  return html`<g class="arrow ${verdict} ${faded && 'dim'}" data-client="${client}" data-server="${server}" data-port="${port}">
-    <path class="line" d="${line}"/><path class="tip" d="M${tip.join()}l-8 -4v8z"/>${mark(verdict, ...middle)}</g>`
+  const [a, b] = lanes.length > 0 ? points.slice(1, 3) : points
+  return { line, middle: [(a[0] + b[0]) / 2, (a[1] + b[1]) / 2] }
 }
 
 const mark = (verdict, x, y) => verdict !== 'allowed' && html`<circle class="mark" cx="${x}" cy="${y}" r="9"/><path class="sign" d="${

@@ -2,7 +2,8 @@
 
 import { groupBy, sum } from './model.js'
 
-const GAP = 20, LANE_GAP = 10, GROUP_GAP = 32, SWEEPS = 6
+const GAP = 20, LANE_GAP = 14, GROUP_GAP = 32, SWEEPS = 6
+const REACH = 200 // how far a node may be below its first neighbour, so that a hub is visible without scrolling
 
 // Takes nodes as { id, height }, and edges as { from, to, start, end, weight, bundle }: start and end are the distances from the top of
 // the two nodes. Returns the column and top of each node, and for each edge the lanes on which it passes other nodes, as
@@ -52,6 +53,7 @@ function assignColumns(places, edges) {
 
 // Reserves a lane in each column that an edge passes, and links everything along its way.
 function route(edge, places, lanes) {
+  if (edge.from === edge.to) return []
   const from = places.get(edge.from), to = places.get(edge.to), forward = from.column < to.column
   const count = forward ? to.column - from.column - 1 : from.column - to.column + 1
   const passed = Array.from({ length: count }, (_, i) => {
@@ -93,7 +95,8 @@ function stack(group) {
       pack(members, each => {
         const behind = each.links.filter(({ other }) => (each.column - other.column) * direction > 0)
         const links = behind.length > 0 && sweep < SWEEPS ? behind : each.links
-        return links.length > 0 ? sum(links.map(({ other, shift }) => other.top + shift)) / links.length : each.top
+        const tops = links.map(({ other, shift }) => other.top + shift)
+        return tops.length > 0 ? Math.min(sum(tops) / tops.length, Math.min(...tops) + REACH) : each.top
       })
     }
   }

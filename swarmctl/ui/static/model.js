@@ -80,7 +80,11 @@ export class Model {
 
   canTrace(id) { return this.container.has(id) || this.service.has(id) }
 
-  flowsOn(network) { return this.flows.filter(each => !network || each.network === network) }
+  // The flows on a network, and the outbound ones of its members; all without a network.
+  flowsOn(network) {
+    const isMember = party => (party.containers ?? [party]).some(each => each.networks?.includes(network))
+    return this.flows.filter(each => !network || (each.network ? each.network === network : isMember(this.find(each.client))))
+  }
 
   where(id) {
     const container = this.container.get(id)

@@ -60,7 +60,7 @@ function flowTable(model, flows, heading, ends) {
   if (flows.length === 0) return ''
   const shown = flows.toSorted((a, b) => severity(b.verdict) - severity(a.verdict) || b.count - a.count).slice(0, MAX_FLOWS)
   return html`<table class="flows"><thead><tr><th>${heading}<th>Port<th>Connections</tr></thead><tbody>${shown.map(each => html`<tr>
-    <td>${ends(each)}<br><span class="soft">${model.network.get(each.network)?.name}, ${duration(Math.max(0, model.time - each.last))} ago</span>
+    <td>${ends(each)}<br><span class="soft">${model.network.get(each.network)?.name ?? 'outbound'}, ${duration(Math.max(0, model.time - each.last))} ago</span>
     <td>${each.port}<td>${each.count.toLocaleString('en')}<br><span class="${TONES[each.verdict]}">${VERDICTS[each.verdict]}</span></tr>`)}</tbody></table>${
     flows.length > shown.length && html`<p class="soft">And ${(flows.length - shown.length).toLocaleString('en')} more:</p>${command('swarm flows')}`}`
 }
