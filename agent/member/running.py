@@ -316,6 +316,7 @@ class RunningMember:
             local=ipaddress.ip_address(nat) if nat else None,
             port=self.data_path_port,
             run_dir=run_dir,
+            fast_path=self._settings.fast_path,
         )
         settings = replace(
             settings,
