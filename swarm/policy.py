@@ -192,9 +192,9 @@ def label_digest(key: str, value: str) -> bytes:
     return hashlib.sha256(f"{key}={value}".encode(errors="replace")).digest()[:8]
 
 
-def service_identity(name: str, labels: Mapping[str, str]) -> Identity:
-    """Return the identity of a service's tasks."""
-    digests = frozenset(label_digest(*label) for label in labels.items())
+def service_identity(name: str, labels: Mapping[str, str], *more: Mapping[str, str]) -> Identity:
+    """Return the identity of a service's tasks; ``more`` are the labels that it gives its containers."""
+    digests = frozenset(label_digest(*label) for each in (labels, *more) for label in each.items())
     return Identity(service=name, stack=labels.get(STACK_LABEL, ""), labels=digests)
 
 

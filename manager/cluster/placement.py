@@ -17,6 +17,7 @@ from manager.cluster.endpoints import needs_ingress
 from manager.cluster.fixed_addresses import slot_addresses
 from manager.cluster.network_spec import check_platform, is_encrypted
 from manager.cluster.nodes import has_overlay_driver, runs_own_agent
+from manager.cluster.policy import is_limited, why_unfit
 from manager.cluster.requirements import unsupported
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import check_networks, service_networks
@@ -174,7 +175,7 @@ class Placer:
         for port in template.host_ports:
             self._check_host_port(node_id, port)
         service = template.service
-        self._check_features(node_id, service)
+        self._check_features(node_id, template)
         fixed = addressing_of(service.spec).slots.get(placement.slot, ())
         task = Task(
             id=task_id,
@@ -305,9 +306,12 @@ class Placer:
                     network_id=network.id,
                 ) from error
 
-    def _check_features(self, node_id: str, service: Service) -> None:
-        node = self._tx.nodes.require(node_id)
-        if reason := unsupported(node.description, service.spec):
+    def _check_features(self, node_id: str, template: _Template) -> None:
+        node, service = self._tx.nodes.require(node_id), template.service
+        networks = (network for network, _ in template.attachments)
+        if reason := unsupported(node.description, service.spec) or why_unfit(
+            node.description, networks, limited=is_limited(service.spec)
+        ):
             raise _refused(
                 RefusalReason.NODE_LACKS_DRIVER,
                 f"node {name_of(node) or node_id} {reason}",

@@ -1,14 +1,16 @@
-"""Adds subnets to networks, and tells nodes which networks their container engines can use."""
+"""Changes the subnets and policies of networks, and tells nodes which networks their container engines can use."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 
 from manager.cluster.network_spec import canonical_subnet
+from manager.cluster.policy import set_policy
+from manager.cluster.requirements import use_features
 from manager.cluster.subnets import add_subnets
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient, required
-from manager.store import Commit, View
+from manager.store import Commit, Transaction, View
 from swarm.api import codec
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.errors import StaleError
@@ -32,6 +34,15 @@ class Networks:
             caller, lambda tx: add_subnets(tx, tx.networks.require(network_id), subnets)
         )
         return pb.AddSubnetsResponse(network=codec.encode(view.networks.require(network_id)))
+
+    async def SetPolicy(self, request: pb.SetPolicyRequest, caller: Caller) -> pb.SetPolicyResponse:
+        network_id = required(request.network_id, "network ID")
+
+        def change(tx: Transaction) -> None:
+            use_features(tx, set_policy(tx, network_id, request.mode, dict(request.targets)).spec)
+
+        view = await self._client.write(caller, change)
+        return pb.SetPolicyResponse(network=codec.encode(view.networks.require(network_id)))
 
 
 class AttachableNetworks:

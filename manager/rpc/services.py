@@ -22,6 +22,7 @@ from manager.rpc.logs import LogBroker
 from manager.rpc.membership import RaftMembership
 from manager.rpc.networks import AttachableNetworks, Networks
 from manager.rpc.node_move import NodeMove
+from manager.rpc.policies import Policies
 from manager.rpc.reachability import Reachability
 from manager.rpc.requests import StoreClient
 from manager.rpc.scheduler import Scheduler
@@ -44,6 +45,7 @@ from swarm.api.overswarm.v1 import (
     log_pb2,
     migration_pb2,
     networks_pb2,
+    policy_pb2,
     raft_pb2,
     reachability_pb2,
     scheduler_pb2,
@@ -87,6 +89,7 @@ def manager_services(
         (networks_pb2, "Networks", Networks(client)),
         (networks_pb2, "AttachableNetworks", AttachableNetworks(client)),
         (networks_pb2, "ServiceNames", ServiceNames(client)),
+        (policy_pb2, "Policies", Policies(client)),
         (backup_pb2, "Backups", Backups(client)),
         (diagnostics_pb2, "Diagnostics", Diagnostics(client)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),

@@ -5,18 +5,23 @@ Source: SwarmKit ``manager/scheduler/filter.go``, including the wording of the e
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final, TypeAlias
 
 from manager.cluster.nodes import can_run, engine_of
+from manager.cluster.policy import is_limited, why_unfit
+from manager.cluster.service_spec import service_networks
 from manager.cluster.tasks import is_current, runtime_of, status_time
 from manager.scheduler.capacity import Capacity, host_ports
 from manager.store import View
 from swarm.contract import AGENT_VERSION_LABEL
+from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.model import (
     GenericResource,
+    Network,
     Node,
     NodeAvailability,
     NodeState,
@@ -44,6 +49,7 @@ _PLATFORM: Final = "unsupported platform on {}"
 _NO_ENGINE: Final = "no container engine on {}: install Docker or Podman there"
 _NO_RUNTIME: Final = "unsupported kind of task on {}"
 _PORT_IN_USE: Final = "host-mode port already in use on {}"
+_NO_POLICY: Final = "unsupported setting on {}: it "
 _FULL: Final = "max replicas per node limit exceed"
 
 _VOLUME_MOUNT: Final = 1
@@ -82,6 +88,7 @@ class NodeChooser:
         self._ports = host_ports(service.endpoint)
         self._takes_capacity = bool(self._ports) or self._wanted != Resources()
         self._plugins = _plugins(spec)
+        self._networks = _networks(view, service)
         self._spread_keys = spread_keys(spec.placement)
         self._failures = _recent_failures(view, service, now)
         self._added: Counter[str] = Counter()
@@ -224,6 +231,9 @@ class NodeChooser:
             return _PLATFORM
         if not can_run(node.description, runtime_of(spec)):
             return _NO_ENGINE if runtime_of(spec) == "container" else _NO_RUNTIME
+        limited = is_limited(self._service.spec)
+        if reason := why_unfit(node.description, self._networks, limited=limited):
+            return _NO_POLICY + reason
         if capacity is not None and capacity.ports & self._ports:
             return _PORT_IN_USE
         if self._limit and self._count(node.id) - spare >= self._limit:
@@ -246,6 +256,15 @@ def _recent_failures(view: View, service: Service, now: int) -> Counter[str]:
         if now - status_time(task) < FAILURE_MEMORY and is_current(service, task):
             scores[task.node_id] += MAX_FAILURES if task.status.state is TaskState.REJECTED else 1
     return Counter({node: score for node, score in scores.items() if score >= MAX_FAILURES})
+
+
+def _networks(view: View, service: Service) -> list[Network]:
+    """Return those networks of a service that exist."""
+    found = []
+    for config in service_networks(service.spec):
+        with contextlib.suppress(NotFoundError, InvalidArgumentError):
+            found.append(view.networks.get(config.target) or view.networks.resolve(config.target))
+    return found
 
 
 def _plugins(spec: TaskSpec) -> list[tuple[str, str]]:

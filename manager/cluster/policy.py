@@ -1,0 +1,129 @@
+"""Network policies: which settings are valid, and which nodes may have containers under them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from manager.cluster.endpoints import needs_ingress
+from manager.cluster.features import MAX_NAMED, lacks
+from manager.cluster.network_spec import MAX_LABEL_BYTES, MAX_LABELS, is_local
+from manager.store import Transaction, holds_addresses, name_of
+from swarm import policy
+from swarm.errors import InvalidArgumentError, PreconditionError
+from swarm.features import Feature
+from swarm.model import Network, NetworkSpec, Node, NodeDescription, ServiceSpec, Task
+from swarm.policy import Mode
+from swarm.specs import container_of
+
+
+def requirements(spec: ServiceSpec | NetworkSpec) -> Iterator[tuple[Feature, str]]:
+    """Yield what all managers must support: an older leader would place tasks where nothing enforces it."""
+    labels = spec.annotations.labels
+    if policy.mode_of(labels) is not Mode.OPEN:
+        yield Feature.POLICY, f"label {policy.MODE}"
+    if policy.OUTBOUND in labels:
+        yield Feature.POLICY, f"label {policy.OUTBOUND}"
+
+
+def check_service_policy(spec: ServiceSpec, networks: Iterable[Network]) -> None:
+    """Check the rules of a service on these networks."""
+    policy.check_labels(spec.annotations.labels)
+    for key in filter(policy.is_policy_label, container_of(spec.task).labels):
+        raise InvalidArgumentError(
+            f"{key!r:.80} must be a label of the service, not of its containers: in a stack file,"
+            " move it to deploy.labels"
+        )
+    if policy.OUTBOUND in spec.annotations.labels:
+        local = [is_local(network.spec) for network in networks]
+        if any(local) or not (local or needs_ingress(spec)):
+            raise InvalidArgumentError(
+                f"label {policy.OUTBOUND} needs a service that is on overlay networks only:"
+                " attach it to one, and to no host, bridge or macvlan network"
+            )
+
+
+def is_limited(spec: ServiceSpec) -> bool:
+    """Return whether a service has outbound rules."""
+    return policy.OUTBOUND in spec.annotations.labels
+
+
+def escapes_limits(spec: ServiceSpec, task: Task) -> bool:
+    """Return whether a task is older than its service's first outbound rule, and so has another way out."""
+    return is_limited(spec) and policy.OUTBOUND not in task.service_annotations.labels
+
+
+def why_unfit(
+    description: NodeDescription | None, networks: Iterable[Network], *, limited: bool = False
+) -> str:
+    """Return why a node cannot have a container on these networks, or one with outbound rules; empty if it can."""
+    settings = [
+        f"the policy of network {network.spec.annotations.name}"
+        for network in networks
+        if policy.mode_of(network.spec.annotations.labels) is Mode.ENFORCE
+    ]
+    if limited:
+        settings.append("outbound rules")
+    reason = lacks(description, Feature.POLICY) if settings else None
+    return f"{reason}, which cannot enforce {settings[0]}" if reason else ""
+
+
+def check_node_policy(network: Network, node: Node) -> None:
+    """Check that a standalone container of a node may join a network."""
+    if reason := why_unfit(node.description, [network]):
+        raise PreconditionError(
+            f"node {name_of(node) or node.id} {reason}: start the container on a node with the"
+            " current Overswarm"
+        )
+
+
+def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str, str]) -> Network:
+    """Change the policy of a network, which may be in use.
+
+    Args:
+        tx: the transaction.
+        network_id: of an overlay network.
+        mode: empty for no change.
+        targets: rules by container name or prefix; an empty value removes them.
+    """
+    network = tx.networks.require(network_id)
+    name, labels = network.spec.annotations.name, dict(network.spec.annotations.labels)
+    if is_local(network.spec) or network.spec.ingress:
+        raise InvalidArgumentError(
+            f"network {name} cannot have a policy: use an overlay network other than the ingress network"
+        )
+    if mode:
+        labels[policy.MODE] = mode
+    for target, text in targets.items():
+        key = f"{policy.ALLOW}.{target}"
+        if text:
+            labels[key] = text
+        elif labels.pop(key, None) is None:
+            raise InvalidArgumentError(f"network {name} has no rules for {target!r:.80}")
+    spec = replace(network.spec, annotations=replace(network.spec.annotations, labels=labels))
+    policy.check_network_labels(labels)
+    size = sum(len(key.encode()) + len(value.encode()) for key, value in labels.items())
+    if len(labels) > MAX_LABELS or size > MAX_LABEL_BYTES:
+        raise InvalidArgumentError(
+            f"a network has at most {MAX_LABELS} labels of {MAX_LABEL_BYTES} bytes in total: remove"
+            " the rules of containers that no longer exist"
+        )
+    if mode == Mode.ENFORCE:
+        _check_nodes_in_use(tx, network)
+    return tx.update(replace(network, spec=spec))
+
+
+def _check_nodes_in_use(tx: Transaction, network: Network) -> None:
+    used = {task.node_id for task in tx.tasks.by_network(network.id) if holds_addresses(task)}
+    reasons = sorted(
+        f"{name_of(node) or node.id} {reason}"
+        for node in filter(None, map(tx.nodes.get, used))
+        if (reason := lacks(node.description, Feature.POLICY))
+    )
+    if reasons:
+        more = f", and {len(reasons) - MAX_NAMED} more" if len(reasons) > MAX_NAMED else ""
+        raise PreconditionError(
+            f"network {network.spec.annotations.name} has containers on nodes that cannot enforce a"
+            f" policy ({', '.join(reasons[:MAX_NAMED])}{more}): move them to nodes with the current"
+            " Overswarm first"
+        )

@@ -1,0 +1,153 @@
+"""Tells nodes the policies of their networks, with the identities and rules of the services on them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
+
+from manager.cluster.service_spec import service_networks
+from manager.rpc.access import Caller
+from manager.rpc.requests import StoreClient
+from manager.store import Commit, View, holds_addresses
+from swarm import policy
+from swarm.api.overswarm.v1 import policy_pb2 as pb
+from swarm.errors import StaleError, UnavailableError
+from swarm.model import Annotations, Network, Node, Service, TaskSpec
+from swarm.specs import container_of
+
+
+class Policies:
+    """Handler of ``overswarm.v1.Policies``."""
+
+    def __init__(self, client: StoreClient) -> None:
+        self._client = client
+
+    async def WatchPolicies(
+        self, request: pb.WatchPoliciesRequest, caller: Caller
+    ) -> AsyncGenerator[pb.WatchPoliciesResponse]:
+        await self._client.read()
+        store, feed = self._client.store, PolicyFeed(caller.node_id)
+        watch = store.watch()
+        yield feed.update(store.view) or pb.WatchPoliciesResponse()
+        try:
+            async for commit in watch:
+                services, concerned = _changes(commit, caller.node_id)
+                if concerned and (message := feed.update(store.view, services)):
+                    yield message
+        except StaleError as error:
+            raise UnavailableError("too many changes at once: watch again") from error
+
+
+def _changes(commit: Commit, node_id: str) -> tuple[set[str], bool]:
+    """Return the ids of the changed services, and whether anything has changed that a node may need."""
+    services, concerned = set(), False
+    for change in commit.changes:
+        item = change.item
+        if isinstance(item, Service):
+            services.add(item.id)
+        elif isinstance(item, Network) or (isinstance(item, Node) and item.id == node_id):
+            concerned = True
+    return services, concerned or bool(services)
+
+
+class PolicyFeed:
+    """What one node has been sent. It learns only about the networks on which it has an address."""
+
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
+        self._versions: dict[str, int] = {}
+        self._services: dict[str, dict[str, pb.ServicePolicy]] = {}
+
+    def update(self, view: View, changed: Iterable[str] = ()) -> pb.WatchPoliciesResponse | None:
+        """Return the next message, given the ids of services that have changed; None if there is nothing new."""
+        node = view.nodes.get(self._node_id)
+        used = (view.networks.get(each.network.id) for each in (node.attachments if node else ()))
+        networks = {network.id: network for network in used if network is not None}
+        left = self._versions.keys() - networks.keys()
+        for network_id in left:
+            del self._versions[network_id], self._services[network_id]
+        messages = []
+        for network in networks.values():
+            if self._versions.get(network.id) != network.meta.version.index:
+                messages.append(self._complete(view, network))
+            elif (message := self._incremental(view, network, changed)) is not None:
+                messages.append(message)
+        if not messages and not left:
+            return None
+        return pb.WatchPoliciesResponse(network_ids=networks, networks=messages)
+
+    def _complete(self, view: View, network: Network) -> pb.NetworkPolicy:
+        services = {
+            key: describe(network, annotations, task)
+            for key, annotations, task in _services_on(view, network)
+        }
+        self._versions[network.id] = network.meta.version.index
+        self._services[network.id] = services
+        return _message(network, services, complete=True)
+
+    def _incremental(
+        self, view: View, network: Network, changed: Iterable[str]
+    ) -> pb.NetworkPolicy | None:
+        sent, updates, removed = self._services[network.id], {}, []
+        for service_id in changed:
+            service = view.services.get(service_id)
+            if service is None:
+                if sent.pop(service_id, None) is not None:
+                    removed.append(service_id)
+            elif service_id in sent or _uses(service, network):
+                current = describe(network, service.spec.annotations, service.spec.task)
+                if sent.get(service_id) != current:
+                    sent[service_id] = updates[service_id] = current
+        return _message(network, updates, removed=removed) if updates or removed else None
+
+
+def describe(network: Network, annotations: Annotations, task: TaskSpec) -> pb.ServicePolicy:
+    """Return what the nodes of a network need to know about a service."""
+    labels = annotations.labels
+    message = pb.ServicePolicy(name=annotations.name)
+    if policy.OUTBOUND in labels:
+        message.outbound = labels[policy.OUTBOUND] or "none"
+    if policy.mode_of(network.spec.annotations.labels) is not policy.Mode.OPEN:
+        identity = policy.service_identity(annotations.name, labels, container_of(task).labels)
+        message.stack, message.allow = identity.stack, labels.get(policy.ALLOW, "")
+        message.label_digests.extend(sorted(identity.labels))
+    return message
+
+
+def _uses(service: Service, network: Network) -> bool:
+    names = {network.id, network.spec.annotations.name}
+    virtual_ips = () if service.endpoint is None else service.endpoint.virtual_ips
+    return any(config.target in names for config in service_networks(service.spec)) or any(
+        vip.network_id == network.id for vip in virtual_ips
+    )
+
+
+def _services_on(view: View, network: Network) -> Iterator[tuple[str, Annotations, TaskSpec]]:
+    """Yield the services of a network, also those that have left it but still have tasks on it."""
+    services = {service.id: service for service in view.services.by_network(network)}
+    if policy.mode_of(network.spec.annotations.labels) is not policy.Mode.OPEN:
+        for task in view.tasks.by_network(network.id):
+            if task.service_id and task.service_id not in services and holds_addresses(task):
+                if (service := view.services.get(task.service_id)) is None:
+                    yield task.service_id, task.service_annotations, task.spec
+                else:
+                    services[service.id] = service
+    yield from ((key, each.spec.annotations, each.spec.task) for key, each in services.items())
+
+
+def _message(
+    network: Network,
+    services: Mapping[str, pb.ServicePolicy],
+    *,
+    complete: bool = False,
+    removed: Iterable[str] = (),
+) -> pb.NetworkPolicy:
+    labels = network.spec.annotations.labels
+    return pb.NetworkPolicy(
+        network_id=network.id,
+        version=network.meta.version.index,
+        mode=policy.mode_of(labels),
+        targets=policy.targets_of(labels),
+        complete=complete,
+        services=services,
+        removed_service_ids=removed,
+    )
