@@ -21,6 +21,7 @@ from agent.networks import Attachment, AttachRequest
 from agent.runtime.naming import generate_name
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import Container, ContainerSpec, State
+from swarm import policy
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -65,6 +66,7 @@ class Containers:
             raise InvalidArgumentError("a network is specified twice")
         if publish and not networks:
             raise PreconditionError("publishing ports requires a network: specify one")
+        policy.check_labels(spec.labels, standalone=True)
         for text in publish:
             HostPort.parse(text)
         if networks:
@@ -85,7 +87,7 @@ class Containers:
         attached: list[Attachment] = []
         try:
             for request in requests:
-                attached.append(await self._attach(request, workload.netns_path))  # noqa: PERF401  # undone on failure
+                attached.append(await self._attach(request, workload))  # noqa: PERF401  # undone on failure
             _check_published(requests, attached)
             await self._update_hosts_file(spec.id)
             await self._runtime.start(spec.id)
@@ -111,7 +113,7 @@ class Containers:
         workload = self._runtime.get(request.container_id)
         if workload.state.over:
             raise PreconditionError(f"container {workload.spec.name} is not running")
-        attachment = await self._attach(request, workload.netns_path)
+        attachment = await self._attach(request, workload)
         await self._update_hosts_file(request.container_id)
         return attachment
 
@@ -176,8 +178,10 @@ class Containers:
                     return each.container_id
             raise
 
-    async def _attach(self, request: AttachRequest, netns: str) -> Attachment:
-        return await self._member.networks().attach(dataclasses.replace(request, netns=netns))
+    async def _attach(self, request: AttachRequest, workload: Container) -> Attachment:
+        labels = dict(workload.spec.labels)
+        request = dataclasses.replace(request, netns=workload.netns_path, labels=labels)
+        return await self._member.networks().attach(request)
 
     async def _update_hosts_file(self, container_id: str) -> None:
         """Write the container's current addresses into its /etc/hosts."""

@@ -7,10 +7,11 @@ import contextlib
 import ipaddress
 import json
 import os
+import re
 import socket
 import struct
 from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -53,6 +54,7 @@ class Container:
     id: str
     name: str
     aliases: Mapping[str, tuple[str, ...]]
+    labels: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +77,7 @@ class Docker:
 
     def __init__(self, path: Path) -> None:
         self._engine = Engine(path)
+        self._labels: dict[str, Mapping[str, str]] = {}
 
     async def close(self) -> None:
         await self._engine.close()
@@ -114,14 +117,18 @@ class Docker:
                 )
                 if not names:
                     return "", ""
-                ids = await self._get(
+                self._labels = await self._get(
                     "/containers/json",
-                    lambda found: [str(each["Id"]) for each in found],
-                    filters={"name": [f"^/{names[0]}$"]},
+                    lambda found: {str(each["Id"]): dict(each["Labels"] or {}) for each in found},
+                    filters={"name": [f"^/{re.escape(names[0])}$"]},
                 )
-                return next(iter(ids), ""), names[0]
+                return next(iter(self._labels), ""), names[0]
         except (TimeoutError, UnavailableError, EngineError):
             return "", ""
+
+    def labels(self, container_id: str) -> Mapping[str, str] | None:
+        """Return the labels of the container that :meth:`joining` has just returned; None for any other."""
+        return self._labels.get(container_id)
 
     async def endpoints(self, network_id: str) -> dict[str, str]:
         """Return the ids of the containers on one of Docker's networks, by the id of their endpoint.
@@ -299,7 +306,8 @@ def _read_container(found: Any) -> Container:
         aliases[str(each["EndpointID"])] = tuple(
             one for one in valid[:MAX_ALIASES] if one not in known
         )
-    return Container(id=container_id, name=name[:MAX_NAME], aliases=aliases)
+    labels = dict(found["Config"]["Labels"] or {})
+    return Container(id=container_id, name=name[:MAX_NAME], aliases=aliases, labels=labels)
 
 
 def root_of(path: Path) -> Path:

@@ -13,13 +13,14 @@ import structlog
 
 from agent.engines import plugin
 from agent.engines.docker import Docker, root_of
-from agent.engines.driver import Driver
+from agent.engines.driver import Driver, check_docker_labels
 from agent.engines.networks import EngineNetworks
 from agent.engines.restarts import restart_failed
 from agent.networks import Networks, NetworksGate
 from agent.session.service import Session
 from swarm.docker.client import EngineError
-from swarm.errors import SwarmError
+from swarm.errors import InvalidArgumentError, SwarmError
+from swarm.policy import OUTBOUND
 
 RETRY: Final = 1.0
 CONNECT_PAUSE: Final = 0.05
@@ -47,7 +48,11 @@ class DockerPlugin:
         self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks")
         self._group = asyncio.TaskGroup()
         self._driver = Driver(
-            gate, joining=self._docker.joining, settled=self._settled, group=self._group
+            gate,
+            joining=self._docker.joining,
+            labels=self._docker.labels,
+            settled=self._settled,
+            group=self._group,
         )
         self._server: asyncio.Task[None] | None = None
         self._inode = 0  # of the driver's socket
@@ -160,7 +165,7 @@ class DockerPlugin:
         await self._learn(container_id)
 
     async def _learn(self, container_id: str) -> None:
-        """Update the names of a container's endpoints."""
+        """Update the names and labels of a container's endpoints."""
         try:
             container = await self._docker.container(container_id)
         except EngineError:
@@ -169,4 +174,11 @@ class DockerPlugin:
         own = {each.endpoint_id for each in networks.attachments() if not each.service}
         for endpoint_id, aliases in container.aliases.items():
             if endpoint_id in own:
-                await networks.change(endpoint_id, container_name=container.name, aliases=aliases)
+                try:
+                    check_docker_labels(container.labels)
+                except InvalidArgumentError as error:  # too late to refuse the container
+                    log.warning("policy.invalid", container=container.name, reason=str(error))
+                labels = {k: v for k, v in container.labels.items() if k != OUTBOUND}
+                await networks.change(
+                    endpoint_id, container_name=container.name, aliases=aliases, labels=labels
+                )

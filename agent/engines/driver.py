@@ -28,6 +28,7 @@ from agent.linux.rtnetlink import RouteSocket
 from agent.networks import AttachRequest, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
+from swarm import policy
 from swarm.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -46,6 +47,9 @@ MAX_NAMESPACE_POLL: Final = 0.05
 MAX_INTERFACE_POLL: Final = 0.1
 """Seconds between two checks of a container. When many start together, each is checked less often, because the checks would
 take the CPU from the engine. The namespace is urgent: our DNS server must be there before the command runs."""
+
+POLICY_ATTEMPTS: Final = 8
+"""How often the engine is asked who joins a network that has a policy."""
 
 INTERFACE_PREFIX: Final = "ov"
 MAX_TEXT: Final = 4096
@@ -105,6 +109,7 @@ class Driver:
         gate: provides this node's networks while they are running. Only new addresses need them.
         joining: returns id and name of a container that is being connected, given the ids of Docker's network
             and endpoint; empty if they are not known yet.
+        labels: returns the labels of the container that ``joining`` has just returned, or None.
         settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
         group: owns the tasks that wait for interfaces.
 
@@ -120,12 +125,14 @@ class Driver:
         joining: Callable[[str, str], Awaitable[tuple[str, str]]],
         settled: Callable[[str, str], Awaitable[None]],
         group: asyncio.TaskGroup,
+        labels: Callable[[str], Mapping[str, str] | None] = lambda _: None,
     ) -> None:
         self.root = Path("/")
         self.turned_away = asyncio.Event()
         self._gate = gate
         self._left: deque[str] = deque(maxlen=MAX_LEFT)
         self._joining = joining
+        self._labels = labels
         self._settled = settled
         self._group = group
         self._leases: list[_Lease] = []
@@ -257,13 +264,16 @@ class Driver:
         networks, task = lease.networks, lease.task
         interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]
         if task is None:
-            container_id, name = await self._container(networks, netns, docker_network, endpoint_id)
+            container_id, name, labels = await self._container(
+                lease, netns, docker_network, endpoint_id
+            )
             wanted = AttachRequest(
                 target=lease.network_id,
                 container_id=container_id,
                 container_name=name or endpoint_id[:SHORT_ID],
                 netns=netns,
                 outbound=False,
+                labels=labels,
             )
         else:
             wanted = task.request
@@ -292,14 +302,22 @@ class Driver:
         return NotFoundError("the container's address is no longer reserved: start it again")
 
     async def _container(
-        self, networks: Networks, netns: str, docker_network: str, endpoint_id: str
-    ) -> tuple[str, str]:
-        """Return id and name of the container with this namespace. All its endpoints have the same."""
-        for attachment in networks.attachments():
+        self, lease: _Lease, netns: str, docker_network: str, endpoint_id: str
+    ) -> tuple[str, str, Mapping[str, str] | None]:
+        """Return id, name and labels of the container with this namespace. All its endpoints have the same."""
+        for attachment in lease.networks.attachments():
             if attachment.engine and attachment.netns == netns:
-                return attachment.container_id, attachment.container_name
-        container_id, name = await self._joining(docker_network, endpoint_id)
-        return container_id or hashlib.sha256(netns.encode()).hexdigest(), name
+                return attachment.container_id, attachment.container_name, attachment.labels
+        # Under a policy, a container without name and labels has no rights until they are known.
+        network = lease.networks.leases[lease.id].networks[0].network
+        is_open = policy.mode_of(network.spec.annotations.labels) is policy.Mode.OPEN
+        for _ in range(1 if is_open else POLICY_ATTEMPTS):
+            container_id, name = await self._joining(docker_network, endpoint_id)
+            if container_id:
+                break
+        if (labels := self._labels(container_id)) is not None:
+            check_docker_labels(labels)
+        return container_id or hashlib.sha256(netns.encode()).hexdigest(), name, labels
 
     async def _leave(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         endpoint_id = _text(request, "EndpointID")
@@ -356,6 +374,16 @@ class Driver:
             log.warning(
                 "endpoint.unfinished", container=attachment.container_name, reason=str(error)
             )
+
+
+def check_docker_labels(labels: Mapping[str, str]) -> None:
+    """Check the policy labels of a standalone container of Docker; raise InvalidArgumentError."""
+    policy.check_labels(labels, standalone=True)
+    if policy.OUTBOUND in labels:
+        raise InvalidArgumentError(
+            f"label {policy.OUTBOUND} cannot limit a container of 'docker run', which leaves through"
+            " Docker's own bridge: run it as a service, or use an internal network"
+        )
 
 
 def _find_interface(attachment: Attachment) -> str:

@@ -24,6 +24,7 @@ ENDPOINT_TABLE: Final = "endpoint_table"
 PEER_TABLE: Final = "overlay_peer_table"
 NO_VIRTUAL_IP: Final = "<nil>"
 MAX_LIST: Final = 1024  # aliases or ports in one record
+MAX_LABELS: Final = 48  # of a standalone container, so that its record fits into a packet
 MAX_TEXT: Final = 1024  # characters of a name
 _DISABLED_TAG: Final = b"\x48"  # field 9 as a varint
 _MAC = re.compile(r"(?:[0-9a-fA-F]{2}:){5}[0-9a-fA-F]{2}")
@@ -103,23 +104,51 @@ class EndpointRecord:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Owner:
+    """Who has an address, for network policies.
+
+    Attributes:
+        service_id: of a task, whose identity and rules come from the managers. It has no other field.
+        container: the name of a standalone container.
+        labels: the digests of its labels.
+        allow: its own rules; empty if it has none.
+    """
+
+    service_id: str = ""
+    container: str = ""
+    labels: tuple[bytes, ...] = ()
+    allow: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PeerRecord:
     """Where to send frames for an endpoint.
 
     Attributes:
         endpoint_ip: with prefix length.
         tunnel_endpoint_ip: data path address of the endpoint's host.
+        owner: None in the records of engines and of release 0.1.0.
     """
 
     endpoint_ip: str
     endpoint_mac: str
     tunnel_endpoint_ip: str
+    owner: Owner | None = None
 
     def encode(self) -> bytes:
+        owner = self.owner
         return peer_pb2.PeerRecord(
             endpoint_ip=self.endpoint_ip,
             endpoint_mac=self.endpoint_mac,
             tunnel_endpoint_ip=self.tunnel_endpoint_ip,
+            owner=None
+            if owner is None
+            else peer_pb2.Owner(
+                service_id=owner.service_id,
+                container=owner.container,
+                label_digests=owner.labels,
+                allow=owner.allow,
+            ),
         ).SerializeToString(deterministic=True)
 
 
@@ -176,6 +205,7 @@ def decode_peer_untrusted(value: bytes) -> PeerRecord:
         endpoint_ip=str(interface),
         endpoint_mac=message.endpoint_mac.lower(),
         tunnel_endpoint_ip=_required_address(message.tunnel_endpoint_ip),
+        owner=_owner(message.owner) if message.HasField("owner") else None,
     )
 
 
@@ -200,6 +230,17 @@ def _parse(kind: type[_M], value: bytes) -> _M:
     except DecodeError as error:
         raise WireError(f"{kind.DESCRIPTOR.name} is malformed") from error
     return message
+
+
+def _owner(message: peer_pb2.Owner) -> Owner:
+    if len(message.label_digests) > MAX_LABELS:
+        raise WireError(f"peer record lists more than {MAX_LABELS} labels")
+    return Owner(
+        service_id=_text(message.service_id),
+        container=_text(message.container),
+        labels=tuple(message.label_digests),
+        allow=_text(message.allow),
+    )
 
 
 def _balancing(message: endpoint_pb2.Balancing) -> Balancing:

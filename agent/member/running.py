@@ -18,6 +18,7 @@ from agent.dataplane import Dataplane, DataplaneSettings, IpsecKey
 from agent.dataplane.host_routes import routes_label
 from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
+from agent.flows import FlowRecorder
 from agent.gossip import Gossip, GossipConfig, GossipKey, MemberState, random_name
 from agent.member.certificate import expiry_problem, is_manager, load_credentials
 from agent.member.describe import describe
@@ -180,6 +181,7 @@ class RunningMember:
         )
         self.networks: Networks | None = None
         self.dataplane: Dataplane | None = None
+        self.flows: FlowRecorder | None = None
         self._tasks: TaskRunner | None = None
         self.gossip: Gossip | None = None
         self.failure = ""
@@ -302,7 +304,7 @@ class RunningMember:
                 self.failure = str(first_error(failed) or failed)
                 log.warning("member.failed", reason=self.failure, retry_in=backoff.pause)
             finally:
-                self.networks = self.dataplane = self._tasks = None
+                self.networks = self.dataplane = self.flows = self._tasks = None
             raise_if_cancelled()
             await asyncio.sleep(backoff.failed())
 
@@ -344,6 +346,8 @@ class RunningMember:
             run_dir=run_dir,
             node=self._node,
         )
+        self.flows = FlowRecorder(networks, dataplane, self._settings.state_dir)
+        group.create_task(self.flows.run())
         group.create_task(networks.run())
         await networks.ready()
         self.networks = networks

@@ -6,8 +6,8 @@ import hashlib
 import ipaddress
 import secrets
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
@@ -90,6 +90,8 @@ class AttachRequest:
         publish: ports of this host that lead to the container, as ``PUBLISHED:TARGET/PROTOCOL``. They are
             published with the endpoint that has the container's default route.
         service: set if the container belongs to a service task.
+        labels: of a standalone container, for network policies; None while its engine has not told them. Of a task,
+            only the outbound rules that its service had when the task was created.
 
     Raises:
         InvalidArgumentError: a value is not valid.
@@ -110,6 +112,7 @@ class AttachRequest:
     upstreams: tuple[str, ...] = ()
     publish: tuple[str, ...] = ()
     service: ServiceConfig | None = None
+    labels: Mapping[str, str] | None = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if not self.target:
@@ -167,6 +170,7 @@ class Attachment:
     service: ServiceConfig | None = None
     engine: bool = False
     waiting: bool = False
+    labels: Mapping[str, str] | None = field(default_factory=dict)
 
     @property
     def ips(self) -> list[IPAddress]:
@@ -233,6 +237,7 @@ def new_attachment(
         default_route=not has_route and not network.internal,
         upstreams=request.upstreams,
         service=request.service,
+        labels=request.labels,
         engine=bool(request.endpoint_id),
         waiting=bool(request.endpoint_id),
     )

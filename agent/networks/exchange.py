@@ -158,5 +158,5 @@ class EndpointExchange:
             self._check_changed(network)
 
     def _check_changed(self, network: LocalNetwork) -> None:
-        if network.remote.changed:
+        if network.remote.changed or network.remote.touched:
             self.changed.set()

@@ -4,6 +4,7 @@
 ``attachments/<id>.json``   an endpoint, from before it is connected until it is disconnected
 ``networks/<id>``           the network as the manager described it
 ``memory/<id>``             the gossip entries of other nodes, one line for each change
+``policies``                the network policies, which :mod:`agent.policy` saves
 ==========================  ==================================================================
 
 They survive a restart of the agent, not of the host, so nothing is synced to disk.
@@ -44,6 +45,7 @@ class NetworkFiles:
         self._attachments = run_dir / "attachments"
         self._networks = run_dir / "networks"
         self._memory = run_dir / "memory"
+        self.policies = run_dir / "policies"
 
     def prepare(self) -> None:
         for path in (self._attachments, self._networks, self._memory):
@@ -52,6 +54,7 @@ class NetworkFiles:
     def wipe(self) -> None:
         for path in (self._attachments, self._networks, self._memory):
             shutil.rmtree(path, ignore_errors=True)
+        self.policies.unlink(missing_ok=True)
 
     def save_attachment(self, attachment: Attachment) -> None:
         path = self._attachments / f"{attachment.endpoint_id}.json"

@@ -28,9 +28,11 @@ from agent.networks.expected import INGRESS_INTERFACE, ExpectedEndpoints, TaskEn
 from agent.networks.files import NetworkFiles
 from agent.networks.ingress import Ingress
 from agent.networks.leases import Leases
+from agent.networks.members import NetworkMembers
 from agent.networks.network import LocalNetwork, overlay_network
 from agent.networks.operations import Operations
 from agent.networks.service_names import ServiceNames
+from agent.policy import HOST, Policies
 from agent.session.service import Session
 from swarm.errors import (
     ConflictError,
@@ -46,12 +48,16 @@ from swarm.ip import IPAddress
 from swarm.linux.netns import netns_exists
 from swarm.lookup import lookup
 from swarm.model import Network, NetworkAttachment, Node, NodeAvailability, Task, TaskState
+from swarm.policy import OUTBOUND
 
 NAMESPACE_CHECK: Final = 60.0
 """Seconds between two searches for namespaces that other programs removed without detaching them."""
 
 REMOTE_RETRY: Final = 5.0
 """Seconds until the kernel is asked again to accept a remote endpoint that it refused."""
+
+POLICY_ROUNDS: Final = 4
+"""How often routes wait for the policy to catch up with records that arrive meanwhile."""
 
 log = structlog.get_logger(component="networks")
 
@@ -96,6 +102,7 @@ class Networks:
             vtep=vtep,
             taken=self._ports.holds,
         )
+        self.policy = Policies(session, dataplane, self._files.policies)
         self._networks: dict[str, LocalNetwork] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._allocations = Allocations(session)
@@ -118,6 +125,7 @@ class Networks:
         async with asyncio.TaskGroup() as group:
             for part in (
                 self.balancer,
+                self.policy,
                 self._ports,
                 self._mesh,
                 self._allocations,
@@ -175,6 +183,7 @@ class Networks:
             aliases=task.request.aliases,
             upstreams=task.request.upstreams,
             service=task.request.service,
+            labels=task.request.labels,
         )
         attachment = await self._attach_task(request, task.task_id, task.assigned)
         await self.attach_expected(request.container_id)
@@ -292,7 +301,7 @@ class Networks:
             return attachment
 
     async def change(self, endpoint_id: str, **changes: Any) -> None:
-        """Change the record of an engine's endpoint: names, or where its interface is.
+        """Change the record of an engine's endpoint: names, labels, or where its interface is.
 
         Raises:
             HostError: the interface cannot be configured.
@@ -309,6 +318,7 @@ class Networks:
             if changed.local_endpoint() != attachment.local_endpoint():
                 await self._dataplane.settle(changed.local_endpoint())
             self._save(changed)
+            await self.policy.try_apply(changed.network_id)
             await self._update_dns(changed.container_id)
             self._announce(changed)
 
@@ -317,6 +327,9 @@ class Networks:
     ) -> Attachment:
         """Create an endpoint and announce it; undo everything if that fails."""
         async with self._use(assigned.network) as network:
+            service_id = "" if request.service is None else request.service.service_id
+            limited = OUTBOUND in (request.labels or ())
+            await self.policy.admit(network.network, service_id, limited=limited)
             attachment = new_attachment(
                 request,
                 task_id,
@@ -327,7 +340,10 @@ class Networks:
             try:
                 self._save(attachment)  # first: after a crash, the next agent creates the endpoint
                 network.remote.add_local(attachment.ips)
-                await network.update_remote(self._dataplane)
+                await self.policy.apply(network.id)  # before its first packet
+                if limited:
+                    await self.policy.apply(HOST)
+                await self._update_remote(network)
                 self.exchange.publish_location(attachment)
                 await self._dataplane.attach(attachment.local_endpoint())
                 if request.publish and attachment.default_route:
@@ -440,6 +456,8 @@ class Networks:
         network.attachments.pop(attachment.endpoint_id, None)
         self._files.delete_attachment(attachment.endpoint_id)
         network.remote.remove_local(attachment.ips)
+        if OUTBOUND in (attachment.labels or ()):
+            await self.policy.try_apply(HOST)
         self.exchange.changed.set()
         try:
             await self._update_dns(attachment.container_id)
@@ -552,13 +570,22 @@ class Networks:
 
     async def _update_remote_endpoints(self) -> None:
         """Pass changed remote endpoints on to the data plane."""
-        for network in [each for each in self.in_use() if each.remote.changed]:
+        for network in self.in_use():
+            if not network.remote.changed and not network.remote.touched:
+                continue
             async with self._lock(network.id):
                 if self._networks.get(network.id) is network:
                     try:
-                        await network.update_remote(self._dataplane)
+                        await self._update_remote(network)
                     except SwarmError as error:
                         log.warning("remote.update.failed", network=network.id, reason=str(error))
+
+    async def _update_remote(self, network: LocalNetwork) -> None:
+        """Update the policy and then the routes: a server with a route but no rules would be refused."""
+        for _ in range(POLICY_ROUNDS):
+            if not await self.policy.try_apply(network.id) or not network.remote.touched:
+                break
+        await network.update_remote(self._dataplane)
 
     # -- restart -------------------------------------------------------------------------------
 
@@ -587,7 +614,9 @@ class Networks:
                 self._files.delete_attachment(attachment.endpoint_id)
         for local in self._networks.values():
             local.restore_entries()
+            self.policy.add_network(local.id, NetworkMembers(local), adopted=True)
         gone = await self._reconcile()
+        self.policy.restored()
         await self._ingress.update()
         self.endpoints_gone(gone)
         running = [each for each in self.attachments() if each.endpoint_id not in gone]
@@ -667,6 +696,7 @@ class Networks:
                     self.exchange.join(network.id)  # first: entries arrive while the kernel works
                     await self._dataplane.put_network(local.overlay)
                     self.balancer.add_network(network.id)
+                    self.policy.add_network(network.id, NetworkMembers(local))
                     self._files.save_network(network)
                 elif local.is_outdated_by(network):
                     await self._update_network(local, network)
@@ -681,7 +711,7 @@ class Networks:
         await self._dataplane.put_network(overlay)
         local.update(network, overlay)
         self._files.save_network(network)
-        await local.update_remote(self._dataplane)
+        await self._update_remote(local)
 
     async def _follow_network(self, network: Network) -> None:
         try:
@@ -704,6 +734,7 @@ class Networks:
         return local
 
     async def _remove_network(self, network: LocalNetwork) -> None:
+        await self.policy.remove_network(network.id)
         del self._networks[network.id]
         self.exchange.leave(network.id)
         self._service_names.remove_network(network.id)
@@ -755,7 +786,9 @@ class Networks:
     @property
     def error(self) -> str:
         """What does not work, for the user."""
-        return "; ".join(filter(None, (self._restore_error, self._ingress.error)))
+        return "; ".join(
+            filter(None, (self._restore_error, self._ingress.error, self.policy.error))
+        )
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints on this node, or those of one container, oldest first."""

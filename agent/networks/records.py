@@ -9,6 +9,7 @@ Source: libnetwork ``agent.proto``, ``drivers/overlay/overlay.proto``.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import ipaddress
 from collections.abc import Iterable
@@ -16,9 +17,11 @@ from typing import Final
 
 from agent.balancer.hostports import HostPort
 from agent.dns.records import slot_names
-from agent.gossip.records import EndpointRecord, PeerRecord, RestrictedPorts
+from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
 from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
+from swarm import policy
 from swarm.balancing import Balancing
+from swarm.errors import InvalidArgumentError
 from swarm.ip import IPAddress, IPNetwork
 from swarm.model import PortConfig, PortProtocol, PublishMode
 
@@ -35,12 +38,37 @@ def addresses_by_key(attachment: Attachment) -> dict[str, str]:
 
 def peer_records(attachment: Attachment, vtep: IPAddress) -> dict[str, PeerRecord]:
     """Return the records that say where an endpoint is, by key."""
+    owner = owner_of(attachment)
     return {
         key: PeerRecord(
-            endpoint_ip=address, endpoint_mac=attachment.mac, tunnel_endpoint_ip=str(vtep)
+            endpoint_ip=address,
+            endpoint_mac=attachment.mac,
+            tunnel_endpoint_ip=str(vtep),
+            owner=owner,
         )
         for key, address in addresses_by_key(attachment).items()
     }
+
+
+def owner_of(attachment: Attachment) -> Owner:
+    """Return what network policies know about an endpoint.
+
+    Of too many labels, the shortest count: images bring long descriptive ones. Invalid rules allow nothing.
+    """
+    if attachment.service is not None:
+        return Owner(service_id=attachment.service.service_id)
+    labels = attachment.labels or {}
+    shortest = sorted(labels.items(), key=lambda label: (len(label[0]) + len(label[1]), label))
+    allow = ""
+    if policy.ALLOW in labels:
+        with contextlib.suppress(InvalidArgumentError):
+            policy.check_labels({policy.ALLOW: labels[policy.ALLOW]}, standalone=True)
+            allow = policy.format_rules(policy.parse_allow(labels[policy.ALLOW]))
+    return Owner(
+        container=attachment.container_name,
+        labels=tuple(policy.label_digest(*label) for label in shortest[:MAX_LABELS]),
+        allow=allow,
+    )
 
 
 def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:

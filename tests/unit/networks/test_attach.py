@@ -14,6 +14,7 @@ from support.networks import CONTAINER, VTEP, World, network, request, until
 from agent.gossip.records import (
     ENDPOINT_TABLE,
     PEER_TABLE,
+    Owner,
     PeerRecord,
     decode_endpoint_untrusted,
     decode_peer_untrusted,
@@ -58,6 +59,7 @@ async def test_an_attach_takes_its_steps_in_order(world: World) -> None:
         endpoint_ip="10.0.1.2/24",
         endpoint_mac="02:42:0a:00:01:02",
         tunnel_endpoint_ip=str(VTEP),
+        owner=Owner(container="web"),
     )
     named = decode_endpoint_untrusted(records[ENDPOINT_TABLE])
     assert (named.name, named.task_aliases) == ("web", ("api", CONTAINER[:12]))

@@ -1,0 +1,140 @@
+"""What the managers have said about the policies of this node's networks."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from swarm import policy
+from swarm.api.overswarm.v1 import policy_pb2 as pb
+from swarm.errors import HostError, InvalidArgumentError
+from swarm.files import replace_file
+from swarm.ip import IPNetwork
+from swarm.policy import Identity, Mode, OutboundRule, Rule
+
+_R = TypeVar("_R")
+
+log = structlog.get_logger(component="policy")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServicePolicy:
+    """A service's identity and rules; ``outbound`` is None if it may connect to anything outside."""
+
+    identity: Identity
+    allow: tuple[Rule, ...] = ()
+    outbound: tuple[OutboundRule, ...] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Description:
+    """The policy of a network.
+
+    Attributes:
+        version: of the network object that has the mode and the targets.
+        targets: rules by container name or prefix.
+        services: by id.
+    """
+
+    mode: Mode
+    version: int = 0
+    targets: Mapping[str | IPNetwork, tuple[Rule, ...]] = field(default_factory=dict)
+    services: Mapping[str, ServicePolicy] = field(default_factory=dict)
+
+
+class Directory:
+    """The descriptions of networks, and the file from which a restarted agent gets them without a manager.
+
+    Attributes:
+        networks: by id. A description is replaced, never changed.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.networks: dict[str, Description] = {}
+        self._path = path
+        self._messages: dict[str, pb.NetworkPolicy] = {}
+        self._removed: dict[str, set[str]] = {}  # services that still have tasks, by network
+
+    def load(self) -> None:
+        """Read the file, if there is a usable one."""
+        with contextlib.suppress(OSError, DecodeError):
+            for message in pb.WatchPoliciesResponse.FromString(self._path.read_bytes()).networks:
+                self._merge(message, ())
+
+    def update(
+        self, message: pb.WatchPoliciesResponse, in_use: Mapping[str, Container[str]]
+    ) -> None:
+        """Apply a message of the managers.
+
+        Args:
+            message: from the stream.
+            in_use: the networks on this node, each with the services that have tasks on it. Both are kept even if the
+                managers no longer know them, because tasks finish their work after their service was removed.
+        """
+        for network in message.networks:
+            self._merge(network, in_use.get(network.network_id, ()))
+        for network_id in self.networks.keys() - message.network_ids - in_use.keys():
+            del self.networks[network_id], self._messages[network_id], self._removed[network_id]
+        try:
+            saved = pb.WatchPoliciesResponse(networks=self._messages.values())
+            replace_file(self._path, saved.SerializeToString())
+        except HostError as error:
+            log.warning("policies.unsaved", reason=str(error))
+            with contextlib.suppress(OSError):  # the next agent must not restore older rules
+                self._path.unlink()
+
+    def _merge(self, message: pb.NetworkPolicy, running: Container[str]) -> None:
+        network_id = message.network_id
+        old = self._messages.get(network_id, pb.NetworkPolicy())
+        known = self.networks[network_id].services if network_id in self.networks else {}
+        removed = self._removed.setdefault(network_id, set())
+        removed.update(old.services if message.complete else message.removed_service_ids)
+        removed.difference_update(message.services)
+        services = {**old.services, **message.services}
+        for service_id in [each for each in removed if each not in running]:
+            removed.remove(service_id)
+            services.pop(service_id, None)
+        self._messages[network_id] = pb.NetworkPolicy(
+            network_id=network_id,
+            version=message.version,
+            mode=message.mode,
+            targets=message.targets,
+            services=services,
+        )
+        targets = {}
+        for target, text in message.targets.items():
+            with contextlib.suppress(InvalidArgumentError):
+                targets[policy.parse_target(target)] = lenient(policy.parse_allow, text)
+        self.networks[network_id] = Description(
+            mode=policy.mode_of({policy.MODE: message.mode}),
+            version=message.version,
+            targets=targets,
+            services={
+                key: _service(service) if key in message.services else known[key]
+                for key, service in services.items()
+            },
+        )
+
+
+def lenient(parse: Callable[[str], tuple[_R, ...]], text: str) -> tuple[_R, ...]:
+    """Parse rules that a manager of an earlier release has not checked; invalid ones allow nothing."""
+    try:
+        return parse(text) if text else ()
+    except InvalidArgumentError as error:
+        log.warning("policy.invalid", reason=str(error))
+        return ()
+
+
+def _service(message: pb.ServicePolicy) -> ServicePolicy:
+    labels = frozenset(message.label_digests)
+    return ServicePolicy(
+        identity=Identity(service=message.name, stack=message.stack, labels=labels),
+        allow=lenient(policy.parse_allow, message.allow),
+        outbound=lenient(policy.parse_outbound, message.outbound) if message.outbound else None,
+    )

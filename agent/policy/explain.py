@@ -1,0 +1,63 @@
+"""Names the rule that allows a connection, for ``swarm trace``. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agent.policy.network import NetworkTable
+from swarm.facts import PolicyFacts
+from swarm.ip import IPAddress
+from swarm.policy import Client, Identity, Kind, Mode, OutboundRule, Ports, Rule
+
+
+def explain_network(
+    table: NetworkTable, source: IPAddress, address: IPAddress, port: int
+) -> PolicyFacts:
+    """Return what a network's rules say about a TCP connection; port 0 stands for any connection."""
+    client = table.identity(source) or Identity()
+    name, rules, stack = table.server(address)
+
+    def first(protocol: str, number: int) -> str:
+        if source == address:
+            return "a container may always reach itself"
+        for rule in rules:
+            checked = rule if protocol else Rule((Ports("all"),), rule.clients)
+            if checked.allows(client, source, protocol, number, stack=stack):
+                return str(rule)
+        return ""
+
+    server = table.identity(address) or Identity()
+    return PolicyFacts(
+        mode=table.mode,
+        client=str(_selector(client, source)),
+        server=name,
+        is_service=bool(server.service),
+        rules=tuple(map(str, rules)),
+        rule=first("tcp" if port else "", port),
+        ping=bool(first("icmp", 0)),
+    )
+
+
+def explain_outbound(
+    client: Identity, rules: Sequence[OutboundRule], address: IPAddress, port: int
+) -> PolicyFacts:
+    """Return what a container's outbound rules say about a TCP connection, or about a ping if the port is 0."""
+    allowing = (rule for rule in rules if rule.allows(address, "tcp" if port else "icmp", port))
+    return PolicyFacts(
+        mode=Mode.ENFORCE,
+        outbound=True,
+        client=client.service or client.container,
+        is_service=bool(client.service),
+        rules=tuple(map(str, rules)),
+        rule=str(next(allowing, "")),
+        ping=any(rule.allows(address, "icmp", 0) for rule in rules),
+    )
+
+
+def _selector(identity: Identity, address: IPAddress) -> Client:
+    if identity.service:
+        is_keyword = identity.service in {Kind.ANY, Kind.STACK}
+        return Client(Kind.SERVICE if is_keyword else Kind.NAME, identity.service)
+    if identity.container:
+        return Client(Kind.CONTAINER, identity.container)
+    return Client(Kind.PREFIX, str(address))

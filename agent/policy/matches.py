@@ -1,0 +1,87 @@
+"""Parts of nftables rules that routers and the host share. Pure.
+
+No text from users gets into a rule: only numbers, addresses, and digests as names.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, Final
+
+from swarm.ip import IPNetwork
+from swarm.policy import Ports
+
+MAX_FLOWS: Final = 16384
+"""Elements of each set that records connections."""
+FLOW_TIMEOUT: Final = "1h"
+UNRECORDED: Final = "unrecorded"
+"""Counts the connections that did not fit into their set."""
+
+IP: Final = {4: "ip", 6: "ip6"}
+
+_NUMBERS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
+_HAS_PORTS: Final = "{ 6, 17, 132 }"
+
+
+def digest(parts: Iterable[object]) -> str:
+    """Return a name for a set or chain that depends only on its meaning."""
+    return hashlib.sha256("\n".join(map(str, parts)).encode()).hexdigest()[:20]
+
+
+def port_matches(ports: Collection[Ports], field: str) -> Iterator[str]:
+    """Yield one match for each protocol; ``field`` is ``dport`` or ``sport``."""
+    if Ports("all") in ports:
+        yield ""
+        return
+    if Ports("icmp") in ports:
+        yield "meta l4proto { 1, 58 }"
+    for protocol, number in _NUMBERS.items():
+        ranges: list[tuple[int, int]] = []  # nftables refuses ranges that overlap
+        for each in sorted(each for each in ports if each.protocol == protocol):
+            if ranges and each.first <= ranges[-1][1] + 1:
+                ranges[-1] = (ranges[-1][0], max(ranges[-1][1], each.last))
+            else:
+                ranges.append((each.first, each.last))
+        if ranges:
+            listed = ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in ranges)
+            yield f"meta l4proto {number} th {field} {{ {listed} }}"
+
+
+def prefix_matches(prefixes: Collection[IPNetwork], field: str) -> Iterator[str]:
+    """Yield one match for each IP version; ``field`` is ``saddr`` or ``daddr``."""
+    for version, ip in IP.items():
+        same: list[Any] = [prefix for prefix in prefixes if prefix.version == version]
+        merged = list(ipaddress.collapse_addresses(same))
+        if merged and merged[0].prefixlen == 0:
+            yield f"meta nfproto ipv{version}"
+        elif merged:
+            yield f"{ip} {field} {{ {', '.join(map(str, merged))} }}"
+
+
+def flow_set(first: str, version: int) -> str:
+    """Return the definition of a set that records connections; ``first`` is the type that stands for the client."""
+    return (
+        f"{first} . ipv{version}_addr . inet_proto . inet_service; flags dynamic,timeout;"
+        f" timeout {FLOW_TIMEOUT}; size {MAX_FLOWS}; counter"
+    )
+
+
+def record_rules(outcome: str, ends: str, port: str) -> tuple[str, ...]:
+    """Return the rules of a chain that records a connection.
+
+    Args:
+        outcome: the name of the counter, and of the sets without their IP version.
+        ends: the expression for client and server, with ``{ip}`` for ``ip`` or ``ip6``.
+        port: ``dport`` or ``sport``, whichever is the server's.
+    """
+    rules = [f'counter name "{outcome}"']
+    for version, ip in IP.items():
+        key = f"@{outcome}{version} {{ {ends.format(ip=ip)} . meta l4proto . th {port}"
+        family = f"meta nfproto ipv{version}"
+        rules += (
+            f"{family} meta l4proto {_HAS_PORTS} update {key} }} return",
+            f"{family} meta l4proto != {_HAS_PORTS} update {key} & 0 }} return",
+        )
+    return (*rules, f'counter name "{UNRECORDED}"')

@@ -1,0 +1,185 @@
+"""Turns the description and the members of one network into its router's table. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from agent.gossip.records import Owner
+from agent.policy import rules
+from agent.policy.directory import Description, lenient
+from agent.policy.rules import DIRECTIONS, GENERATIONS, Profile
+from agent.policy.tables import Element, Layout
+from swarm.ip import IPAddress
+from swarm.policy import Identity, Mode, Rule, parse_allow
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """The container that has an address.
+
+    Attributes:
+        owner: None if its node does not tell.
+        local: it is on this node.
+        pending: its engine has not told its labels yet.
+    """
+
+    owner: Owner | None
+    local: bool = False
+    pending: bool = False
+
+
+class Resolved(NamedTuple):
+    """An owner's identity, and its rules as a server."""
+
+    identity: Identity
+    profile: Profile
+
+
+class Change(NamedTuple):
+    """The elements of the addresses that have changed."""
+
+    before: list[Element]
+    after: list[Element]
+
+
+class NetworkTable:
+    """The table that a network's router should have.
+
+    Args:
+        generation: the first one. Connections may still have the marks of an earlier agent, so choose it at random.
+
+    Attributes:
+        layout: None until the first update.
+        members: by address.
+    """
+
+    def __init__(self, generation: int) -> None:
+        self.layout: Layout | None = None
+        self.members: dict[IPAddress, Member] = {}
+        self._generation = generation
+        self._description = Description(mode=Mode.OPEN)
+        self._elements: dict[IPAddress, frozenset[Element]] = {}
+        self._resolved: dict[Owner | None, Resolved | None] = {}
+        self._profiles: set[Profile] = set()
+        self._sets: dict[str, set[str]] = {}  # by the tag that leads into them
+
+    @property
+    def mode(self) -> Mode:
+        return self._description.mode
+
+    def elements(self) -> list[Element]:
+        return [element for elements in self._elements.values() for element in elements]
+
+    def identity(self, address: IPAddress) -> Identity | None:
+        """Return who has an address; None if nobody has, or if its service is not known."""
+        member = self.members.get(address)
+        resolved = None if member is None else self._resolve(member.owner)
+        return None if resolved is None else resolved.identity
+
+    def server(self, address: IPAddress) -> tuple[str, tuple[Rule, ...], str]:
+        """Return the name, the rules and the stack of the server with an address."""
+        member = self.members.get(address)
+        if member is not None and (resolved := self._resolve(member.owner)) is not None:
+            identity, profile = resolved
+            name = identity.service or identity.container or str(address)
+            return name, profile.rules, profile.stack
+        targets = self._description.targets
+        prefixes = [each for each in targets if not isinstance(each, str) and address in each]
+        allowed = tuple(rule for prefix in prefixes for rule in targets[prefix])
+        return str(next(iter(prefixes), address)), allowed, ""
+
+    def update(
+        self, description: Description, changes: Mapping[IPAddress, Member | None]
+    ) -> Change:
+        """Follow a description and changed members, and return how the elements change."""
+        for address, member in changes.items():
+            if member is None:
+                self.members.pop(address, None)
+            else:
+                self.members[address] = member
+        is_new = description is not self._description
+        if is_new or len(self._resolved) > 2 * len(self.members):
+            self._description, self._resolved = description, {}
+        arrived = (member.owner for member in changes.values() if member is not None)
+        restructured = is_new or not self._profiles.issuperset(self._profiles_of(arrived))
+        if restructured:
+            self._index()
+        change = Change([], [])
+        for address in {*changes, *self.members} if restructured else changes:
+            old = self._elements.pop(address, frozenset())
+            new = frozenset(self._elements_of(address))
+            if new:
+                self._elements[address] = new
+            change.before.extend(old - new)
+            change.after.extend(new - old)
+        if change.before or (restructured and self._layout() != self.layout):
+            self._generation = (self._generation + 1) % GENERATIONS
+            self.layout = self._layout()
+        return change
+
+    def _layout(self) -> Layout:
+        description = self._description
+        prefixes = {
+            target: Profile(allowed)
+            for target, allowed in description.targets.items()
+            if not isinstance(target, str)
+        }
+        return rules.layout(description.mode, self._generation, self._profiles, prefixes)
+
+    def _index(self) -> None:
+        """Find the profiles in use. Those of services count even without tasks, so that a task only adds elements."""
+        description = self._description
+        owners = {member.owner for member in self.members.values()}
+        owners.update(Owner(service_id=service_id) for service_id in description.services)
+        self._profiles = set(self._profiles_of(owners))
+        self._sets = {}
+        targets = (v for key, v in description.targets.items() if not isinstance(key, str))
+        for profile in (*self._profiles, *map(Profile, targets)):
+            for name, tags in profile.selectors.items():
+                for tag in tags:
+                    self._sets.setdefault(tag, set()).add(name)
+
+    def _profiles_of(self, owners: Iterable[Owner | None]) -> Iterator[Profile]:
+        resolved = filter(None, map(self._resolve, owners))
+        return (each.profile for each in resolved if each.profile.rules)
+
+    def _resolve(self, owner: Owner | None) -> Resolved | None:
+        if owner not in self._resolved:
+            self._resolved[owner] = resolve(self._description, owner)
+        return self._resolved[owner]
+
+    def _elements_of(self, address: IPAddress) -> Iterator[Element]:
+        member = self.members.get(address)
+        if member is None:
+            return
+        version, key, resolved = address.version, str(address), self._resolve(member.owner)
+        if member.local:
+            yield f"self{version}", f"{key} . {key}", ""
+        if member.owner is None:
+            yield f"anonymous{version}", key, ""
+        if member.pending or resolved is None:
+            yield f"pending{version}", key, ""
+        if resolved is None:
+            return
+        yield f"known{version}", key, ""
+        for tag in resolved.identity.tags:
+            yield from ((f"{name}-{version}", key, "") for name in self._sets.get(tag, ()))
+        if resolved.profile.rules:
+            for way in DIRECTIONS:
+                yield f"{way.name}{version}", key, f"goto {way.name}-{resolved.profile.name}"
+
+
+def resolve(description: Description, owner: Owner | None) -> Resolved | None:
+    """Return an owner's identity and rules; None for a task whose service the managers have not described yet."""
+    if owner is None:
+        return Resolved(Identity(), Profile(()))
+    if owner.service_id:
+        service = description.services.get(owner.service_id)
+        if service is None:
+            return None
+        return Resolved(service.identity, Profile(service.allow, service.identity.stack))
+    allowed = (*lenient(parse_allow, owner.allow), *description.targets.get(owner.container, ()))
+    identity = Identity(container=owner.container, labels=frozenset(owner.labels))
+    return Resolved(identity, Profile(allowed))

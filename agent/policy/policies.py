@@ -1,0 +1,399 @@
+"""Follows the managers' policies and the members of each network, and writes them into the kernel."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, Protocol
+
+import structlog
+
+from agent.balancer.nft_tables import delete_commands, find_drift
+from agent.dataplane import Dataplane
+from agent.gossip.records import Owner
+from agent.policy import outbound, rules, tables
+from agent.policy.directory import Description, Directory, lenient
+from agent.policy.explain import explain_network, explain_outbound
+from agent.policy.network import Change, Member, NetworkTable, resolve
+from agent.policy.tables import Element, Layout
+from agent.session.service import Session
+from swarm import policy
+from swarm.api.overswarm.v1 import policy_pb2 as pb
+from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
+from swarm.errors import NotFoundError, SwarmError, UnavailableError, UnimplementedError
+from swarm.facts import PolicyFacts
+from swarm.ip import IPAddress
+from swarm.linux.nftables import Nftables, NftablesError
+from swarm.model import Network
+from swarm.policy import Identity, Mode, OutboundRule
+
+HOST: Final = ""
+"""Takes the place of a network's id for the outbound rules of this host."""
+
+RETRY: Final = 0.5
+"""Seconds until a stream that has ended is opened again, or a change that has failed is repeated."""
+OLD_MANAGER_RETRY: Final = 5.0
+DESCRIPTION_TIMEOUT: Final = 10.0
+"""Seconds that a new container waits for the rules that protect or limit it."""
+
+log = structlog.get_logger(component="policy")
+
+
+class Members(Protocol):
+    """The containers on one network."""
+
+    def changes(self, *, everything: bool) -> Mapping[IPAddress, Member | None]:
+        """Return the addresses whose member may have changed since the last call, or all."""
+
+    def skip(self) -> None:
+        """Forget the changes; the next call asks for everything."""
+
+    def outbound(self) -> Mapping[str, tuple[Owner, str]]:
+        """Return the local containers that started with outbound rules, and these rules, by outbound interface."""
+
+
+@dataclass(slots=True, kw_only=True)
+class _Scope:
+    """A router or the host.
+
+    Attributes:
+        name: family and name of its table.
+        written: the table in the kernel; None if there is none.
+        unknown: the kernel may have something else.
+        suspect: another program has changed something here.
+        error: why the last write failed.
+    """
+
+    name: str
+    written: Layout | None = None
+    unknown: bool = False
+    suspect: bool = False
+    error: str = ""
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+@dataclass(slots=True, kw_only=True)
+class _Network(_Scope):
+    members: Members
+    table: NetworkTable | None = None
+    mode: Mode = Mode.OPEN
+
+
+class Policies:
+    """The policies of this node's networks, and the outbound rules of its containers.
+
+    Args:
+        session: the session with a manager.
+        dataplane: runs the changes in its worker.
+        path: the file with the managers' last word.
+
+    Attributes:
+        drift: how often another program had changed a table, which was then written again.
+    """
+
+    def __init__(self, session: Session, dataplane: Dataplane, path: Path) -> None:
+        self.drift = 0
+        self._session = session
+        self._dataplane = dataplane
+        self._directory = Directory(path)
+        self._directory.load()
+        self._networks: dict[str, _Network] = {}
+        self._host = _Scope(name=rules.OUTBOUND_TABLE, unknown=True)
+        self._limited: dict[str, tuple[Identity, tuple[OutboundRule, ...]]] = {}
+        self._host_elements: list[Element] = []
+        self._restored = asyncio.Event()
+        self._following = False
+        self._described = asyncio.Condition()
+        self._wake = asyncio.Event()
+        self._callbacks: list[Callable[[str], Awaitable[None]]] = []
+
+    # -- questions -----------------------------------------------------------------------------
+
+    @property
+    def error(self) -> str:
+        """Why a policy is not in effect, for the user; empty if all are."""
+        errors = [scope.error for scope in (self._host, *self._networks.values()) if scope.error]
+        return f"network policy: {errors[0]}" if errors else ""
+
+    @property
+    def has_outbound(self) -> bool:
+        """Whether a container on this node has outbound rules."""
+        return bool(self._limited)
+
+    def mode(self, network_id: str) -> Mode:
+        """Return the mode that a network's router is in."""
+        return self._networks[network_id].mode if network_id in self._networks else Mode.OPEN
+
+    def identity(self, network_id: str, address: IPAddress) -> Identity | None:
+        """Return who has an address on a network that is not open; None if that is not known."""
+        network = self._networks.get(network_id)
+        return network.table.identity(address) if network and network.table else None
+
+    def outbound_identity(self, interface: str) -> Identity | None:
+        """Return whose outbound interface this is, if the container has outbound rules."""
+        return self._limited[interface][0] if interface in self._limited else None
+
+    def explain(
+        self, network_id: str, source: IPAddress, address: IPAddress, port: int
+    ) -> PolicyFacts | None:
+        """Return what a network's rules say about a connection; None if it is open."""
+        network = self._networks.get(network_id)
+        table = None if network is None else network.table
+        return None if table is None else explain_network(table, source, address, port)
+
+    def explain_outbound(self, interface: str, address: IPAddress, port: int) -> PolicyFacts | None:
+        """Return what outbound rules say about a connection; None if the container has none."""
+        limited = self._limited.get(interface)
+        return None if limited is None else explain_outbound(*limited, address, port)
+
+    def before_change(self, callback: Callable[[str], Awaitable[None]]) -> None:
+        """Await a function before an address or interface loses its owner, or a table is removed.
+
+        It gets the network's id, or :data:`HOST`, and must not raise.
+        """
+        self._callbacks.append(callback)
+
+    # -- networks and containers ---------------------------------------------------------------
+
+    def add_network(self, network_id: str, members: Members, *, adopted: bool = False) -> None:
+        """Start to write a network's table; ``adopted`` if its router is older than this agent."""
+        self._networks[network_id] = _Network(name=rules.TABLE, members=members, unknown=adopted)
+
+    async def remove_network(self, network_id: str) -> None:
+        """Forget a network whose router is about to be removed."""
+        if self.mode(network_id) is not Mode.OPEN:
+            await self._announce(network_id)
+        self._networks.pop(network_id, None)
+
+    def restored(self) -> None:
+        """Start to write: all networks of an earlier agent have been added."""
+        self._restored.set()
+        self._wake.set()
+
+    async def admit(self, network: Network, service_id: str, *, limited: bool) -> None:
+        """Wait for the rules of a container that is about to be connected.
+
+        Args:
+            network: as the managers have last sent it.
+            service_id: empty for a standalone container.
+            limited: its service had outbound rules when the task was created.
+
+        Raises:
+            UnavailableError: it would be unprotected or unlimited, because the managers have not sent the rules.
+        """
+        wanted = policy.mode_of(network.spec.annotations.labels)
+
+        def missing() -> tuple[bool, bool, bool]:
+            known = self._directory.networks.get(network.id) or Description(mode=Mode.OPEN)
+            service = known.services.get(service_id)
+            return (
+                known.mode is not wanted and known.version < network.meta.version.index,
+                known.mode is not Mode.OPEN and bool(service_id) and service is None,
+                limited and (service is None or service.outbound is None),
+            )
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DESCRIPTION_TIMEOUT), self._described:
+                await self._described.wait_for(lambda: not any(missing()))
+        mode, _, limits = missing()
+        if (mode and wanted is Mode.ENFORCE) or (limits and not self._following):
+            raise UnavailableError(
+                f"no manager has sent the policy of network {network.spec.annotations.name}:"
+                " check this node's connection to the managers, and that they run this release"
+            )
+
+    async def apply(self, network_id: str) -> None:
+        """Bring a network's table, or that of :data:`HOST`, up to date.
+
+        Raises:
+            HostError: the kernel refused. The change is repeated later.
+        """
+        scope = self._host if network_id == HOST else self._networks.get(network_id)
+        if scope is None or not self._restored.is_set():
+            return
+        async with scope.lock:
+            try:
+                if isinstance(scope, _Network):
+                    await self._apply_network(network_id, scope)
+                else:
+                    await self._apply_host()
+                scope.error = ""
+            except NotFoundError:  # the router is gone
+                scope.unknown = True
+            except SwarmError as error:
+                scope.error = str(error)
+                self._wake.set()
+                raise
+
+    async def try_apply(self, network_id: str) -> bool:
+        """Like :meth:`apply`, but log a failure; return whether it succeeded."""
+        try:
+            await self.apply(network_id)
+        except SwarmError as error:
+            log.warning("policy.failed", network=network_id, reason=str(error))
+            return False
+        return True
+
+    # -- background ----------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Follow the managers and repair the tables until cancelled; the tables stay."""
+        self._dataplane.watch(self._changed_by_others)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow())
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                if not all([await self.try_apply(each) for each in (*self._networks, HOST)]):
+                    await asyncio.sleep(RETRY)
+
+    def _changed_by_others(self, network_id: str) -> None:
+        scope = self._host if network_id == HOST else self._networks.get(network_id)
+        if scope is not None:
+            scope.suspect = True
+            self._wake.set()
+
+    async def _follow(self) -> None:
+        await self._restored.wait()
+        while True:
+            await self._session.active()
+            pause = RETRY
+            try:
+                with self._session.channel() as channel:
+                    request = pb.WatchPoliciesRequest()
+                    async for message in PoliciesStub(channel).WatchPolicies(request):
+                        self._following = True
+                        await self.received(message)
+            except UnimplementedError:
+                pause = OLD_MANAGER_RETRY
+            except SwarmError as error:
+                log.debug("policies.interrupted", reason=str(error))
+            self._following = False
+            await asyncio.sleep(pause)
+
+    async def received(self, message: pb.WatchPoliciesResponse) -> None:
+        """Apply a message of the managers."""
+        in_use = {key: _services(network) for key, network in self._networks.items()}
+        self._directory.update(message, in_use)
+        self._wake.set()
+        async with self._described:
+            self._described.notify_all()
+
+    # -- the kernel ----------------------------------------------------------------------------
+
+    async def _apply_network(self, network_id: str, network: _Network) -> None:
+        description = self._directory.networks.get(network_id)
+        if description is None or description.mode is Mode.OPEN:
+            network.members.skip()
+            if description is not None:  # otherwise, what an earlier agent wrote stays
+                await self._remove(network_id, network)
+                network.table, network.mode = None, Mode.OPEN
+            return
+        table = network.table
+        if table is not None and network.suspect:
+            await self._check(network_id, network, table.elements())
+        changes = network.members.changes(everything=table is None)
+        if table is None:
+            table = network.table = NetworkTable(secrets.randbelow(rules.GENERATIONS))
+        elif any(table.members.get(ip, new) != new for ip, new in changes.items()):
+            await self._announce(network_id)
+        change = table.update(description, changes)
+        if table.layout is not None:
+            await self._write(network_id, network, table.layout, change, table.elements)
+        if network.mode is not description.mode:
+            log.info("policy.mode", network=network_id, mode=str(description.mode))
+        network.mode = description.mode
+
+    async def _apply_host(self) -> None:
+        limited = {}
+        for network_id, network in self._networks.items():
+            description = self._directory.networks.get(network_id) or Description(mode=Mode.OPEN)
+            for interface, (owner, text) in network.members.outbound().items():
+                service = description.services.get(owner.service_id)
+                allowed = service.outbound if service else lenient(policy.parse_outbound, text)
+                if allowed is not None:
+                    resolved = resolve(description, owner)
+                    limited[interface] = (resolved.identity if resolved else Identity(), allowed)
+        if not limited:
+            await self._remove(HOST, self._host)
+            self._limited, self._host_elements = {}, []
+            return
+        if self._host.suspect:
+            await self._check(HOST, self._host, self._host_elements)
+        if self._limited.keys() - limited.keys():
+            await self._announce(HOST)
+        layout, elements = outbound.table({name: each[1] for name, each in limited.items()})
+        change = Change(self._host_elements, elements)
+        self._limited, self._host_elements = limited, elements
+        await self._write(HOST, self._host, layout, change, lambda: elements)
+
+    async def _write(
+        self,
+        network_id: str,
+        scope: _Scope,
+        layout: Layout,
+        change: Change,
+        elements: Callable[[], Sequence[Element]],
+    ) -> None:
+        """Change a table in one transaction; replace it if it is not what this agent has written."""
+        run, written, unknown = self._dataplane.run_in_router, scope.written, scope.unknown
+        scope.unknown = True  # until the kernel has answered
+        if written is not None and not unknown:
+            with contextlib.suppress(NftablesError):
+                if commands := "\n".join(tables.change_commands(written, layout, *change)):
+                    await run(network_id, lambda nft: nft.run(commands))
+                scope.unknown = False
+        if scope.unknown:
+            wanted = elements()
+            await run(network_id, lambda nft: _replace(nft, layout, wanted))
+        scope.written, scope.unknown = layout, False
+
+    async def _remove(self, network_id: str, scope: _Scope) -> None:
+        def remove(nft: Nftables) -> None:
+            if nft.list_table(*scope.name.split()) is not None:
+                nft.run(f"delete table {scope.name}")
+
+        if scope.written is not None:
+            await self._announce(network_id)
+        if scope.written is not None or scope.unknown:
+            await self._dataplane.run_in_router(network_id, remove)
+            scope.written, scope.unknown = None, False
+
+    async def _check(self, network_id: str, scope: _Scope, elements: Iterable[Element]) -> None:
+        scope.suspect = False
+        if scope.written is None or scope.unknown:
+            return
+        commands, wanted = tables.create_commands(scope.written), scope.written.elements(elements)
+        scope.unknown = True  # also if the comparison fails
+        found = await self._dataplane.run_in_router(
+            network_id, lambda nft: find_drift(nft, commands, wanted)
+        )
+        scope.unknown = bool(found)
+        if found:
+            self.drift += 1
+            log.warning("policy.drifted", network=network_id, changed=found)
+
+    async def _announce(self, network_id: str) -> None:
+        for callback in self._callbacks:
+            await callback(network_id)
+
+
+def _services(network: _Network) -> set[str]:
+    """Return the ids of the services whose descriptions a network's tables use."""
+    members = network.table.members.values() if network.table else ()
+    owners = [member.owner for member in members if member.owner]
+    owners += (owner for owner, _ in network.members.outbound().values())
+    return {owner.service_id for owner in owners}
+
+
+def _replace(nft: Nftables, layout: Layout, elements: Sequence[Element]) -> None:
+    """Write a whole table, and keep the connections that it has recorded if its sets allow that."""
+    if (found := nft.list_table(*layout.table.split())) is not None:
+        with contextlib.suppress(NftablesError):
+            nft.run("\n".join(tables.replace_commands(found, layout, elements)))
+            return
+    nft.run("\n".join([*delete_commands(layout.table), *tables.create_commands(layout, elements)]))

@@ -1,0 +1,219 @@
+"""The table ``inet overswarm-policy`` in the router of a network that audits or enforces. Pure.
+
+Its forward hook comes after the balancer's translation, so it sees the real client and server. The map ``request4`` leads
+from a server's address to the chain with its rules, which look the client up in one set per rule. ``reply4`` does the same
+for packets in the other direction. A new container only adds elements.
+
+A connection that has been judged gets the table's *generation* in its mark, and its further packets pass in the first rule.
+Whenever a right may have ended, the generation changes, and every connection is judged again at its next packet.
+
+The sets ``allowed4``, ``refused4`` and ``audited4`` (and those for IPv6) count connections by client, server, protocol
+and port. Only the client's node records one, unless that node cannot, or only the server's node refuses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from agent.dataplane.names import PORT_PREFIX, VXLAN_PREFIX
+from agent.policy.matches import (
+    IP,
+    UNRECORDED,
+    digest,
+    flow_set,
+    port_matches,
+    prefix_matches,
+    record_rules,
+)
+from agent.policy.tables import Layout
+from swarm.ip import IPNetwork
+from swarm.policy import Mode, Rule
+
+TABLE: Final = "inet overswarm-policy"
+OUTBOUND_TABLE: Final = "inet overswarm-outbound"
+
+ALLOWED: Final = "allowed"
+REFUSED: Final = "refused"
+AUDITED: Final = "audited"
+OUTCOMES: Final = (ALLOWED, REFUSED, AUDITED)
+
+GENERATIONS: Final = 1 << 30
+"""The lower two bits of a connection's mark are its verdict; the lowest says that a rule allows it."""
+_ALLOWED, _TOLERATED, _REVERSED = 1, 2, 3
+
+_LOCAL: Final = f'"{PORT_PREFIX}*"'
+_FROM_OUR_ROUTER: Final = f'iifname "{VXLAN_PREFIX}*" @ll,48,8 0x6e'
+"""Our routers send with the MAC of their VXLAN device, engines with that of the container."""
+_REPLY_TO_OTHER_NODE: Final = f'oifname "{VXLAN_PREFIX}*" ct direction reply'
+_NO_SYN: Final = "tcp flags & syn == 0"
+
+
+class Direction(NamedTuple):
+    """Where a packet has the client and the server of its connection."""
+
+    name: str
+    tracked: str
+    client: str
+    server: str
+    port: str
+    interface: str
+
+
+REQUEST: Final = Direction("request", "original", "saddr", "daddr", "dport", "iifname")
+REPLY: Final = Direction("reply", "reply", "daddr", "saddr", "sport", "oifname")
+DIRECTIONS: Final = (REQUEST, REPLY)
+
+
+@dataclass(frozen=True)
+class Profile:
+    """The rules of a server in a stack. Servers with the same profile share their chains."""
+
+    rules: tuple[Rule, ...]
+    stack: str = ""
+
+    @cached_property
+    def name(self) -> str:
+        return digest((*self.rules, self.stack))
+
+    @cached_property
+    def selectors(self) -> dict[str, frozenset[str]]:
+        """The tags of the clients in each set that its rules use, by the set's name without IP version."""
+        return {_set_name(tags): tags for tags in map(self._tags, self.rules) if tags}
+
+    @cached_property
+    def chains(self) -> dict[str, tuple[str, ...]]:
+        return {f"{way.name}-{self.name}": tuple(self._rules(way)) for way in DIRECTIONS}
+
+    def _tags(self, rule: Rule) -> frozenset[str]:
+        return frozenset(tag for client in rule.clients for tag in client.tags(self.stack))
+
+    def _rules(self, way: Direction) -> Iterator[str]:
+        for rule in self.rules:
+            prefixes = [prefix for client in rule.clients for prefix in client.prefixes]
+            clients = list(prefix_matches(prefixes, way.client))
+            if tags := self._tags(rule):
+                clients += (f"{ip} {way.client} @{_set_name(tags)}-{v}" for v, ip in IP.items())
+            for ports in port_matches(rule.ports, way.port):
+                yield from (f"{ports} {client} goto allow-{way.name}" for client in clients)
+
+
+def _set_name(tags: Collection[str]) -> str:
+    return f"clients-{digest(sorted(tags))}"
+
+
+def layout(
+    mode: Mode, generation: int, profiles: Iterable[Profile], prefixes: Mapping[IPNetwork, Profile]
+) -> Layout:
+    """Return a router's table.
+
+    The sets, each for both IP versions: ``known`` has the addresses that this node can judge as clients, ``pending`` those
+    whose rights it is still waiting for, ``anonymous`` those on nodes without policies, and ``self`` each local address
+    paired with itself.
+
+    Args:
+        mode: ``audit`` or ``enforce``.
+        generation: below :data:`GENERATIONS`.
+        profiles: of all servers.
+        prefixes: the rules for addresses that are not those of containers.
+    """
+    sets: dict[str, str] = {}
+    chains = _fixed_chains(mode, generation << 2, prefixes)
+    for version in IP:
+        address = f"ipv{version}_addr"
+        sets |= {f"{name}{version}": address for name in ("known", "pending", "anonymous")}
+        sets |= {f"{way.name}{version}": f"{address} : verdict" for way in DIRECTIONS}
+        sets[f"self{version}"] = f"{address} . {address}"
+    for profile in (*profiles, *prefixes.values()):
+        chains |= profile.chains
+        sets |= {f"{name}-{v}": f"ipv{v}_addr" for name in profile.selectors for v in IP}
+    return Layout(
+        table=TABLE,
+        chains=chains,
+        hooks={hook: f"type filter hook {hook} priority 5" for hook in ("forward", "output")},
+        sets=sets,
+        logs={f"{name}{v}": flow_set(f"ipv{v}_addr", v) for name in OUTCOMES for v in IP},
+        counters=(*OUTCOMES, UNRECORDED),
+    )
+
+
+def _fixed_chains(
+    mode: Mode, mark: int, prefixes: Mapping[IPNetwork, Profile]
+) -> dict[str, tuple[str, ...]]:
+    enforcing = mode is Mode.ENFORCE
+    otherwise, outcome = ("drop", REFUSED) if enforcing else ("accept", AUDITED)
+    chains = {
+        "forward": (
+            f"ct mark {mark | _ALLOWED} accept",
+            f"ct mark {mark | _REVERSED} {_NO_SYN} accept",
+            *([] if enforcing else [f"ct mark {mark | _TOLERATED} accept"]),
+            "goto judge",
+        ),
+        "judge": (
+            "ct state related accept",
+            *_for_both("{ip} saddr . {ip} daddr @self{v} accept"),
+            *_for_both(_FROM_OUR_ROUTER + " {ip} saddr != @known{v} accept"),
+            *_for_both(_REPLY_TO_OTHER_NODE + " {ip} daddr != @known{v} accept"),
+            "ct direction original jump requests",
+            "ct direction reply jump replies",
+            # A connection that is older than its tracking entry may be tracked in the wrong direction.
+            f"{_NO_SYN} jump requests",
+            f"{_NO_SYN} jump replies",
+            *_for_both("{ip} saddr @pending{v} " + otherwise),
+            *_for_both("{ip} daddr @pending{v} " + otherwise),
+            f"ct state invalid,untracked {otherwise}",
+            f"{_NO_SYN} ct mark 0 tcp sport < 32768 tcp dport >= 32768 goto refuse-reply",
+            "ct direction reply goto refuse-reply",
+            "goto refuse-request",
+        ),
+        # The router copies multicast and broadcast packets for each receiver, which is the copy's next hop.
+        "output": (f"ct state untracked meta mark != 0 oifname {_LOCAL} goto judge-copy",),
+        "judge-copy": ("jump copies", "jump record-copy", otherwise),
+        "copies": _for_both("meta nfproto ipv{v} rt {ip} nexthop vmap @request{v}"),
+        "record-copy": record_rules(outcome, "{ip} saddr . rt {ip} nexthop", "dport"),
+    }
+    for way, name in zip(DIRECTIONS, ("requests", "replies"), strict=True):
+        chains[name] = (
+            *(
+                f"{match} {IP[prefix.version]} {way.server} != @known{prefix.version}"
+                f" jump {way.name}-{profile.name}"
+                for prefix, profile in prefixes.items()
+                for match in prefix_matches([prefix], way.server)
+            ),
+            *_for_both(f"{{ip}} {way.server} vmap @{way.name}{{v}}"),
+        )
+        chains[f"allow-{way.name}"] = (
+            f"ct mark & {_ALLOWED} == 0 jump own-{ALLOWED}-{way.name}",
+            f"ct direction {way.tracked} ct mark set {mark | _ALLOWED} accept",
+            f"ct mark set {mark | _REVERSED} accept",
+        )
+        chains[f"refuse-{way.name}"] = (
+            (
+                f"jump {REFUSED}-{way.name}",
+                f"iifname {_LOCAL} meta l4proto tcp reject with tcp reset",
+                f"iifname {_LOCAL} reject with icmpx admin-prohibited",
+                "drop",
+            )
+            if enforcing
+            else (
+                f"ct mark & 3 != {_TOLERATED} jump own-{AUDITED}-{way.name}",
+                f"ct mark set {mark | _TOLERATED} accept",
+            )
+        )
+        ends = f"{{ip}} {way.client} . {{ip}} {way.server}"
+        for each in (ALLOWED, outcome):
+            record = f"{each}-{way.name}"
+            chains[record] = record_rules(each, ends, way.port)
+            if each != REFUSED:
+                chains[f"own-{record}"] = (
+                    f"{way.interface} {_LOCAL} goto {record}",
+                    *_for_both(f"{{ip}} {way.client} @anonymous{{v}} goto {record}"),
+                )
+    return chains
+
+
+def _for_both(rule: str) -> tuple[str, ...]:
+    """Return a rule for each IP version."""
+    return tuple(rule.format(ip=ip, v=version) for version, ip in IP.items())
