@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ import click
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2
 from swarm.client import Client
-from swarm.errors import PreconditionError
+from swarm.errors import PreconditionError, UnimplementedError
 from swarmctl.cli.completion import complete_networks
 from swarmctl.cli.lookup import all_networks, find_network
 from swarmctl.cli.network import ipam_configs
@@ -167,9 +168,20 @@ def disconnect_network(client: Client, name: str, container: str, force: bool) -
 @repeatable("--ip-range", "Allocate container addresses from a sub-range", "CIDR")
 @repeatable("--gateway", "IPv4 or IPv6 gateway of a subnet", "ADDRESS")
 @repeatable("--aux-address", "Address to exclude from allocation", type=KEY_VALUE)
+@option(
+    "--policy",
+    "Connections that no rule allows: pass (open), are recorded (audit) or are refused (enforce)",
+    type=click.Choice(["open", "audit", "enforce"]),
+)
+@repeatable(
+    "--allow",
+    "Set the rules of a standalone container or a prefix, such as 'db=5432 from api'",
+    "TARGET=RULES",
+)
+@repeatable("--allow-rm", "Remove the rules of a standalone container or a prefix", "TARGET")
 @pass_client
 def update_network(client: Client, name: str, **flags: Any) -> None:
-    """Add subnets to a network, even while it is in use."""
+    """Add subnets to a network or change its policy, even while it is in use."""
     subnets = [
         types_pb2.IPAMConfig(
             subnet=each["Subnet"],
@@ -181,12 +193,54 @@ def update_network(client: Client, name: str, **flags: Any) -> None:
             flags["subnet"], flags["ip_range"], flags["gateway"], flags["aux_address"]
         )
     ]
-    if not subnets:
-        raise click.UsageError("specify the subnet to add with --subnet")
+    targets = _targets(flags["allow"], flags["allow_rm"])
+    if not subnets and not targets and not flags["policy"]:
+        raise click.UsageError("nothing to change: use --subnet, --policy, --allow or --allow-rm")
     if not client.info().manager:
         raise PreconditionError("this node is not a manager: change networks on a manager node")
     network_id = find_network(client, name).id
-    client.subnets.AddSubnets(
-        networks_pb2.AddSubnetsRequest(network_id=network_id, subnets=subnets)
-    )
+    if targets or flags["policy"]:
+        request = networks_pb2.SetPolicyRequest(
+            network_id=network_id, mode=flags["policy"] or "", targets=targets
+        )
+        _set_policy(client, request)
+    if subnets:
+        client.subnets.AddSubnets(
+            networks_pb2.AddSubnetsRequest(network_id=network_id, subnets=subnets)
+        )
     click.echo(name)
+
+
+def _targets(added: Sequence[str], removed: Sequence[str]) -> dict[str, str]:
+    """Return the rules by target; those of one target in several options add up."""
+    targets = dict.fromkeys(removed, "")
+    for text in added:
+        target, _, rules = text.partition("=")
+        if not target or not rules.strip():
+            raise click.BadParameter(
+                f"{text!r} must have the form 'db=5432 from api'", param_hint="--allow"
+            )
+        targets[target] = "; ".join(filter(None, (targets.get(target), rules)))
+    return targets
+
+
+def _set_policy(client: Client, request: networks_pb2.SetPolicyRequest) -> None:
+    from swarm.policy import Mode, mode_of
+    from swarmctl.policy_warnings import published
+
+    try:
+        network = client.subnets.SetPolicy(request).network
+    except UnimplementedError as error:
+        raise PreconditionError(
+            "the leader runs a release without network policies: upgrade all managers first"
+        ) from error
+    names = {network.id, network.spec.annotations.name}
+    mode, warnings = mode_of(network.spec.annotations.labels), []
+    if mode is Mode.OPEN and any(request.targets.values()):
+        warnings.append("the network is open, so its rules have no effect: use --policy")
+    for spec in (service.spec for service in client.services()) if request.mode else ():
+        if any(config.target in names for config in spec.task.networks or spec.networks):
+            ports = [port.target_port for port in spec.endpoint.ports] if spec.endpoint else []
+            warnings += published(spec.annotations.name, ports, [mode])
+    for warning in warnings:
+        click.echo(f"Warning: {warning}", err=True)

@@ -9,9 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from swarm.facts import ConnectionFacts, ListenerFacts, PathFacts, ProbeFacts
+from swarm.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
 from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
 from swarmctl.diagnose.names import Located, Names
+from swarmctl.diagnose.policy import judge_policy
 
 OWN_TABLES: Final = "overswarm-"
 """Beginning of the names of our nftables tables."""
@@ -40,6 +41,7 @@ class Path:
         ping, full_ping: whether small and full-size packets reach the target from the source.
         connection: whether the port accepts connections; None without a port.
         virtual: whether the service's virtual address answers; None without one.
+        policy: what the network's rules say; None if it is open.
     """
 
     source: Located
@@ -56,6 +58,7 @@ class Path:
     full_ping: ConnectionFacts | None = None
     connection: ConnectionFacts | None = None
     virtual: ConnectionFacts | None = None
+    policy: PolicyFacts | None = None
 
     @property
     def ends(self) -> tuple[str, str]:
@@ -77,7 +80,12 @@ def judge_path(path: Path) -> Iterator[Check]:
         for each in _judge_node(target, source, path.back, path.there, remote=remote):
             if remote or each.name == "interface":  # the router is the same on the same node
                 yield replace(each, name=f"remote {each.name}" if remote else f"other {each.name}")
-    yield _judge_container(path)
+    if path.policy is not None:
+        yield (verdict := judge_policy(path.policy, source.endpoint.network, path.port))
+        if verdict.status is Status.FAILED:
+            return
+    if path.policy is None or path.policy.ping:
+        yield _judge_container(path)
     if path.virtual is not None:
         yield _judge_virtual_address(path, path.virtual)
     yield _judge_process(path)

@@ -15,15 +15,20 @@ from swarm.facts import (
     Facts,
     FindQuestion,
     PathQuestion,
+    PolicyFacts,
+    PolicyQuestion,
     ProbeFacts,
     ProbeQuestion,
     Question,
     Target,
 )
+from swarm.policy import Mode
+from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import Check, first_failure
 from swarmctl.diagnose.names import Located, Names, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.path import Path, judge_outside, judge_path
+from swarmctl.diagnose.policy import judge_outbound, judge_policy
 
 MAX_TASKS: Final = 16
 """Tasks of a service to which the path is followed, until one cannot be reached."""
@@ -75,11 +80,13 @@ def trace(
             found = _find(client, nodes, source, names.resolved.addresses[0])
             names = found if found.targets else names
         if not names.targets and _is_outside(names):
-            hops.append(_try_outside(nodes, names, port))
+            hops += _try_outside(nodes, names, port)
         else:
             hops.append(judge_target(names))
             if first_failure(hops) is None:
                 hops += _follow(nodes, names, port, progress)
+    if len(hops) == 2 and not nodes.limit:  # the target was not found, or is outside
+        hops[1] = explain(hops[1], names, port, client.services())
     return Trace(source=source, target=target, port=port, hops=tuple(hops))
 
 
@@ -163,10 +170,19 @@ def _is_outside(names: Names) -> bool:
     return _is_address(names.target) or bool(names.resolved and names.resolved.addresses)
 
 
-def _try_outside(nodes: Nodes, names: Names, port: int) -> Check:
+def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
+    source = names.sources[0]
+    address = next(iter(names.resolved.addresses if names.resolved else ()), names.target)
+    if (policy := _ask_policy(nodes, source, address, port)) is not None:
+        if policy.outbound:
+            yield judge_outbound(policy, address, port)
+        else:
+            yield judge_policy(policy, source.endpoint.network, port)
+        if not policy.rule and policy.mode == Mode.ENFORCE:
+            return
     target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
-    (result,) = _ask_source(nodes, names.sources[0], target)
-    return judge_outside(names, result or ConnectionFacts(error="not tested"))
+    (result,) = _ask_source(nodes, source, target)
+    yield judge_outside(names, result or ConnectionFacts(error="not tested"))
 
 
 # The path
@@ -188,15 +204,18 @@ def _follow(
 
 
 def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
-    """Ask both nodes, all questions at the same time."""
+    """Ask both nodes. Pings that no rule allows are not sent: they would be recorded as flows."""
     one, other = source.endpoint, target.endpoint
     address = other.addresses[0]
-    targets = [
+    policy = _ask_policy(nodes, source, address, port)
+    pings = [
         Target(protocol="icmp", host=address),
         Target(protocol="icmp", host=address, full_size=True),
         *(Target(protocol="icmp", host=vip) for vip in other.virtual_ips[:1]),
-        *([Target(protocol="tcp", host=address, port=port)] if port else []),
     ]
+    if policy is not None and not policy.ping:
+        pings = []
+    targets = [*pings, *([Target(protocol="tcp", host=address, port=port)] if port else [])]
     questions = [
         (source, Question(path=PathQuestion(endpoint_id=one.endpoint_id, address=address))),
         (
@@ -230,9 +249,10 @@ def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
         back=back.path,
         probe=_first_probe(probes[:1]),
         probe_back=_first_probe(probes[1:]),
-        ping=results[0],
-        full_ping=results[1],
-        virtual=results[2] if other.virtual_ips else None,
+        policy=policy,
+        ping=results[0] if pings else None,
+        full_ping=results[1] if pings else None,
+        virtual=results[2] if pings and other.virtual_ips else None,
         connection=results[-1] if port else None,
     )
 
@@ -250,6 +270,13 @@ def _ask_source(
     question = ConnectQuestion(endpoint_id=source.endpoint.endpoint_id, targets=targets)
     (answer,) = _ask(nodes, source, Question(connect=question))
     return answer.connections(len(targets))
+
+
+def _ask_policy(nodes: Nodes, source: Located, address: str, port: int) -> PolicyFacts | None:
+    """Return what the source's node says; None if no policy applies, or if that node does not know any."""
+    question = PolicyQuestion(endpoint_id=source.endpoint.endpoint_id, address=address, port=port)
+    (answer,) = _ask(nodes, source, Question(policy=question))
+    return answer.facts.policy
 
 
 def _first_probe(facts: list[Facts]) -> ProbeFacts | None:

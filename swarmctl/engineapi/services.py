@@ -11,10 +11,12 @@ from aiohttp import web
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
 from swarm.contract import PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
+from swarm.policy import ALLOW, mode_of
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import unused_name
 from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
+from swarmctl.policy_warnings import published, without_effect
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
@@ -65,6 +67,7 @@ async def create(call: Call) -> web.Response:
         services = await call.daemon.list("service")
         spec.annotations.name = unused_name({each.spec.annotations.name for each in services})
     await resolve_targets(call, spec.task.networks)
+    warnings += await _policy_warnings(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     made = await call.daemon.manager("CreateService", request)
@@ -77,6 +80,7 @@ async def update(call: Call) -> web.Response:
     service = await call.daemon.find("service", call.name)
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
     await resolve_targets(call, spec.task.networks)
+    warnings += await _policy_warnings(call, spec)
     current = service.spec.task.container.image
     if spec.task.container.image == f"{current}:latest":  # the docker command adds it
         spec.task.container.image = current
@@ -146,6 +150,21 @@ async def list_tasks(call: Call) -> web.Response:
 
 async def inspect_task(call: Call) -> web.Response:
     return answer(to_json(_with_completion(await call.daemon.find("task", call.name))))
+
+
+async def _policy_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
+    name, labels = spec.annotations.name, spec.annotations.labels
+    ports = [port.target_port for port in spec.endpoint.ports]
+    targets = {config.target for config in (*spec.task.networks, *spec.networks)}
+    modes = {}
+    if targets and (ports or ALLOW in labels):
+        modes = {
+            network.spec.annotations.name: mode_of(network.spec.annotations.labels)
+            for network in await call.daemon.list("network")
+            if targets & {network.id, network.spec.annotations.name}
+            and network.driver_state.name == "overlay"
+        }
+    return without_effect(name, labels, modes) + published(name, ports, modes.values())
 
 
 def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:

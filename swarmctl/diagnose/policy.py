@@ -1,0 +1,42 @@
+"""Names the rule that allows a connection, or the rule that is missing. Pure."""
+
+from __future__ import annotations
+
+from swarm.facts import PolicyFacts
+from swarm.policy import Mode
+from swarmctl.diagnose.check import Check, failed, passed, warning
+
+
+def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
+    """Return what a network's policy does with a connection to a TCP port; 0 stands for any."""
+    if facts.rule:
+        return passed("policy", f"allowed by this rule of {facts.server}: {facts.rule}")
+    rule = f"{port or 'PORT'} from {facts.client}"
+    fix = (
+        f"swarm service update --allow-add '{rule}' {facts.server}"
+        if facts.is_service
+        else f"swarm network update --allow '{facts.server}={'; '.join((*facts.rules, rule))}' {network}"
+    )
+    what = f"{facts.client} on port {port}" if port else facts.client
+    text = f"no rule of {facts.server} allows {what} ({_listed(facts)})"
+    if facts.mode == Mode.ENFORCE:
+        return failed("policy", f"refused by network {network}: {text}", fix, "policy")
+    return warning("policy", f"only audited by network {network}: {text}", fix, "policy")
+
+
+def judge_outbound(facts: PolicyFacts, address: str, port: int) -> Check:
+    """Return what a container's outbound rules do with a connection to a TCP port, or with a ping."""
+    if facts.rule:
+        return passed("policy", f"allowed by this outbound rule of {facts.client}: {facts.rule}")
+    rule = f"{port or 'icmp'} to {address}"
+    fix = (
+        f"swarm service update --outbound-add '{rule}' {facts.client}"
+        if facts.is_service
+        else f"start the container with '{rule}' in its label overswarm.outbound"
+    )
+    text = f"refused: no outbound rule of {facts.client} allows {rule} ({_listed(facts)})"
+    return failed("policy", text, fix if port else f"name a port with --port, or: {fix}", "policy")
+
+
+def _listed(facts: PolicyFacts) -> str:
+    return f"its rules: {'; '.join(facts.rules)}" if facts.rules else "it has no rules"
