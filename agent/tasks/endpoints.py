@@ -14,6 +14,7 @@ from agent.tasks import spec
 from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError
 from swarm.model import NetworkAttachment, PublishMode, Task
+from swarm.policy import OUTBOUND
 
 MAX_NETWORKS: Final = 64
 
@@ -45,6 +46,7 @@ def task_endpoints(
     task: Task, container_id: str, *, hostname: str, name_servers: Sequence[str] = ()
 ) -> list[TaskEndpoint]:
     """Return a task's endpoints, still without a namespace and without outbound access."""
+    limits = {key: text for key, text in task.service_annotations.labels.items() if key == OUTBOUND}
     return [
         TaskEndpoint(
             task_id=task.id,
@@ -58,6 +60,7 @@ def task_endpoints(
                 outbound=False,
                 upstreams=tuple(name_servers),
                 service=spec.service_config(task, assigned),
+                labels=limits,
             ),
         )
         for assigned in overlays(task)

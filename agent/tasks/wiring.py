@@ -30,6 +30,7 @@ from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, UnimplementedError
 from swarm.model import NetworkAttachment, PublishMode, Task
+from swarm.policy import OUTBOUND
 
 POLL: Final = 0.02
 SETTLE_SECONDS: Final = 30.0
@@ -62,14 +63,16 @@ class Wiring:
         """Return the network through which the agent provides outbound access, if the engine cannot.
 
         Docker's gateway bridge has no IPv6, and no engine connects a container that it sees on internal networks only.
-        Nor do engines follow the host's addresses for a port that is published on some of them.
+        Nor do engines follow the host's addresses for a port that is published on some of them, and outbound rules
+        recognise a container by our interface.
         """
         external = [each for each in self._through_engine if not each.network.spec.internal]
         if not external:
             return self._bypassed
         if not all(is_overlay(each.network) for each in external):
             return None
-        if spec.has_restricted_host_port(self._task):
+        is_limited = OUTBOUND in self._task.service_annotations.labels
+        if is_limited or spec.has_restricted_host_port(self._task):
             return external[0]
         if podman:
             return None

@@ -21,7 +21,8 @@ from manager.scheduler.restarts import SECOND
 from manager.store import Change, Store, StoreObject
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.ids import new_id
-from swarm.model import Cluster, Node, Service, SlotState, Task, TaskState
+from swarm.model import Cluster, Network, Node, Service, SlotState, Task, TaskState
+from swarm.policy import Mode, mode_of
 
 REFUSAL_PAUSE: Final = 5 * SECOND
 """How long a node that could not get a service's task is not asked again."""
@@ -60,7 +61,7 @@ class Scheduler:
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
-        changes = ChangeFeed(self._store, Cluster, Node, Service, Task)
+        changes = ChangeFeed(self._store, Cluster, Network, Node, Service, Task)
         while True:
             found = await changes.next(self._seconds_left())
             started = loop.time()
@@ -217,4 +218,6 @@ def _essence(item: StoreObject | None) -> object:
             return item.spec, item.endpoint, item.update_status, item.job_status
         case Cluster():
             return item.spec.annotations
+        case Network() if mode_of(item.spec.annotations.labels) is Mode.ENFORCE:
+            return Mode.ENFORCE  # it excludes nodes
     return None
