@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from agent.dataplane import firewall
 from agent.dataplane.names import MESH_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
 from agent.dataplane.objects import ContainerInterface, Table
+from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
     LOOPBACK,
+    NUD_PERMANENT,
+    RouteEntry,
     RouteSocket,
     Rule,
     create_rule,
@@ -23,7 +27,7 @@ from agent.linux.rtnetlink import (
 )
 from agent.linux.sysctl import IpSysctls
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables, NftablesError
 
@@ -40,9 +44,11 @@ answer would be delayed by that; so it takes 20 ms at most.
 ARP_ATTEMPTS: Final = 50
 """Requests until an address is considered unreachable."""
 
+_RTPROT_KERNEL, _RTA_PREFSRC = 2, 7
+
 
 def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface | None:
-    """Return the interface as it is, None if it does not exist.
+    """Return the interface as it is; None if it does not exist, or lacks something that every interface has.
 
     If the namespace's path no longer exists although the port does (its first process has ended, another is
     still running), the interface cannot be read, and is assumed to be right.
@@ -57,7 +63,10 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
             if link is None or link.peer != port_index or not link.up:
                 return None
             addresses = netlink.addresses()
-            routes = _routes(netlink, wanted, link.index)
+            entries = _route_entries(netlink, wanted, link.index)
+            if _missing_subnets(wanted, entries) or not _has_basics(netlink, wanted, link.index):
+                return None
+            routes = _own_routes(entries)
             reply_routes = _reply_routes(netlink, wanted, link.index)
             udp_replies = wanted.udp_replies and _has_replies_table(wanted)
     except (NotFoundError, InvalidArgumentError):
@@ -101,6 +110,11 @@ def configure(wanted: ContainerInterface) -> None:
             put_address(index, address, prefix_route=address.version == 4)
             for address in sorted(wanted.addresses, key=str)
         ]
+        entries = _route_entries(netlink, wanted, index) if link.up else []
+        if link.up:  # the kernel adds the route to a subnet only along with a new address
+            requests += [
+                _put_subnet_route(each, index) for each in _missing_subnets(wanted, entries)
+            ]
         if wanted.ipv6:
             requests.append(put_neighbour(index, ROUTER_LINK_LOCAL.ip, wanted.gateway_mac))
         requests += [
@@ -118,7 +132,7 @@ def configure(wanted: ContainerInterface) -> None:
         if link.up:  # it is not new, so it may have outdated routes and addresses
             requests += [
                 delete_route(target, protocol=ROUTE_PROTOCOL, index=index, via=via)
-                for target, via in _routes(netlink, wanted, index) - wanted.routes
+                for target, via in _own_routes(entries) - wanted.routes
             ]
             own = (address for link_index, address in netlink.addresses() if link_index == index)
             requests += [delete_address(index, address) for address in wanted.outdated(own)]
@@ -165,15 +179,48 @@ def _has_replies_table(wanted: ContainerInterface) -> bool:
         return False
 
 
-def _routes(
+def _route_entries(
     netlink: RouteSocket, wanted: ContainerInterface, index: int
-) -> frozenset[tuple[IPNetwork, IPAddress]]:
-    """Return our routes through a container's interface."""
+) -> list[RouteEntry]:
+    """Return all routes through a container's interface."""
+    versions = (4, 6) if wanted.ipv6 else (4,)
+    return [
+        each for version in versions for each in netlink.routes(version) if each.ifindex == index
+    ]
+
+
+def _own_routes(entries: Iterable[RouteEntry]) -> frozenset[tuple[IPNetwork, IPAddress]]:
     return frozenset(
         (route.target, route.via)
-        for version in ((4, 6) if wanted.ipv6 else (4,))
-        for route in netlink.routes(version)
-        if route.ifindex == index and route.protocol == ROUTE_PROTOCOL and route.via is not None
+        for route in entries
+        if route.protocol == ROUTE_PROTOCOL and route.via is not None
+    )
+
+
+def _missing_subnets(
+    wanted: ContainerInterface, entries: Collection[RouteEntry]
+) -> list[IPInterface]:
+    """Return the IPv4 addresses whose subnet is not on the link."""
+    on_link = {each.target for each in entries if each.direct}
+    return [
+        each
+        for each in wanted.addresses
+        if each.version == 4 and each.network.num_addresses > 1 and each.network not in on_link
+    ]
+
+
+def _put_subnet_route(address: IPInterface, index: int) -> Message:
+    """Add the route that the kernel adds for an address."""
+    route = put_route(address.network, protocol=_RTPROT_KERNEL, index=index)
+    return route._replace(body=route.body + attribute(_RTA_PREFSRC, address.ip))
+
+
+def _has_basics(netlink: RouteSocket, wanted: ContainerInterface, index: int) -> bool:
+    """Tell whether ``lo`` is up, and the IPv6 next hop has its neighbour entry."""
+    loopback = netlink.link("lo")
+    next_hop = (index, NUD_PERMANENT, wanted.gateway_mac, ROUTER_LINK_LOCAL.ip)
+    return (loopback is None or loopback.up) and (
+        not wanted.ipv6 or next_hop in netlink.neighbours()
     )
 
 

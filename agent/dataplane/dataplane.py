@@ -8,12 +8,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
 
-from agent.dataplane import drops, firewall
+from agent.dataplane import drops, firewall, names, preflight
+from agent.dataplane.container_monitor import Port
 from agent.dataplane.fast_kernel import FastKernel
 from agent.dataplane.kernel import Kernel
 from agent.dataplane.model import (
@@ -32,10 +33,11 @@ from agent.dataplane.model import (
 )
 from agent.dataplane.monitor import HOST, Topic
 from agent.dataplane.mtu import VXLAN_OVERHEAD
-from agent.dataplane.names import TUNNEL_TABLE
+from agent.dataplane.objects import OUTBOUND, Sysctl
 from agent.dataplane.path_probe import PathProber, PathResult
 from agent.dataplane.reconciler import Reconciler, missing_address
 from agent.dataplane.runner import CheckResult
+from agent.dataplane.sysctl_monitor import Polled, SysctlMonitor
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PathFacts, PeerFacts, ProbeFacts
 from swarm.ip import IPAddress, IPNetwork
@@ -56,12 +58,24 @@ SILENT_AFTER: Final = 2
 """Probes without an answer after which a path counts as cut."""
 
 POLL_INTERVAL: Final = 1.0
-"""Seconds between two looks at the old iptables, which send no notifications."""
+"""Seconds between two looks at what sends no notifications: sysctls, the routers' files and iptables-legacy."""
 
 RETRY_PAUSE: Final = 0.5
 """Seconds until a failed repair is tried again; doubled each time, up to the check interval."""
 
 log = structlog.get_logger(component="agent.dataplane")
+
+
+@dataclass(slots=True)
+class _Suspects:
+    """What other programs may have changed: networks by id, parts of the host, and containers' interfaces."""
+
+    networks: set[str] = field(default_factory=set)
+    topics: set[Topic] = field(default_factory=set)
+    ports: set[Port] = field(default_factory=set)
+
+    def __bool__(self) -> bool:
+        return bool(self.networks or self.topics or self.ports)
 
 
 class Dataplane:
@@ -96,6 +110,7 @@ class Dataplane:
         self._kernel: FastKernel  # while running
         self._stats = DataplaneStats()
         self._watchers: list[Callable[[str], None]] = []
+        self._container_watchers: list[Callable[[str], None]] = []
         self._prober: PathProber | None = None
         self._probing = asyncio.Lock()
         self._tracing = asyncio.Lock()
@@ -134,6 +149,7 @@ class Dataplane:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._check_periodically())
                     group.create_task(self._watch(kernel))
+                    group.create_task(self._poll(kernel))
                     group.create_task(self._probe_periodically())
             finally:
                 self._ready.clear()
@@ -153,9 +169,16 @@ class Dataplane:
         worker, reconciler = self._worker, self._reconciler
         if worker is None or reconciler is None:
             raise PreconditionError("the data plane is not running")
-        loop = asyncio.get_running_loop()
+        containers = self._kernel.monitor.containers
+
+        def call() -> T:
+            try:
+                return method(reconciler, *args, **kwargs)
+            finally:
+                containers.subscribe()
+
         try:
-            return await loop.run_in_executor(worker, lambda: method(reconciler, *args, **kwargs))
+            return await asyncio.get_running_loop().run_in_executor(worker, call)
         except SwarmError:
             self._stats = replace(self._stats, failures=self._stats.failures + 1)
             raise
@@ -168,7 +191,11 @@ class Dataplane:
         Raises:
             HostError: something that every network needs is missing; the text says what helps.
         """
-        return await self._call(Reconciler.preflight)
+        findings = await self._call(Reconciler.preflight)
+        if self._settings.raise_limits:
+            limits = {path: str(minimum) for path, minimum in preflight.LIMITS}
+            self.keep_sysctls(HOST, limits, are_minimums=True)
+        return findings
 
     async def default_mtu(self, *, encrypted: bool = False) -> int:
         """Return the MTU of containers on networks that do not request another one, in bytes."""
@@ -338,6 +365,27 @@ class Dataplane:
         """
         self._watchers.append(callback)
 
+    def watch_containers(self, callback: Callable[[str], None]) -> None:
+        """Report that one of our nftables tables in a container may be damaged, by the path of its namespace."""
+        self._container_watchers.append(callback)
+
+    def keep_sysctls(
+        self, network_id: str, values: Mapping[str, str], *, are_minimums: bool = False
+    ) -> None:
+        """Restore sysctls whenever another program changes them, until their interface or router is gone.
+
+        Args:
+            network_id: of a network on this node; empty for the host.
+            values: by path below ``/proc/sys``; the caller has set them.
+            are_minimums: larger values are right, too.
+        """
+        if self._worker is not None:
+            add, scope = self._kernel.monitor.sysctls.add, names.router_name(network_id)
+            for path, value in values.items():
+                self._worker.submit(
+                    add, scope, Sysctl(path=path, value=value), is_minimum=are_minimums
+                )
+
     def _tell_watchers(self, network_id: str) -> None:
         for callback in self._watchers:
             callback(network_id)
@@ -346,6 +394,7 @@ class Dataplane:
         """Remove everything of ours from this host."""
         self._destroying = True
         self._watchers.clear()  # they would restore what is removed
+        self._container_watchers.clear()
         try:
             self._close_prober()
             async with self._probing:  # the prober uses a device that is removed
@@ -364,10 +413,8 @@ class Dataplane:
             steps.append(await self._check(Reconciler.check_router, network_id))
             if steps[-1].drift:
                 self._tell_watchers(network_id)
-            ids = await self._call(Reconciler.endpoint_ids, network_id)
-            for start in range(0, len(ids), CONTAINERS_PER_STEP):
-                batch = ids[start : start + CONTAINERS_PER_STEP]
-                steps.append(await self._check(Reconciler.check_containers, network_id, batch))
+            for batch in _batches(await self._call(Reconciler.endpoint_ids, network_id)):
+                steps += [await self._check(Reconciler.check_containers, network_id, batch)]
         steps.append(await self._check(lambda _: self._kernel.check_fast_path()))
         steps.append(await self._check(Reconciler.check_host))
         if steps[-1].drift:
@@ -420,35 +467,64 @@ class Dataplane:
             await asyncio.sleep(self._settings.check_interval)
             await self.check()
 
+    async def _poll(self, kernel: Kernel) -> None:
+        """Restore sysctls and the routers' files."""
+        sysctls = kernel.monitor.sysctls
+        while True:
+            await asyncio.sleep(max(POLL_INTERVAL, self._settings.repair_delay))
+            steps: list[CheckResult] = []
+            for step in await self._call(lambda _: sysctls.steps()):
+                steps += [await self._check(lambda _, due: _restore_sysctls(sysctls, due), step)]
+            if (result := _combined(steps)).drift or result.failures:
+                self._report(result)
+
     async def _watch(self, kernel: Kernel) -> None:
         """Repair what the kernel's notifications are about, and try again what fails."""
-        networks: set[str] = set()
-        topics: set[Topic] = set()
-        retry = RETRY_PAUSE
+        suspects, retry = _Suspects(), RETRY_PAUSE
         while True:
             longest = POLL_INTERVAL if kernel.legacy_iptables else self._settings.check_interval
-            await _readable(
-                kernel.monitor.fileno(), min(retry, longest) if networks or topics else longest
-            )
+            await _readable(kernel.monitor.fileno(), min(retry, longest) if suspects else longest)
             await asyncio.sleep(self._settings.repair_delay)
             start = time.monotonic()
             try:
-                more_networks, more_topics = await self._call(Reconciler.changes)
+                await self._read_notifications(kernel, suspects)
             except SwarmError as error:
                 log.warning("notifications.unreadable", reason=str(error))
                 continue
-            if (
-                await self._repair(
-                    networks := networks | more_networks, topics := topics | more_topics
-                )
-                or (retry := 2 * retry) > self._settings.check_interval
-            ):
-                networks, topics, retry = set(), set(), RETRY_PAUSE
+            if await self._repair(suspects) or (retry := 2 * retry) > self._settings.check_interval:
+                suspects, retry = _Suspects(), RETRY_PAUSE
             # A program that keeps changing things must not occupy the worker.
             await asyncio.sleep(min(time.monotonic() - start, POLL_INTERVAL))
 
-    async def _repair(self, networks: Collection[str], topics: Collection[Topic]) -> bool:
-        """Check some routers and parts of the host; return whether nothing failed."""
+    async def _read_notifications(self, kernel: Kernel, suspects: _Suspects) -> None:
+        (networks, topics), containers = await self._call(
+            lambda reconciler: (reconciler.changes(), kernel.monitor.containers.read())
+        )
+        suspects.networks |= networks
+        suspects.topics |= topics
+        suspects.ports |= containers.ports
+        for netns in containers.tables:
+            for callback in self._container_watchers:
+                callback(netns)
+
+    async def _check_ports(self, ports: Collection[Port]) -> list[CheckResult]:
+        """Check the interfaces of some containers."""
+        steps = []
+        scopes = {scope for scope, _ in ports}
+        for network_id in await self._call(Reconciler.network_ids):
+            if (router := names.router_name(network_id)) in scopes:
+                ids = await self._call(Reconciler.endpoint_ids, network_id)
+                for batch in _batches(
+                    [each for each in ids if (router, names.port_name(each)) in ports]
+                ):
+                    steps += [await self._check(Reconciler.check_containers, network_id, batch)]
+        for batch in _batches([name for scope, name in ports if scope == OUTBOUND]):
+            steps += [await self._check(Reconciler.check_outbound_interfaces, frozenset(batch))]
+        return steps
+
+    async def _repair(self, suspects: _Suspects) -> bool:
+        """Check some routers, containers and parts of the host; return whether nothing failed."""
+        topics = suspects.topics
         steps = []
         if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:
             steps.append(await self._check(Reconciler.check_encryption, time.monotonic()))
@@ -457,9 +533,11 @@ class Dataplane:
             self._tell_watchers(HOST)
         elif Topic.FORWARDING in topics:
             steps.append(await self._check(Reconciler.check_forwarding))
-        for network_id in networks:
+        for network_id in suspects.networks:
             steps.append(await self._check(Reconciler.check_router, network_id))
             self._tell_watchers(network_id)
+        if suspects.ports:
+            steps += await self._check_ports(suspects.ports)
         result = _combined(steps)
         if steps:
             self._report(result)
@@ -563,7 +641,7 @@ class Dataplane:
     async def peers(self) -> tuple[PeerFacts, ...]:
         """Return what the paths to other nodes carry."""
         vteps = await self._call(Reconciler.vteps)
-        table = await self.run_in_router("", lambda nft: nft.list_table("inet", TUNNEL_TABLE))
+        table = await self.run_in_router("", lambda nft: nft.list_table("inet", names.TUNNEL_TABLE))
         received = firewall.received_bytes(table)
         bypassed = await self._call(lambda _: self._kernel.fast_received_bytes(vteps))
         return tuple(
@@ -607,6 +685,22 @@ async def _readable(descriptor: int, seconds: float) -> None:
                 await readable.wait()
     finally:
         loop.remove_reader(descriptor)
+
+
+def _batches(items: Sequence[str]) -> list[Sequence[str]]:
+    starts = range(0, len(items), CONTAINERS_PER_STEP)
+    return [items[start : start + CONTAINERS_PER_STEP] for start in starts]
+
+
+def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckResult:
+    wrong, failures = sysctls.read(step), []
+    for polled in wrong:
+        log.info("sysctl.changed", path=polled.wanted.path, value=polled.text.decode().strip())
+        try:
+            sysctls.restore(polled)
+        except SwarmError as error:
+            failures.append(str(error))
+    return CheckResult(drift=len(wrong), failures=tuple(failures))
 
 
 def _combined(steps: Sequence[CheckResult]) -> CheckResult:

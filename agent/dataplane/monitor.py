@@ -1,8 +1,10 @@
 """Notices when another program changes our objects, or the host's own configuration.
 
 The kernel sends notifications about links, addresses, routes, rules, neighbours, forwarding, nftables and IPsec.
-Most are about our own changes. An nftables transaction names the thread that made it. Other notifications are
-reduced to their *subject*, an address or an interface name, and count only if that is still wanted.
+Most are about our own changes. An nftables transaction names the thread that made it, and some other notifications
+name the socket. The rest are reduced to their *subject*, an address or an interface name, and count only if that is
+still wanted. :mod:`~agent.dataplane.container_monitor` and :mod:`~agent.dataplane.sysctl_monitor` watch the inside
+of containers and the sysctls.
 
 Source: rtnetlink(7); Linux ``include/uapi/linux/{netconf,xfrm}.h``, ``netfilter/nf_tables.h``.
 """
@@ -10,59 +12,94 @@ Source: rtnetlink(7); Linux ``include/uapi/linux/{netconf,xfrm}.h``, ``netfilter
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import enum
 import errno
+import os
 import select
 import socket
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Final
 
 from agent.dataplane import names, xfrm
+from agent.dataplane.container_monitor import ContainerMonitor
+from agent.dataplane.objects import (
+    ContainerInterface,
+    KernelObject,
+    Operation,
+    Put,
+    Sysctl,
+    VethPort,
+)
+from agent.dataplane.sysctl_monitor import SysctlMonitor
 from agent.linux import rtnetlink
-from agent.linux.descriptors import lifted
+from agent.linux.descriptors import lifted_if_plenty
 from agent.linux.netlink import (
-    DATAGRAM,
     NETLINK_NETFILTER,
     NETLINK_ROUTE,
     NETLINK_XFRM,
+    NLM_F_REPLACE,
     attributes,
     split,
     to_int,
     to_text,
 )
+from agent.linux.subscription import (
+    DELADDR,
+    DELLINK,
+    DELNEIGH,
+    DELROUTE,
+    DELRULE,
+    IGNORE_OWN,
+    NETCONF_GROUPS,
+    NEWADDR,
+    NEWLINK,
+    NEWNEIGH,
+    NEWNETCONF,
+    NEWROUTE,
+    NFTABLES_GROUP,
+    OVERWRITES,
+    ROUTE_GROUPS,
+    accept,
+    receive,
+    subscribe,
+)
+from swarm.errors import NotFoundError
 from swarm.ip import IPAddress
+from swarm.linux.netns import in_netns, own_netns
 
 HOST: Final = ""
 """In place of a router's name: the host's network namespace."""
 
 THREAD_NAME: Final = "swarm-dataplane"
 
-_NEWLINK, _DELLINK, _NEWADDR, _DELADDR, _NEWROUTE, _DELROUTE = 16, 17, 20, 21, 24, 25
-_DELNEIGH, _DELRULE, _NEWNETCONF = 29, 33, 80
 _NEWGEN, _GEN_PROC_NAME = 10 << 8 | 15, 3
-_NETCONF_IFINDEX, _NETCONF_FORWARDING, _NETCONF_PROXY = 1, 2, 5
-_SO_ATTACH_FILTER, _SO_RCVBUFFORCE = 26, 33
-_RECEIVE_BUFFER: Final = 1 << 20
-_MAX_DATAGRAMS: Final = 10_000
-"""Read from one socket at a time, so that a flood of notifications cannot block the worker."""
+_NETCONF_IFINDEX, _NETCONF_FORWARDING = 1, 2
+_IFLA_EVENT, _IFLA_EVENT_FEATURES = 44, 2
+_XFRM_UPDSA: Final = 0x1A
 
 _GROUPS: Final = {
-    # RTNLGRP_LINK and _NEIGH, and _IFADDR, _ROUTE, _RULE and _NETCONF of both IP versions
-    NETLINK_ROUTE: (1, 3, 5, 7, 8, 9, 11, 19, 24, 25),
-    NETLINK_NETFILTER: (7,),  # NFNLGRP_NFTABLES
+    NETLINK_ROUTE: (*ROUTE_GROUPS, *NETCONF_GROUPS),
+    NETLINK_NETFILTER: (NFTABLES_GROUP,),
     NETLINK_XFRM: (3, 4),  # XFRMNLGRP_SA, _POLICY
 }
-_REMOVALS: Final = (_NEWLINK, _DELLINK, _DELADDR, _DELROUTE, _DELNEIGH, _DELRULE, _NEWNETCONF)
-_ROUTER_MESSAGES: Final = {NETLINK_ROUTE: _REMOVALS, NETLINK_NETFILTER: (_NEWGEN,)}
-_HOST_MESSAGES: Final = {
-    NETLINK_ROUTE: (*_REMOVALS, _NEWADDR, _NEWROUTE),
+_CHANGES: Final = (
+    IGNORE_OWN,
+    *accept(NEWLINK, DELLINK, DELADDR, DELROUTE, DELNEIGH, DELRULE, NEWNETCONF),
+    *OVERWRITES,
+)
+_ROUTER_FILTERS: Final = {NETLINK_ROUTE: _CHANGES, NETLINK_NETFILTER: accept(_NEWGEN)}
+_HOST_FILTERS: Final = {
+    NETLINK_ROUTE: (*_CHANGES, *accept(NEWADDR, NEWROUTE)),
     NETLINK_NETFILTER: (),  # all: most tables are not ours, so their names matter
-    NETLINK_XFRM: (xfrm.DELSA, xfrm.DELPOLICY, xfrm.FLUSHSA, xfrm.FLUSHPOLICY),
+    NETLINK_XFRM: (
+        IGNORE_OWN,
+        *accept(xfrm.DELSA, xfrm.FLUSHSA, _XFRM_UPDSA),
+        *accept(xfrm.DELPOLICY, xfrm.FLUSHPOLICY, xfrm.UPDPOLICY),
+    ),
 }
 _MESH_ADDRESSES: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
 
@@ -84,10 +121,16 @@ Subject = Topic | IPAddress | str
 
 @dataclass(slots=True)
 class Notifications:
-    """What happened in one namespace; ``mtus`` has the latest MTU of our links that changed."""
+    """What happened in one namespace.
+
+    Attributes:
+        mtus: the latest MTU of our links that changed.
+        sysctls: whether a sysctl changed.
+    """
 
     subjects: set[Subject] = field(default_factory=set)
     mtus: dict[str, int] = field(default_factory=dict)
+    sysctls: bool = False
 
 
 @dataclass(slots=True)
@@ -101,12 +144,25 @@ class _Subscription:
 
 
 class Monitor:
-    """Notifications of the host and of the routers. Create and use it in the thread that changes the kernel."""
+    """Watches the host, the routers and the containers. Create and use it in the thread that changes the kernel.
+
+    Attributes:
+        namespaces: a descriptor of each watched router's namespace, which works even if its file is removed.
+
+    Raises:
+        OSError: the process lacks a privilege.
+    """
 
     def __init__(self) -> None:
         with contextlib.suppress(OSError):  # otherwise our own changes cause needless checks
             Path("/proc/thread-self/comm").write_text(THREAD_NAME, encoding="ascii")
+        self.containers = ContainerMonitor()
+        self.sysctls = SysctlMonitor(self._inside)
+        self._host = own_netns()
+        self.namespaces: dict[str, int] = {}
         self._poll = select.epoll()
+        for sock in self.containers.sockets:
+            self._poll.register(sock, select.EPOLLIN)
         self._subscriptions: dict[int, _Subscription] = {}
         self._scopes: dict[str, list[int]] = {}
 
@@ -114,14 +170,21 @@ class Monitor:
         """Return a descriptor that is readable while there are notifications."""
         return self._poll.fileno()
 
+    def _inside(self, scope: str) -> contextlib.AbstractContextManager[None]:
+        if scope == HOST or scope.startswith("/"):
+            return in_netns(self._host)
+        if scope not in self.namespaces:
+            raise NotFoundError(f"router {scope} does not exist")
+        return in_netns(self.namespaces[scope])
+
     def watch(self, scope: str) -> None:
         """Subscribe to the calling thread's network namespace, unless that is done already."""
         if scope in self._scopes:
             return
         numbers = self._scopes[scope] = []
-        for protocol, kinds in (_HOST_MESSAGES if scope == HOST else _ROUTER_MESSAGES).items():
+        for protocol, clauses in (_HOST_FILTERS if scope == HOST else _ROUTER_FILTERS).items():
             try:
-                sock = _subscribe(protocol, kinds)
+                sock = subscribe(protocol, _GROUPS[protocol], clauses)
             except OSError as error:
                 if error.errno == errno.EPROTONOSUPPORT:  # so nobody can change it
                     continue
@@ -130,61 +193,62 @@ class Monitor:
             numbers.append(sock.fileno())
             self._subscriptions[sock.fileno()] = _Subscription(scope, protocol, sock)
             self._poll.register(sock, select.EPOLLIN)
+        if scope != HOST:
+            netns = own_netns()
+            self.namespaces[scope] = lifted_if_plenty(netns) or os.dup(netns)
+            os.close(netns)
 
     def unwatch(self, scope: str) -> None:
-        """Close a namespace's sockets, which keep it alive."""
+        """Close a namespace's descriptors, which keep it alive."""
         for number in self._scopes.pop(scope, ()):
             self._poll.unregister(number)
             self._subscriptions.pop(number).socket.close()
+        if scope in self.namespaces:
+            os.close(self.namespaces.pop(scope))
+            self.sysctls.remove_scope(scope)
 
     def close(self) -> None:
+        self.sysctls.close()
         for scope in tuple(self._scopes):
             self.unwatch(scope)
+        self.containers.close()
         self._poll.close()
+        os.close(self._host)
+
+    def expect(self, scope: str, wanted: Iterable[KernelObject]) -> None:
+        """Also watch the sysctls and containers among some objects, which an earlier agent may have set up."""
+        for item in wanted:
+            if isinstance(item, Sysctl) and (scope, item.path) not in self.sysctls:
+                self.sysctls.add(scope, item)
+            if isinstance(item, ContainerInterface) and (scope, item.ifname) not in self.containers:
+                self.containers.add(scope, item)
+
+    def follow(self, scope: str, operations: Iterable[Operation]) -> None:
+        """Watch the sysctls and containers that we have just changed."""
+        for operation in operations:
+            item = operation.object
+            if not isinstance(operation, Put):
+                if isinstance(item, VethPort | ContainerInterface):
+                    self.containers.remove((scope, item.ifname))
+            elif isinstance(item, Sysctl):
+                self.sysctls.add(scope, item)
+            elif isinstance(item, ContainerInterface):
+                self.containers.add(scope, item)
 
     def read(self) -> dict[str, Notifications]:
-        """Return what has happened since the last call, by scope. Call it in the host's namespace."""
+        """Return what has happened on the host and in the routers, by scope. Call it in the host's namespace."""
         found: dict[str, Notifications] = {}
         for number, _ in self._poll.poll(0):
-            subscription = self._subscriptions[number]
+            if (subscription := self._subscriptions.get(number)) is None:
+                continue
             notes = found.setdefault(subscription.scope, Notifications())
-            for _ in range(_MAX_DATAGRAMS):
-                try:
-                    data = subscription.socket.recv(DATAGRAM)
-                except BlockingIOError:
-                    break
-                except OSError:  # ENOBUFS: notifications were lost
+            for data, _ in receive(subscription.socket):
+                if data is None:
                     notes.subjects |= {Topic.ANYTHING, Topic.CONFIGURATION}
                 else:
                     _decode(subscription, data, notes)
+            self.sysctls.announced |= notes.sysctls
         return found
-
-
-def _subscribe(protocol: int, kinds: Collection[int]) -> socket.socket:
-    kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-    with contextlib.ExitStack() as stack:
-        sock = stack.enter_context(socket.socket(socket.AF_NETLINK, kind, protocol))
-        with contextlib.suppress(PermissionError):
-            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
-        if kinds:
-            _accept_only(sock, kinds)
-        sock.bind((0, sum(1 << (group - 1) for group in _GROUPS[protocol])))
-        sock = lifted(sock)
-        stack.pop_all()
-    return sock
-
-
-def _accept_only(sock: socket.socket, kinds: Collection[int]) -> None:
-    """Have the kernel discard other message types: adding 1000 remote endpoints causes 3000 notifications."""
-    load_type, jump_if_equal, accept = 0x28, 0x15, 0x06  # classic BPF
-    program = [(load_type, 0, 0, 4)]
-    program += [
-        (jump_if_equal, len(kinds) - i, 0, socket.htons(each)) for i, each in enumerate(kinds)
-    ]
-    program += [(accept, 0, 0, 0), (accept, 0, 0, DATAGRAM)]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in program))
-    header = struct.pack("HP", len(program), ctypes.addressof(code))
-    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, header)
 
 
 def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> None:
@@ -192,11 +256,12 @@ def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> N
     if subscription.protocol == NETLINK_XFRM:
         notes.subjects.add(Topic.ENCRYPTION)
     elif subscription.protocol == NETLINK_ROUTE:
-        for kind, _, _, body in split(data):
-            if kind in {_NEWLINK, _DELLINK}:
+        for kind, flags, _, body in split(data):
+            notes.sysctls |= kind == NEWNETCONF
+            if kind in {NEWLINK, DELLINK}:
                 _note_link(kind, body, notes, on_host=on_host)
             else:
-                notes.subjects.update(_subjects(kind, body, on_host=on_host))
+                notes.subjects.update(_subjects(kind, flags, body, on_host=on_host))
     elif (message := next(split(data)))[0] == _NEWGEN:  # the end of a transaction
         if to_text(attributes(message[3], 4).get(_GEN_PROC_NAME)) != THREAD_NAME:
             notes.subjects |= subscription.pending if on_host else {Topic.ANYTHING}
@@ -216,7 +281,7 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
     if link.name == (names.MESH_DEVICE if on_host else names.MESH_PEER):
         notes.subjects.add(Topic.ANYTHING)
     elif not on_host or link.group == names.DEVICE_GROUP:
-        if went_down or kind == _DELLINK:
+        if went_down or kind == DELLINK or _has_new_offloads(link, body):
             notes.subjects.add(link.name)
         elif link.group == names.DEVICE_GROUP:
             notes.mtus[link.name] = link.mtu
@@ -224,30 +289,40 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
         notes.subjects.add(Topic.CONFIGURATION)
 
 
-def _subjects(kind: int, body: bytes, *, on_host: bool) -> Iterator[Subject]:
+def _has_new_offloads(link: rtnetlink.Link, body: bytes) -> bool:
+    event = attributes(body, 16).get(_IFLA_EVENT) if link.kind == "vxlan" else None
+    return to_int(event) == _IFLA_EVENT_FEATURES
+
+
+def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[Subject]:
     if body[0] not in {*rtnetlink.FAMILY.values(), rtnetlink.AF_BRIDGE}:
         return
-    if kind in {_NEWROUTE, _DELROUTE}:
-        yield from _route_subjects(rtnetlink.parse_route(body), deleted=kind == _DELROUTE)
-    elif kind in {_NEWADDR, _DELADDR}:
+    if kind in {NEWROUTE, DELROUTE}:
+        route = rtnetlink.parse_route(body)
+        if kind == NEWROUTE and flags & NLM_F_REPLACE:  # it does not tell what it has replaced
+            ours = not on_host or route.table == names.MESH_ROUTING_TABLE
+            ours |= route.target.network_address in _MESH_ADDRESSES[0]
+            yield Topic.ANYTHING if ours else route.target.network_address
+        yield from _route_subjects(route, deleted=kind == DELROUTE)
+    elif kind in {NEWADDR, DELADDR}:
         index, address = rtnetlink.parse_address(body)
         yield address.ip if on_host else _in_router(address.ip)
-        if on_host and kind == _DELADDR:
+        if on_host and kind == DELADDR:
             yield _name(index)
-    elif kind == _DELNEIGH:
+    elif kind in {NEWNEIGH, DELNEIGH}:
         entry = rtnetlink.parse_neighbour(body)
         if body[0] == rtnetlink.AF_BRIDGE:
             yield entry.mac
         elif entry.ip is not None:
             yield entry.ip if on_host else _in_router(entry.ip)
-    elif kind == _DELRULE:
+    elif kind == DELRULE:
         if not on_host or rtnetlink.parse_rule(body).table == names.MESH_ROUTING_TABLE:
             yield Topic.ANYTHING
     else:
         found = attributes(body, 4)
         index = struct.unpack("=i", found.pop(_NETCONF_IFINDEX))[0]
-        if found in ({_NETCONF_FORWARDING: bytes(4)}, {_NETCONF_PROXY: bytes(4)}):  # switched off
-            yield _name(index) if on_host and index > 0 else Topic.ANYTHING
+        if on_host and index < 0 and found == {_NETCONF_FORWARDING: bytes(4)}:  # switched off
+            yield Topic.ANYTHING
 
 
 def _route_subjects(route: rtnetlink.RouteEntry, *, deleted: bool) -> Iterator[Subject]:

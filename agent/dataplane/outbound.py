@@ -217,6 +217,18 @@ class OutboundAccess:
             self._forwarding.remove_leftovers()
         return len(observed), []
 
+    def repair_interfaces(self, ports: Container[str]) -> tuple[int, list[str]]:
+        """Like :meth:`repair`, but only inside containers; ``ports`` are the names of the host's ends."""
+        wanted = keyed(
+            item
+            for endpoint in self.endpoints.values()
+            if names.outbound_name(endpoint.id) in ports
+            for item in self._interface_objects(endpoint)
+            if isinstance(item, ContainerInterface)
+        )
+        observed = self._runner.kernel.observe_containers(OUTBOUND, wanted)
+        return self._runner.repair(OUTBOUND, wanted, observed)
+
     def _move_gateways(self) -> None:
         """Give up addresses of the host that hide a part of one of its routes."""
         gateway = self._pool(4)[_GATEWAY]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import os
 import resource
 import socket
 from typing import Final
@@ -49,3 +50,15 @@ def lifted(sock: socket.socket) -> socket.socket:
     high.settimeout(sock.gettimeout())
     sock.close()
     return high
+
+
+def lifted_if_plenty(descriptor: int) -> int | None:
+    """Return a duplicate that select(2) cannot use; None if half of the process's descriptors are in use."""
+    try:
+        number = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, FIRST_HIGH)
+    except OSError:
+        return None
+    if number < resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2:
+        return number
+    os.close(number)
+    return None

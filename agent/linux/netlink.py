@@ -41,6 +41,11 @@ CREATE_OR_REPLACE: Final = NLM_F_CREATE | NLM_F_REPLACE
 DATAGRAM: Final = 1 << 16
 """Bytes to read at once; the kernel never sends more."""
 
+OWN_PORTS: Final = 0x6F760000
+"""The upper half of our sockets' port ids. Notifications carry the port id of the request that caused them."""
+OWN_FDB_STATE: Final = 0x82
+"""Marks our forwarding entries, whose notifications have no port id: NUD_PERMANENT, and NUD_REACHABLE to no effect."""
+
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _NLA_F_NESTED: Final = 0x8000
 _NLMSGERR_ATTR_MSG: Final = 1
@@ -205,7 +210,10 @@ class NetlinkSocket:
         self._socket.setsockopt(_SOL_NETLINK, _NETLINK_EXT_ACK, 1)
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
         self._socket.settimeout(_TIMEOUT)
-        self._socket.bind((0, 0))
+        try:
+            self._socket.bind((OWN_PORTS | self._socket.fileno() & 0xFFFF, 0))
+        except OSError:  # the id is in use
+            self._socket.bind((0, 0))
         self._sequence = 0
 
     def __enter__(self) -> Self:

@@ -33,7 +33,7 @@ class IpSysctls:
     def read(self, path: str) -> str | None:
         """Return a value, None if there is no such sysctl."""
         try:
-            with os.fdopen(self._open(path, os.O_RDONLY), encoding="ascii") as file:
+            with os.fdopen(self.open(path, os.O_RDONLY), encoding="ascii") as file:
                 return file.read().strip()
         except OSError:
             if path.endswith("/disable_ipv6") and not (ROOT / _IPV6).exists():
@@ -47,14 +47,15 @@ class IpSysctls:
             HostError: the kernel rejected it.
         """
         try:
-            with os.fdopen(self._open(path, os.O_WRONLY), "w", encoding="ascii") as file:
+            with os.fdopen(self.open(path, os.O_WRONLY), "w", encoding="ascii") as file:
                 file.write(value)
         except OSError as error:
             if path.endswith("/disable_ipv6") and value == "1" and error.errno == errno.ENOENT:
                 return  # a kernel without IPv6
             raise HostError(f"cannot set {path}: {error.strerror}") from error
 
-    def _open(self, path: str, flags: int) -> int:
+    def open(self, path: str, flags: int) -> int:
+        """Return a descriptor of a sysctl's file; raise OSError if there is none."""
         directory = path[: path.index("/", len("net/")) + 1]
         if directory not in self._directories:
             access = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -14,7 +15,6 @@ from support.labs import clean_lab
 from support.traces import trace
 
 from agent.linux import ethtool
-from agent.networks.attachment import mac_of
 from swarm.linux.nftables import Nftables
 from swarmctl.lab.hosts import run_in_netns
 from swarmctl.lab.processes import wait_until
@@ -116,19 +116,18 @@ def test_a_wrong_neighbour_entry(site: Cluster) -> None:
     network = site.swarm("m1", "network", "inspect", "-f", "{{.Id}}", "net").strip()
     router = site.lab.state.run_dir("w2") / "netns" / network[:12]
 
-    def set_mac(mac: str) -> None:
-        device = f"$(ip -o route get {address} | grep -o 'vx-[0-9a-f]*')"
-        change = f"ip neigh replace {address} lladdr {mac} nud permanent dev {device}"
-        result = site.lab.run("w2", "nsenter", f"--net={router}", "sh", "-c", change)
-        assert result.returncode == 0, result.stderr
-
-    # The agent may repair the entry before the trace sees it, every 30 seconds.
-    for _ in range(3):
-        set_mac("02:42:00:00:00:99")
-        found = trace(site, "client", "web")
-        if not found["Works"]:
-            break
-    set_mac(mac_of(address))
+    # The agent repairs the entry within a fraction of a second, so the damage is repeated.
+    device = f"$(ip -o route get {address} | grep -o 'vx-[0-9a-f]*')"
+    change = f"ip neigh replace {address} lladdr 02:42:00:00:00:99 nud permanent dev $device"
+    loop = f"device={device}; for i in $(seq 100000); do {change}; done"
+    with subprocess.Popen(["nsenter", f"--net={router}", "sh", "-c", loop]) as damage:
+        try:
+            for _ in range(5):
+                if (found := trace(site, "client", "web")).get("Fault") == "neighbour":
+                    break
+        finally:
+            damage.kill()
+    site.eventually_fetches("w2", "net", "http://web:8080/")
     assert found["Fault"] == "neighbour"
     assert "02:42:00:00:00:99 instead of" in failure(found)["Text"]
 

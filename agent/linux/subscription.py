@@ -1,0 +1,150 @@
+"""Sockets that receive netlink notifications, with a filter that runs in the kernel.
+
+Source: netlink(7); Linux ``Documentation/networking/filter.rst``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import socket
+import struct
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from agent.linux.descriptors import lifted
+from agent.linux.netlink import DATAGRAM, NLM_F_REPLACE, OWN_FDB_STATE, OWN_PORTS
+from agent.linux.rtnetlink import AF_BRIDGE, NTF_SELF, NUD_PERMANENT
+
+NEWLINK, DELLINK, NEWADDR, DELADDR, NEWROUTE, DELROUTE = 16, 17, 20, 21, 24, 25
+NEWNEIGH, DELNEIGH, DELRULE, NEWNETCONF, DELNSID = 28, 29, 33, 80, 89
+
+ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 9, 11, 19)
+"""RTNLGRP_LINK and _NEIGH, and _IFADDR, _ROUTE and _RULE of both IP versions."""
+NETCONF_GROUPS: Final = (24, 25)
+NSID_GROUP: Final = 28
+NFTABLES_GROUP: Final = 7
+
+MAX_DATAGRAMS: Final = 10_000
+"""Read from one socket at a time, so that a flood of notifications cannot block the reader."""
+
+_RECEIVE_BUFFER: Final = 1 << 20
+_SO_ATTACH_FILTER, _SO_RCVBUFFORCE = 26, 33
+_SOL_NETLINK, _NETLINK_LISTEN_ALL_NSID = 270, 8
+_LOAD: Final = {"I": 0x20, "H": 0x28, "B": 0x30}
+_AND, _JUMP_IF_EQUAL, _RETURN = 0x54, 0x15, 0x06
+_NSID: Final = struct.Struct("=i")
+
+
+class Field(NamedTuple):
+    """Tests the bits ``mask`` of an integer in a datagram; ``layout`` is its format for :mod:`struct`."""
+
+    offset: int
+    layout: str
+    value: int
+    mask: int = -1
+
+
+class Clause(NamedTuple):
+    """Decides about a datagram whose first message has all these fields."""
+
+    accept: bool
+    fields: Sequence[Field] = ()
+
+
+def kind_is(kind: int) -> Field:
+    return Field(4, "H", kind)
+
+
+def accept(*kinds: int) -> list[Clause]:
+    return [Clause(accept=True, fields=[kind_is(each)]) for each in kinds]
+
+
+_NEIGHBOUR, _OF_BRIDGE = kind_is(NEWNEIGH), Field(16, "B", AF_BRIDGE)
+
+IGNORE_OWN: Final = Clause(accept=False, fields=[Field(12, "I", OWN_PORTS, 0xFFFF0000)])
+"""Adding 1000 remote endpoints causes 3000 notifications. Not all kinds of notification name their cause."""
+
+OVERWRITES: Final = (
+    Clause(accept=True, fields=[kind_is(NEWROUTE), Field(6, "H", NLM_F_REPLACE, NLM_F_REPLACE)]),
+    Clause(accept=False, fields=[_NEIGHBOUR, _OF_BRIDGE, Field(24, "H", OWN_FDB_STATE)]),
+    Clause(accept=True, fields=[_NEIGHBOUR, _OF_BRIDGE, Field(26, "B", NTF_SELF, NTF_SELF)]),
+    Clause(accept=False, fields=[_NEIGHBOUR, _OF_BRIDGE]),
+    Clause(accept=True, fields=[_NEIGHBOUR, Field(24, "H", NUD_PERMANENT, NUD_PERMANENT)]),
+    Clause(accept=False, fields=[_NEIGHBOUR, Field(12, "I", 0)]),  # ARP and neighbour discovery
+    Clause(accept=True, fields=[_NEIGHBOUR]),
+)
+"""Replaced routes, and the neighbour and forwarding entries that a program sets."""
+
+
+def subscribe(
+    protocol: int,
+    groups: Collection[int],
+    clauses: Sequence[Clause] = (),
+    *,
+    peers: bool = False,
+) -> socket.socket:
+    """Return a non-blocking socket for notifications of the calling thread's network namespace.
+
+    Args:
+        protocol: the netlink family.
+        groups: its multicast groups.
+        clauses: the first that matches decides, and other datagrams are discarded. Empty: accept all.
+        peers: also receive the notifications of namespaces that have an id (nsid) in this one.
+
+    Raises:
+        OSError: the kernel lacks the protocol, or the process lacks a privilege.
+    """
+    kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
+    with contextlib.ExitStack() as stack:
+        sock = stack.enter_context(socket.socket(socket.AF_NETLINK, kind, protocol))
+        with contextlib.suppress(PermissionError):
+            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
+        if clauses:
+            program = _compile(clauses)
+            code = ctypes.create_string_buffer(b"".join(program))
+            header = struct.pack("HP", len(program), ctypes.addressof(code))
+            sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, header)
+        if peers:
+            sock.setsockopt(_SOL_NETLINK, _NETLINK_LISTEN_ALL_NSID, 1)
+        sock.bind((0, sum(1 << (group - 1) for group in groups)))
+        sock = lifted(sock)
+        stack.pop_all()
+    return sock
+
+
+def receive(sock: socket.socket) -> Iterator[tuple[bytes | None, int | None]]:
+    """Yield the waiting datagrams, each with the nsid of its namespace if that is a peer.
+
+    None in place of a datagram means that the kernel has discarded some.
+    """
+    for _ in range(MAX_DATAGRAMS):
+        try:
+            data, controls, _, _ = sock.recvmsg(DATAGRAM, socket.CMSG_SPACE(_NSID.size))
+        except BlockingIOError:
+            return
+        except OSError:  # ENOBUFS
+            yield None, None
+        else:
+            yield data, _NSID.unpack(controls[0][2])[0] if controls else None
+
+
+def _compile(clauses: Sequence[Clause]) -> list[bytes]:
+    """Return the instructions of a classic BPF program."""
+    program: list[tuple[int, int, int, int]] = []
+    for clause in (*clauses, Clause(accept=False)):
+        for position, (offset, layout, value, mask) in enumerate(clause.fields, 1):
+            rest = 3 * (len(clause.fields) - position) + 1
+            program += [
+                (_LOAD[layout], 0, 0, offset),
+                (_AND, 0, 0, _as_loaded(layout, mask)),
+                (_JUMP_IF_EQUAL, 0, rest, _as_loaded(layout, value)),
+            ]
+        program.append((_RETURN, 0, 0, DATAGRAM if clause.accept else 0))
+    return [struct.pack("HBBI", *each) for each in program]
+
+
+def _as_loaded(layout: str, value: int) -> int:
+    """BPF loads integers in network byte order, but netlink uses the host's."""
+    bits = 8 * struct.calcsize(layout)
+    return int.from_bytes(struct.pack(layout, value % (1 << bits)), "big")
