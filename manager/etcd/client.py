@@ -214,7 +214,7 @@ class EtcdClient:
                 failure, reasons[member.endpoint] = error, str(error)
             if now() >= deadline:
                 told = "; ".join(f"{endpoint}: {why}" for endpoint, why in sorted(reasons.items()))
-                raise EtcdUnavailableError(f"etcd does not answer ({told})") from failure
+                raise EtcdUnavailableError(f"etcd is not responding ({told})") from failure
             self._members.append(self._members.pop(0))
             if attempts % len(self._members) == 0:
                 patience = min(2 * patience, MAX_ATTEMPT)
@@ -248,7 +248,7 @@ def _refused(error: grpc.aio.AioRpcError, *, first: bool) -> SwarmError:
         text = (
             "it has reached its quota; compact and defragment it, then run 'etcdctl alarm disarm'"
         )
-    return EtcdRefusedError(f"etcd refuses the call: {text}", first=first)
+    return EtcdRefusedError(f"etcd refused the call: {text}", first=first)
 
 
 def _reason(error: grpc.aio.AioRpcError) -> str:

@@ -294,7 +294,7 @@ async def check_etcd(access: EtcdAccess) -> None:
     """Check that a log can be created in etcd.
 
     Raises:
-        UnavailableError: etcd does not answer.
+        UnavailableError: etcd is not responding.
         PreconditionError: it is too old, refuses access, or only imitates etcd.
     """
     client = EtcdClient(access)

@@ -214,7 +214,7 @@ def test_without_etcd_containers_go_on_and_answers_say_so(hosts: tuple[Lab, Etcd
         member.stop()
     for words in (("network", "create", "late"), ("node", "ls")):
         refused = cluster.refused("m1", *words)
-        assert "etcd does not answer" in refused
+        assert "etcd is not responding" in refused
         assert "All networks and containers continue to work" in refused
     assert "hello from" in cluster.swarm("m2", "exec", "client", *fetch)
     for member in etcd.members:

@@ -135,7 +135,7 @@ async def test_a_full_etcd_refuses_changes_and_says_why(group: Group) -> None:
     """Reads and the leader stay, and writes work again once the administrator has made room."""
     first = await group.start(1)
     await asyncio.to_thread(fill, group.etcd)
-    with pytest.raises(PreconditionError, match="etcd refuses the call: it has reached its quota"):
+    with pytest.raises(PreconditionError, match="etcd refused the call: it has reached its quota"):
         await first.log.propose(b"a")
     await asyncio.sleep(3)  # longer than a lease
     assert first.leads
@@ -175,12 +175,12 @@ async def test_without_etcd_every_answer_names_it(group: Group, tmp_path: Path) 
     first = await group.start(1)
     for member in group.etcd.members:
         member.stop()
-    with pytest.raises(QuorumLostError, match="etcd does not answer"):
+    with pytest.raises(QuorumLostError, match="etcd is not responding"):
         await first.log.propose(b"a")
     with pytest.raises(QuorumLostError, match="containers continue to work"):
         await first.log.read_barrier()
     await until(lambda: first.log.status.leader_id is None)
-    assert "etcd does not answer" in first.log.status.outage
+    assert "etcd is not responding" in first.log.status.outage
     for member in group.etcd.members:
         member.start()
     await until(lambda: first.leads)
