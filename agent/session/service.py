@@ -394,6 +394,8 @@ class Session:
         answer = await stub.Heartbeat(request, timeout=HEARTBEAT_TIMEOUT)
         period = answer.period.seconds + answer.period.nanos / 1e9
         self._inputs.put_nowait(partial(self._core.on_heartbeat, connection.epoch, period))
+        # The registration may have caught a problem that ended before anyone else saw it.
+        self.update_description()
 
     async def _send_statuses(self, output: SendStatuses, connection: _Connection) -> None:
         request = dispatcher_pb2.UpdateTaskStatusRequest(session_id=self.session_id)

@@ -209,3 +209,12 @@ async def test_calls_fail_when_the_session_ends(world: World) -> None:
     world.manager.end.set()
     with pytest.raises(UnavailableError):
         await anext(networks)
+
+
+async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: World) -> None:
+    await world.session.active()
+    problems = iter(["eth0 is down"] * 2)  # for the comparison, and for the registration
+    world.session._problem = lambda: next(problems, "")
+    world.session.update_description()
+    await world.until(lambda: len(world.manager.sessions) == 3)
+    assert [each.problem for each in world.manager.sessions] == ["", "eth0 is down", ""]
