@@ -20,6 +20,7 @@ from agent.engines.cni.server import CniServer
 from agent.engines.cni.service import SOCKET, CniService
 from agent.engines.detect import DOCKER, PODMAN, find_engine
 from agent.networks import Networks, NetworksGate
+from agent.session.events import SessionPhase
 from agent.session.service import Session
 from swarm.errors import SwarmError, UnavailableError
 from swarm.model import Network, NetworkAttachment
@@ -41,10 +42,16 @@ class Plugins:
         state_dir: the daemon's state directory.
         engine: socket of the container engine; None to look for one.
         problem: returns why the node's networks do not run, as the end of a sentence.
+        no_traffic: returns why they cannot carry traffic although they run; empty if they can.
     """
 
     def __init__(
-        self, run_dir: Path, state_dir: Path, engine: Path | None, problem: Callable[[], str]
+        self,
+        run_dir: Path,
+        state_dir: Path,
+        engine: Path | None,
+        problem: Callable[[], str],
+        no_traffic: Callable[[], str] = str,
     ) -> None:
         self._run_dir = run_dir
         self._state_dir = state_dir
@@ -53,12 +60,21 @@ class Plugins:
         self._docker: DockerPlugin | None = None
         self._docker_found = asyncio.Event()
         self._cni: CniService | None = None
+        self._session: Session | None = None
+        self._cni_server = CniServer(
+            run_dir / SOCKET, self._gate, no_manager=self._no_manager, no_traffic=no_traffic
+        )
 
     async def run(self) -> None:
         """Serve the sockets until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(CniServer(self._run_dir / SOCKET, self._gate).run())
+            group.create_task(self._cni_server.run())
             group.create_task(self._serve_docker())
+
+    def _no_manager(self) -> str:
+        if self._session is None or self._session.phase is SessionPhase.ACTIVE:
+            return ""
+        return self._session.last_error or "not connected yet"
 
     async def _serve_docker(self) -> None:
         """Serve Docker once there is one; other hosts never load the HTTP library."""
@@ -80,14 +96,15 @@ class Plugins:
 
     async def connect(self, networks: Networks, session: Session) -> None:
         """Offer a node's networks to the engines until cancelled."""
-        self._cni = CniService(self._run_dir, session)
+        self._cni, self._session = CniService(self._run_dir, session), session
         try:
             with self._gate.open(networks):
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._cni.run())
+                    group.create_task(self._cni_server.refused.restart(session))
                     await (await self._wait_for_docker()).connect(networks, session)
         finally:
-            self._cni = None
+            self._cni = self._session = None
 
     async def _wait_for_docker(self) -> DockerPlugin:
         await self._docker_found.wait()
@@ -115,6 +132,7 @@ class Plugins:
 
     async def withdraw(self) -> None:
         """Remove our networks from Docker, because this node leaves the swarm."""
+        self._cni_server.refused.clear()
         try:
             if self._docker is not None:
                 await self._docker.networks.withdraw()

@@ -135,7 +135,11 @@ class Member:
         self._dns = dns
         self._runtime = runtime
         self._plugins = Plugins(
-            settings.run_dir, settings.state_dir, settings.engine, self._why_no_networks
+            settings.run_dir,
+            settings.state_dir,
+            settings.engine,
+            self._why_no_networks,
+            lambda: self.problem,
         )
         self._state_dir = StateDirectory(settings.state_dir)
         self._run_dir = RunDirectory(settings.run_dir)

@@ -6,7 +6,7 @@
 
 - ``plugin``: the file that the runtimes run. It imports nothing of ours, and only forwards.
 - ``requests``: reads what the plugin forwards, and writes the answers. Pure.
-- ``server``: handles the plugin's requests.
+- ``server``: handles the plugin's requests; ``restarts`` starts Podman's containers that it had to refuse.
 - ``files``: installs the plugin, and writes a configuration for each network; ``service`` keeps these up to date.
 
 The user guide is ``docs/podman.md``.

@@ -14,6 +14,8 @@ PATIENCE = 15
 """Seconds to wait for a daemon that restarts."""
 TIMEOUT = 60
 """Seconds to wait for an answer; a container gets its address within 25."""
+REFUSED = ".refused"
+"""Appended to the socket's path: a directory with a file for each container that could not be attached."""
 
 
 def main() -> int:
@@ -36,10 +38,28 @@ def main() -> int:
                 version, code = (b"1.1.0", 50) if is_status else (b"1.0.0", 11)
                 form = b'1{"cniVersion": "%b", "code": %d, "msg": "%b", "error": "%b"}'
                 answer = form % (version, code, text.encode(), text.encode())
+                note_refusal(request)
                 break
             time.sleep(0.1)
     sys.stdout.buffer.write(answer[1:])
     return int(answer[:1])
+
+
+def note_refusal(request: bytes) -> None:
+    """Leave a note for the next daemon, which starts the container if it has a restart policy."""
+    if os.environ.get("CNI_COMMAND") == "ADD":
+        name = os.environ.get("CNI_CONTAINERID", "")
+    elif sys.argv[1:2] == ["setup"]:
+        name = request.partition(b'"container_id":')[2].lstrip(b' "')[:64].decode(errors="replace")
+    else:
+        return
+    if len(name) != 64 or name.strip("0123456789abcdef"):
+        return
+    try:
+        os.makedirs(SOCKET + REFUSED, 0o700, exist_ok=True)  # noqa: PTH103  # pathlib loads slowly
+        os.close(os.open(f"{SOCKET}{REFUSED}/{name}", os.O_CREAT | os.O_WRONLY, 0o600))
+    except OSError:
+        pass
 
 
 def ask(request: bytes) -> bytes:

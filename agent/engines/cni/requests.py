@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from agent.balancer.hostports import MAX_PORTS
 from agent.networks import Attachment, AttachRequest
-from swarm.errors import InvalidArgumentError, SwarmError, WireError
-from swarm.ip import IPInterface
+from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, WireError
+from swarm.ip import IPInterface, IPNetwork
 from swarm.untrusted import json_untrusted
 
 MAX_REQUEST: Final = 1 << 20
@@ -36,12 +36,28 @@ _ID: Final = re.compile(r"[0-9a-f]{64}")
 _NAMES: Final = ("K8S_POD_NAME", "NOMAD_JOB_ID", "NERDCTL_CNI_DHCP_HOSTNAME")
 """Arguments that can hold a container's name: of Podman, CRI-O and containerd; of Nomad; of nerdctl."""
 
-_INVALID_VERSION, _INVALID_CONFIG, _TRY_AGAIN, _NOT_AVAILABLE, _FAILED = 1, 7, 11, 50, 100
+_REQUIRED: Final = {
+    "ADD": ("CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"),
+    "CHECK": ("CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"),
+    "DEL": ("CNI_CONTAINERID", "CNI_IFNAME"),
+}
+_DEFAULT_ROUTE: Final = {4: "0.0.0.0/0", 6: "::/0"}
+
+_INVALID_VERSION, _INVALID_VARIABLES, _UNDECODABLE, _INVALID_CONFIG, _TRY_AGAIN = 1, 4, 6, 7, 11
+_NOT_AVAILABLE, _LIMITED_CONNECTIVITY, _FAILED = 50, 51, 100
 """Error codes of CNI; from 100 on they are the plugin's own."""
 
 
 class VersionError(InvalidArgumentError):
     """The runtime uses a version of CNI that we do not support."""
+
+
+class VariablesError(InvalidArgumentError):
+    """The runtime has not set the environment variables that its command needs."""
+
+
+class ConnectivityError(UnavailableError):
+    """Running containers are affected, too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,17 +94,22 @@ def parse_untrusted(data: bytes) -> tuple[dict[str, str], dict[str, Any]]:
     """
     if len(data) > MAX_REQUEST:
         raise WireError(f"the request is larger than {MAX_REQUEST} bytes")
-    head, separator, body = data.partition(b"\0\0")
+    _, separator, body = data.partition(b"\0\0")
     if not separator:
         raise WireError("the plugin's request is incomplete")
-    lines = head.decode("utf-8", "replace").split("\0")
     try:
         content = json_untrusted(body) if body.strip() else {}
     except ValueError as error:
         raise WireError(f"the configuration is not valid JSON: {error}") from error
     if not isinstance(content, dict):
         raise WireError("the configuration is not a JSON object")
-    return {name: value for name, _, value in (line.partition("=") for line in lines)}, content
+    return fields_untrusted(data), content
+
+
+def fields_untrusted(data: bytes) -> dict[str, str]:
+    """Return only the fields of a request, which tell how to report that the rest is malformed."""
+    lines = data.partition(b"\0\0")[0].decode("utf-8", "replace").split("\0")
+    return {name: value for name, _, value in (line.partition("=") for line in lines)}
 
 
 def read_untrusted(fields: Mapping[str, str], content: Mapping[str, Any]) -> Request:
@@ -111,6 +132,8 @@ def _cni(fields: Mapping[str, str], config: Mapping[str, Any]) -> Request:
         raise VersionError(
             f"the configuration has cniVersion {version!r:.20}, but must have {' or '.join(VERSIONS)}"
         )
+    if missing := [name for name in _REQUIRED.get(command, ()) if not fields.get(name)]:
+        raise VariablesError(f"{command} needs the environment variables {', '.join(missing)}")
     container = fields.get("CNI_CONTAINERID", "")
     interface = fields.get("CNI_IFNAME", "")
     attach = None
@@ -150,7 +173,7 @@ def _cni(fields: Mapping[str, str], config: Mapping[str, Any]) -> Request:
 def _previous(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``prevResult``, after checking the parts that we read or extend."""
     previous = {key: value for key, value in (config.get("prevResult") or {}).items() if value}
-    for key in ("interfaces", "ips"):
+    for key in ("interfaces", "ips", "routes"):
         entries = previous.get(key, [])
         if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
             raise TypeError(f"prevResult.{key} must be a list of objects")
@@ -277,6 +300,7 @@ def result(
     interfaces, dns = previous.get("interfaces", []), previous.get("dns", {})
     ours = {"name": attachment.interface, "mac": attachment.mac, "sandbox": attachment.netns}
     ips = [{"address": address, "interface": len(interfaces)} for address in attachment.addresses]
+    routes = [*previous.get("routes", ()), *({"dst": each} for each in _default_routes(attachment))]
     # Ours comes first: resolvers do not ask a second server about a name that the first does not know.
     servers = [server for server in dns.get("nameservers") or () if server != NAME_SERVER]
     return {
@@ -284,6 +308,7 @@ def result(
         "cniVersion": version,
         "interfaces": [*interfaces, ours],
         "ips": [*previous.get("ips", ()), *ips],
+        **({"routes": routes} if routes else {}),
         "dns": {**dns, "nameservers": [NAME_SERVER, *servers]},
     }
 
@@ -301,12 +326,29 @@ def expected_addresses(request: Request, attachment: Attachment) -> set[IPInterf
     return {ipaddress.ip_interface(str(text)) for text in (*attachment.addresses, *listed)}
 
 
+def expected_routes(request: Request, attachment: Attachment) -> set[IPNetwork]:
+    """Return the targets that ``CHECK`` requires routes to: the subnets, and what later plugins have left of ours."""
+    listed = [route.get("dst") for route in request.previous.get("routes", ())]
+    defaults = (each for each in _default_routes(attachment) if each in listed)
+    return {ipaddress.ip_network(each, strict=False) for each in (*attachment.addresses, *defaults)}
+
+
+def _default_routes(attachment: Attachment) -> list[str]:
+    return [_DEFAULT_ROUTE[ip.version] for ip in attachment.ips if attachment.default_route]
+
+
 def failure(fields: Mapping[str, str], error: SwarmError, version: object = None) -> dict[str, Any]:
     """Return the answer to a request that failed; ``version`` is the request's ``cniVersion``."""
     if "CNI_COMMAND" not in fields:
         return {"error": str(error)}
     if isinstance(error, VersionError):
         code = _INVALID_VERSION
+    elif isinstance(error, VariablesError):
+        code = _INVALID_VARIABLES
+    elif isinstance(error, WireError):
+        code = _UNDECODABLE
+    elif isinstance(error, ConnectivityError):
+        code = _LIMITED_CONNECTIVITY
     elif error.retryable:
         code = _NOT_AVAILABLE if fields["CNI_COMMAND"] == "STATUS" else _TRY_AGAIN
     else:

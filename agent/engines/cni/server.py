@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import structlog
 
 from agent.engines.cni import requests
-from agent.engines.cni.requests import Request
-from agent.linux.rtnetlink import RouteSocket
+from agent.engines.cni.requests import ConnectivityError, Request
+from agent.engines.cni.restarts import RefusedContainers
+from agent.linux.rtnetlink import RTN_UNICAST, RouteSocket
 from agent.networks import Attachment, AttachRequest, Networks, NetworksGate
 from swarm.errors import (
     HostError,
@@ -24,7 +26,7 @@ from swarm.errors import (
     UnavailableError,
     first_error,
 )
-from swarm.ip import IPInterface
+from swarm.ip import IPInterface, IPNetwork
 from swarm.linux.netns import in_netns
 from swarm.net.sockets import check_unix_path
 
@@ -32,6 +34,9 @@ MAX_CALLS: Final = 256
 """Requests that are answered at the same time; others wait."""
 
 READ_TIMEOUT: Final = 10.0
+
+CHECK_PAUSES: Final = (0.25, 0.25, 0.5, 1.0)
+"""Seconds that ``CHECK`` gives the data plane for a repair: a runtime may take a failure for permanent."""
 
 log = structlog.get_logger(component="cni")
 
@@ -42,9 +47,24 @@ class CniServer:
     Args:
         path: socket path.
         gate: provides the node's networks while they are running.
+        no_manager: returns why no manager can allocate an address now; empty if one can.
+        no_traffic: returns why the node's networks cannot carry traffic; empty if they can.
+
+    Attributes:
+        refused: the containers that could not be attached for now.
     """
 
-    def __init__(self, path: Path, gate: NetworksGate) -> None:
+    def __init__(
+        self,
+        path: Path,
+        gate: NetworksGate,
+        *,
+        no_manager: Callable[[], str] = str,
+        no_traffic: Callable[[], str] = str,
+    ) -> None:
+        self.refused = RefusedContainers(path)
+        self._no_manager = no_manager
+        self._no_traffic = no_traffic
         self._path = path
         self._gate = gate
         self._calls = asyncio.Semaphore(MAX_CALLS)
@@ -84,7 +104,7 @@ class CniServer:
 
     async def answer(self, data: bytes) -> bytes:
         """Return the answer to a request, which begins with the plugin's exit code."""
-        fields: Mapping[str, str] = {}
+        fields = requests.fields_untrusted(data)
         content: Mapping[str, Any] = {}
         try:
             fields, content = requests.parse_untrusted(data)
@@ -104,30 +124,56 @@ class CniServer:
     async def _perform(self, request: Request) -> Mapping[str, Any] | None:
         match request.command:
             case "ADD" if request.attach is not None:
-                attachment = await _attach(await self._gate.require(), request.attach)
+                attachment = await self._add(request.attach)
                 return requests.result(request.version, attachment, request.previous)
             case "DEL":
                 # Without networks, the endpoint is released later, when its namespace is found to be gone.
                 if networks := await self._gate.wait():
                     await networks.detach_interface(request.container_id, request.interface)
             case "CHECK":
-                networks = await self._gate.require()
-                attachment = _find(networks, request.container_id, request.interface)
-                addresses = requests.expected_addresses(request, attachment)
-                await asyncio.to_thread(_check, attachment, addresses)
+                await self._check(request)
             case "GC":
                 # Other runtimes on this host may use the same network, so only what vanished is removed.
                 if networks := await self._gate.wait():
                     await networks.detach_vanished()
             case "STATUS":
-                if self._gate.current is None:
-                    problem = self._gate.problem()
-                    raise UnavailableError(f"the swarm's networks are not available: {problem}")
+                self._require_ready()
             case "create":
                 return request.network
             case _:
                 raise InvalidArgumentError(f"unknown command {request.command!r:.40}")
         return None
+
+    async def _add(self, request: AttachRequest) -> Attachment:
+        try:
+            attachment = await _attach(await self._gate.require(), request)
+        except SwarmError as error:
+            if error.retryable:
+                self.refused.add(request.container_id)
+            raise
+        self.refused.discard(request.container_id)
+        return attachment
+
+    async def _check(self, request: Request) -> None:
+        attachment = _find(await self._gate.require(), request.container_id, request.interface)
+        addresses = requests.expected_addresses(request, attachment)
+        routes = requests.expected_routes(request, attachment)
+        for pause in CHECK_PAUSES:
+            with contextlib.suppress(HostError, NotFoundError):
+                return await asyncio.to_thread(check_interface, attachment, addresses, routes)
+            await asyncio.sleep(pause)
+        return await asyncio.to_thread(check_interface, attachment, addresses, routes)
+
+    def _require_ready(self) -> None:
+        """Raise the reason why ``ADD`` would fail now, if there is one."""
+        if self._gate.current is None:
+            raise UnavailableError(
+                f"the swarm's networks are not available: {self._gate.problem()}"
+            )
+        if problem := self._no_traffic():
+            raise ConnectivityError(f"the swarm's networks do not work on this node: {problem}")
+        if problem := self._no_manager():
+            raise UnavailableError(f"no manager of the swarm can be reached: {problem}")
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:
@@ -161,8 +207,13 @@ def _find(networks: Networks, container_id: str, interface: str) -> Attachment:
     raise NotFoundError(f"the container has no interface {interface} on a swarm network")
 
 
-def _check(attachment: Attachment, addresses: set[IPInterface]) -> None:
-    """Check that a container's interface is as ``ADD`` left it. Later plugins may change its MAC, MTU and default route."""
+def check_interface(
+    attachment: Attachment, addresses: set[IPInterface], routes: set[IPNetwork]
+) -> None:
+    """Check that a container's interface is up and has these addresses, and that there are routes to these targets.
+
+    Later plugins may move a route to another table or gateway.
+    """
     name = attachment.interface
     with in_netns(attachment.netns), RouteSocket() as netlink:
         link = netlink.link(name)
@@ -171,8 +222,16 @@ def _check(attachment: Attachment, addresses: set[IPInterface]) -> None:
         if not link.up:
             raise HostError(f"interface {name} is down")
         found = {address for index, address in netlink.addresses() if index == link.index}
+        reached = {
+            route.target
+            for version in {each.version for each in routes}
+            for route in netlink.routes(version)
+            if route.kind == RTN_UNICAST
+        }
     if missing := sorted(map(str, addresses - found)):
         raise HostError(f"interface {name} lacks the address {', '.join(missing)}")
+    if missing := sorted(map(str, routes - reached)):
+        raise HostError(f"the container has no route to {', '.join(missing)}")
 
 
 def _has_default_route(netns: str) -> bool:

@@ -38,8 +38,8 @@ async def running(
 
 
 @contextlib.asynccontextmanager
-async def serving(path: Path, networks: NetworksGate) -> AsyncIterator[None]:
-    task = asyncio.ensure_future(CniServer(path, networks).run())
+async def serving(path: Path, networks: NetworksGate, **problems: Any) -> AsyncIterator[None]:
+    task = asyncio.ensure_future(CniServer(path, networks, **problems).run())
     await until(lambda: path.exists() and stat.S_IMODE(path.stat().st_mode) == 0o600)
     yield
     task.cancel()
@@ -130,7 +130,7 @@ async def test_add_extends_the_result_of_earlier_plugins(running: Any) -> None:
     result = await call(running[2], "ADD", prevResult=previous)
     assert [interface["name"] for interface in result["interfaces"]] == ["br0", "net1", "eth0"]
     assert [ip["interface"] for ip in result["ips"]] == [1, 2]
-    assert result["routes"] == previous["routes"]
+    assert result["routes"][0] == previous["routes"][0]
     assert result["dns"] == {"nameservers": ["127.0.0.11", "192.0.2.1"], "search": ["example.com"]}
 
 
@@ -151,3 +151,21 @@ async def test_without_networks_only_releases_succeed(
         answers = {name: await call(path, name) for name in ("ADD", "CHECK", "STATUS", "DEL", "GC")}
     assert [answer.get("code") for answer in answers.values()] == [11, 11, 50, None, None]
     assert answers["STATUS"]["msg"].endswith("the swarm is locked")
+
+
+@pytest.mark.parametrize(("problem", "code"), [("no_manager", 50), ("no_traffic", 51)])
+async def test_status_fails_while_add_cannot_work(running: Any, problem: str, code: int) -> None:
+    _, networks, path = running
+    opened, path = NetworksGate(), path.with_name("other.sock")
+    with opened.open(networks):
+        async with serving(path, opened, **{problem: lambda: "the reason"}):
+            answer = await call(path, "STATUS", cniVersion="1.1.0")
+    assert answer["code"] == code
+    assert answer["msg"].endswith("the reason")
+
+
+async def test_malformed_calls_get_the_codes_of_the_specification(running: Any) -> None:
+    path = running[2]
+    answer = await call(path, "CHECK", netns="")
+    assert (answer["code"], answer["msg"].split()[-1]) == (4, "CNI_NETNS")
+    assert json.loads((await send(path, b"CNI_COMMAND=ADD\0\0{"))[1:])["code"] == 6

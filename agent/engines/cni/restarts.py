@@ -1,0 +1,169 @@
+"""Starts Podman's containers with a restart policy that could not start because our networks were not available.
+
+Podman gives up after one failed start, and before version 4.4 does not keep the reason. So each refused container
+is noted as an empty file in the run directory: by the daemon, or by the plugin if the daemon does not answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import structlog
+
+from agent.engines.cni import plugin
+from agent.session.service import Session
+from swarm.backoff import Backoff
+from swarm.errors import HostError
+from swarm.untrusted import json_untrusted
+
+ATTEMPTS: Final = 6
+"""Attempts after each outage. The first may fail while managers still hold a container's fixed address."""
+
+FIRST_PAUSE: Final = 1.0
+"""Seconds before the first attempt, in which Podman records the failure."""
+
+MAX_REFUSED: Final = 4096
+"""Containers that are noted; Kubernetes tries again by itself, each time with another id."""
+
+MAX_PARALLEL: Final = 4
+PODMAN_TIMEOUT: Final = 120.0
+
+_ID: Final = re.compile(r"[0-9a-f]{64}")
+_OF_OUR_UNIT: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "LISTEN_")
+"""With these variables, Podman would make the container a part of the daemon's systemd unit."""
+
+log = structlog.get_logger(component="cni")
+
+
+class RefusedContainers:
+    """The containers whose last attach failed for a reason that passes.
+
+    Args:
+        socket: where the daemon serves the plugin.
+    """
+
+    def __init__(self, socket: Path) -> None:
+        self._directory = socket.with_name(socket.name + plugin.REFUSED)
+        self._due = asyncio.Event()
+        self._parallel = asyncio.Semaphore(MAX_PARALLEL)
+
+    def ids(self) -> list[str]:
+        try:
+            return [each.name for each in self._directory.iterdir() if _ID.fullmatch(each.name)]
+        except OSError:
+            return []
+
+    def add(self, container_id: str) -> None:
+        with contextlib.suppress(OSError):
+            if shutil.which("podman") and len(self.ids()) < MAX_REFUSED:
+                self._directory.mkdir(mode=0o700, exist_ok=True)
+                (self._directory / container_id).touch()
+                self._due.set()
+
+    def discard(self, container_id: str) -> None:
+        with contextlib.suppress(OSError):
+            (self._directory / container_id).unlink()
+
+    def clear(self) -> None:
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    async def restart(self, session: Session) -> None:
+        """Start these containers whenever a manager answers, until cancelled."""
+        while True:
+            backoff = Backoff(FIRST_PAUSE, 30.0)
+            for attempt in range(1, ATTEMPTS + 1):
+                if not self.ids():
+                    break
+                await session.active()
+                await asyncio.sleep(backoff.failed())
+                await asyncio.gather(*(self._try(each, attempt) for each in self.ids()))
+            self._due.clear()
+            if not self.ids():
+                await self._due.wait()
+
+    async def _try(self, container_id: str, attempt: int) -> None:
+        async with self._parallel:
+            # A start that is refused notes the container again.
+            self.discard(container_id)
+            try:
+                for each in await _to_start(container_id):
+                    await _podman("start", each)
+                    log.info("container.restarted", container=each[:12])
+            except HostError as error:
+                log.warning(
+                    "container.restart.failed", container=container_id[:12], reason=str(error)
+                )
+                if attempt < ATTEMPTS:
+                    self.add(container_id)
+            except asyncio.CancelledError:
+                self.add(container_id)
+                raise
+
+
+async def _to_start(container_id: str) -> list[str]:
+    """Return the containers that are waiting for one's network: itself, or those of its pod."""
+    if not await _ids(f"id={container_id}"):  # it has been removed, or is another runtime's
+        return []
+    found = await _inspect([container_id])
+    if pods := [each["Pod"] for each in found if each.get("IsInfra")]:
+        found = await _inspect(await _ids(f"pod={pods[0]}"))
+    return [each["Id"] for each in found if should_restart(each)]
+
+
+def should_restart(container: Mapping[str, Any]) -> bool:
+    """Tell whether a container, as ``podman inspect`` shows it, has a restart policy, has run before, and is down."""
+    state = container["State"]
+    return (
+        container["HostConfig"]["RestartPolicy"]["Name"] not in {"", "no"}
+        and not state["StartedAt"].startswith("0001-")
+        and state["Status"] not in {"running", "paused", "stopping", "removing"}
+    )
+
+
+async def _ids(condition: str) -> list[str]:
+    return (await _podman("ps", "--all", "--quiet", "--no-trunc", "--filter", condition)).split()
+
+
+async def _inspect(ids: list[str]) -> Any:
+    try:
+        return json_untrusted((await _podman("container", "inspect", *ids)).encode())
+    except ValueError as error:
+        raise HostError(f"'podman inspect' did not print valid JSON: {error}") from error
+
+
+async def _podman(*words: str) -> str:
+    """Run the command, because few hosts enable Podman's API."""
+    environment = {
+        key: text for key, text in os.environ.items() if not key.startswith(_OF_OUR_UNIT)
+    }
+    try:
+        process = await asyncio.create_subprocess_exec(
+            "podman",
+            *words,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise HostError(f"cannot run podman: {error.strerror}") from error
+    try:
+        async with asyncio.timeout(PODMAN_TIMEOUT):
+            output, errors = await process.communicate()
+    except TimeoutError as error:
+        raise HostError(f"'podman {words[0]}' timed out") from error
+    finally:
+        if process.returncode is None:
+            process.terminate()
+    if process.returncode:
+        raise HostError(errors.decode(errors="replace").strip())
+    return output.decode(errors="replace")
