@@ -21,11 +21,13 @@ changes nothing, and a restarted agent continues with the containers that it fin
         await plane.detach(endpoint.id)
 
 Each network has a router in a network namespace of its own, with a VXLAN device per VNI and a veth pair per local
-container. There is no bridge: each container has a host route, so there is no port limit and no flooding.
+container. There is no bridge: each container has a host route, so there is no port limit, and only groups are flooded.
 
 - ``dataplane``: the asynchronous interface; ``model``: its arguments and results.
 - ``objects``, ``names``: kernel objects as values, and their names. ``runner`` runs plans, ``kernel`` manages the
   routers' namespaces, and ``container`` configures the interface inside a container.
+- :mod:`~agent.dataplane.multicast`: copies multicast and broadcast packets. :mod:`~agent.dataplane.gateways`: routes to
+  floating addresses and through gateways; ``container_routes`` adds the routes of both to containers.
 - :mod:`~agent.dataplane.outbound`: how containers reach the world outside the overlay.
 - :mod:`~agent.dataplane.encryption`: keeps encrypted networks inside IPsec, with ``ipsec``, ``ipsec_keys`` and
   ``xfrm``. ``senders`` accepts VXLAN packets from cluster members only.
@@ -36,7 +38,7 @@ container. There is no bridge: each container has a host route, so there is no p
 - :mod:`~agent.dataplane.firewall`: the nftables tables. ``iptables`` and ``firewalld`` open the host's firewall.
 - :mod:`~agent.dataplane.path_probe`: probes the paths to other nodes; ``underlay`` and ``mtu`` derive the MTU and the
   checksum settings.
-- ``examination``, ``drops``: find out where packets are lost.
+- ``examination``, ``delivery``, ``drops``: find out where packets are lost.
 
 More in ``docs/dataplane.md``.
 """

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator
-from ipaddress import ip_network
 from typing import Final
 
-from agent.dataplane import names, objects
+from agent.dataplane import multicast, names, objects
+from agent.dataplane.delivery import delivery_facts
 from agent.dataplane.objects import KernelObject, Operation, Put, ScopeState
 from agent.dataplane.planner import plan
 from agent.dataplane.wanted import WantedNetwork
@@ -31,6 +31,8 @@ def router_facts(
     """
     remote = None if ip in network.owners else network.remote.get(ip)
     port, mac = names.port_name(endpoint_id), "" if remote is None else remote.mac
+    delivery = delivery_facts(network, endpoint_id, ip)
+    group = delivery is not None and bool(delivery.scope)
     if observed is None:
         missing = f"the router of network {network.requested.name} is missing on this node"
         differences = [DifferenceFacts(kind="router", text=missing)]
@@ -38,7 +40,7 @@ def router_facts(
         operations = [
             each
             for each in plan(network.objects(), observed)
-            if _is_on_path(each.object, port, ip, mac)
+            if (group if _copies(each.object) else _is_on_path(each.object, port, ip, mac))
         ]
         differences = list(explain(operations, observed))
     vtep = str(network.settings.vtep if ip in network.owners else "")
@@ -48,7 +50,20 @@ def router_facts(
         mac=mac,
         encrypted=network.requested.encrypted,
         differences=tuple(differences),
+        delivery=delivery,
     )
+
+
+def _copies(item: KernelObject) -> bool:
+    """Tell whether an object is only for multicast and broadcast."""
+    match item:
+        case objects.Table(name=name) | objects.SetElement(table=name):
+            return name == names.MULTICAST_TABLE
+        case objects.Neighbour(ip=ip):
+            return ip in multicast.ALL_NODES.values()
+        case objects.Route(target=target):
+            return target.network_address in multicast.ALL_NODES.values()
+    return isinstance(item, objects.FloodEntry)
 
 
 def _is_on_path(item: KernelObject, port: str, ip: IPAddress, mac: str) -> bool:
@@ -58,7 +73,7 @@ def _is_on_path(item: KernelObject, port: str, ip: IPAddress, mac: str) -> bool:
         case objects.Neighbour():
             return item.ip == ip
         case objects.Route():
-            return item.kind == "unreachable" or item.target == ip_network(ip)
+            return item.kind == "unreachable" or ip in item.target
         case objects.FdbEntry():
             return item.mac == mac
         case _:
@@ -88,7 +103,16 @@ def _describe(item: KernelObject) -> tuple[str, str, str]:
         case objects.FdbEntry():
             return "forwarding", f"the forwarding entry of {item.mac}", str(item.vtep)
         case objects.Route():
-            return "route", f"the route to {item.target}", item.kind
+            return (
+                "route",
+                f"the route to {item.target}",
+                f"via {item.via}" if item.via else item.kind,
+            )
+        case objects.FloodEntry():
+            return "forwarding", f"the entry that copies packets to {item.vtep}", ""
+        case objects.ContainerRoutes():
+            targets = ", ".join(sorted(str(target) for target, _ in item.routes)) or "empty"
+            return "interface", f"the list of routes through {item.name}", targets
         case objects.ContainerInterface():
             addresses = ", ".join(sorted(map(str, item.addresses)))
             value = f"{addresses} with MTU {item.mtu} and MAC {item.mac}"

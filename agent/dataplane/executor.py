@@ -9,9 +9,18 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from agent.dataplane import container, firewall, firewalld, forwarding, ipsec, iptables, objects
+from agent.dataplane import (
+    container,
+    container_routes,
+    firewall,
+    firewalld,
+    forwarding,
+    ipsec,
+    iptables,
+    objects,
+)
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.names import DEVICE_GROUP, OUTBOUND_PREFIX, ROUTE_PROTOCOL
+from agent.dataplane.names import BROADCAST_MAC, DEVICE_GROUP, OUTBOUND_PREFIX, ROUTE_PROTOCOL
 from agent.dataplane.objects import Operation, Put
 from agent.linux import ethtool, rtnetlink
 from agent.linux.netlink import Message, NetlinkError
@@ -29,6 +38,7 @@ _BATCHES: Final = {
     objects.Address: "netlink",
     objects.Neighbour: "netlink",
     objects.FdbEntry: "netlink",
+    objects.FloodEntry: "netlink",
     objects.Route: "netlink",
     objects.Alias: "netlink",
 }
@@ -58,7 +68,11 @@ def execute(
             batch = list(group)
             if kind == "nftables":
                 commands = [
-                    firewall.command(operation.object, put=isinstance(operation, Put))
+                    firewall.command(
+                        operation.object,
+                        put=isinstance(operation, Put),
+                        replaces=isinstance(operation, Put) and operation.replaces,
+                    )
                     for operation in batch
                     if isinstance(operation.object, objects.Table | objects.SetElement)
                 ]
@@ -96,6 +110,8 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
         return  # these disappear with their interface, or may stay
     elif isinstance(item, objects.ContainerInterface):
         container.configure(item)
+    elif isinstance(item, objects.ContainerRoutes):
+        container_routes.configure(item)
     elif isinstance(item, objects.Sysctl):
         sysctls.write(item.path, item.value)
     elif isinstance(item, objects.ChecksumOffload):
@@ -229,11 +245,18 @@ def _message(operation: Operation, index: int) -> Message:
         case objects.FdbEntry(mac=mac, vtep=vtep):
             make = rtnetlink.put_fdb_entry if put else rtnetlink.delete_fdb_entry
             return make(index, mac, vtep)
-        case objects.Route(target=target, kind=kind):
+        case objects.FloodEntry(vtep=vtep):
+            make = rtnetlink.append_fdb_entry if put else rtnetlink.delete_fdb_entry
+            return make(index, BROADCAST_MAC, vtep)
+        case objects.Route(target=target, via=via) if put and via is not None:
+            return rtnetlink.put_route(
+                target, protocol=ROUTE_PROTOCOL, index=index, via=via, onlink=True
+            )
+        case objects.Route(target=target, kind=kind, via=via):
             link = LOOPBACK if kind == "local" else index or None
             number = _ROUTE_KINDS[kind]
             make_route = rtnetlink.put_route if put else rtnetlink.delete_route
-            return make_route(target, protocol=ROUTE_PROTOCOL, index=link, kind=number)
+            return make_route(target, protocol=ROUTE_PROTOCOL, index=link, via=via, kind=number)
         case objects.Address(address=address):
             if put:
                 return rtnetlink.put_address(index, address)

@@ -1,4 +1,4 @@
-"""All nftables tables of the data plane, and how they are recognised. Pure.
+"""The nftables tables of the data plane, and how they are recognised. Pure.
 
 =================================  =====================  ======================================================
 table                              namespace              purpose
@@ -12,6 +12,8 @@ table                              namespace              purpose
 ``inet``, ``netdev``               host                   drop packets of encrypted networks outside IPsec
 ``overswarm-ipsec``
 =================================  =====================  ======================================================
+
+The tables for multicast and broadcast are in :mod:`agent.dataplane.multicast`.
 
 Address translation of services is in tables of its own (:mod:`agent.balancer`), because a NAT chain switches
 connection tracking on, which costs a router without services 5 to 10 % of its throughput.
@@ -53,14 +55,14 @@ _VXLAN, _PORT = f'iifname "{VXLAN_PREFIX}*"', f'iifname "{PORT_PREFIX}*"'
 
 
 class Chain(NamedTuple):
-    """A chain with its hook and rules, in nft syntax."""
+    """A chain with its hook and rules, in nft syntax; without a hook, other chains jump to it."""
 
     hook: str
     rules: tuple[str, ...]
     type: str = "filter"
 
 
-def _table(
+def build_table(
     family: str,
     name: str,
     chains: Mapping[str, Chain],
@@ -68,11 +70,15 @@ def _table(
     sets: Mapping[str, str] | None = None,
     devices: Iterable[str] = (),
 ) -> Table:
-    """Return a table object with the commands that create it."""
+    """Return a table object with the commands that create it. A chain must come before those that jump to it."""
     where = f"{family} {name}"
-    lines = [f"add set {where} {kind} {{ {spec}; }}" for kind, spec in (sets or {}).items()]
+    lines = [
+        f"add {'map' if ' : ' in spec else 'set'} {where} {kind} {{ {spec}; }}"
+        for kind, spec in (sets or {}).items()
+    ]
     for chain, (hook, rules, kind) in chains.items():
-        lines.append(f"add chain {where} {chain} {{ type {kind} hook {hook}; }}")
+        base = f" {{ type {kind} hook {hook}; }}" if hook else ""
+        lines.append(f"add chain {where} {chain}{base}")
         lines += [f"add rule {where} {chain} {rule}" for rule in rules]
     digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
     lines.append(f"add chain {where} {_DIGEST}{digest}")
@@ -99,7 +105,7 @@ def router_tables(devices: Collection[str]) -> Iterator[Table]:
         "ip6 saddr @local6 drop",
         "ether daddr @macs meta pkttype set host",
     )
-    yield _table(
+    yield build_table(
         "netdev",
         TABLE,
         {name: Chain(f'ingress device "{name}" priority 0', ingress) for name in sorted(devices)},
@@ -108,11 +114,11 @@ def router_tables(devices: Collection[str]) -> Iterator[Table]:
     )
     # Containers may only use their own addresses. For IPv4, rp_filter enforces this at a lower cost.
     spoofed = f"{_PORT} ip6 saddr != fe80::/10 fib saddr . iif oif missing drop"
-    yield _table("ip6", TABLE, {"guard": Chain("prerouting priority -300", (spoofed,))})
+    yield build_table("ip6", TABLE, {"guard": Chain("prerouting priority -300", (spoofed,))})
     # Nodes that disagree about where an endpoint is must not send its packets back and forth.
     # Rules about which connections the ingress network's router accepts belong into this chain, too.
     relayed = f'{_VXLAN} oifname "{VXLAN_PREFIX}*" drop'
-    yield _table("inet", TABLE, {"forward": Chain("forward priority 0", (relayed, _CLAMP))})
+    yield build_table("inet", TABLE, {"forward": Chain("forward priority 0", (relayed, _CLAMP))})
 
 
 def local_address(ip: IPAddress) -> SetElement:
@@ -156,7 +162,7 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> Table:
         "input": Chain("input priority -300", tuple(arriving)),
         "output": Chain("output priority -300", tuple(leaving), "route"),
     }
-    return _table("inet", REPLIES_TABLE, chains, sets=sets)
+    return build_table("inet", REPLIES_TABLE, chains, sets=sets)
 
 
 # --- the host --------------------------------------------------------------------------------
@@ -183,7 +189,7 @@ def tunnel_table(port: int, version: int) -> Table:
         "senders": Chain("input priority -300", (accepted, f"{vxlan} counter drop")),
         "output": Chain("output priority -300", (untracked, unprivileged)),
     }
-    return _table(
+    return build_table(
         "inet", TUNNEL_TABLE, chains, sets={"senders": f"type ipv{version}_addr; counter"}
     )
 
@@ -234,7 +240,7 @@ def outbound_table(port: int) -> Table:
         "forward": Chain("forward priority 0", forward),
         "postrouting": Chain("postrouting priority 100", masquerade, "nat"),
     }
-    return _table("inet", TABLE, chains)
+    return build_table("inet", TABLE, chains)
 
 
 _CLOSED: Final = {4: "closed", 6: "closed6"}
@@ -256,7 +262,7 @@ def closed_table(versions: Collection[int]) -> Table:
         f"{later['oif']} ct state established,related accept",
         f"{later['oif']} ct status dnat accept",
     ]
-    return _table(
+    return build_table(
         "inet",
         FORWARD_TABLE,
         {
@@ -310,7 +316,7 @@ def ipsec_tables(
         # Packets that are about to be encrypted still look like UDP here.
         "output": Chain("postrouting priority 300", (f"{vxlan} rt ipsec missing counter drop",)),
     }
-    yield _table("inet", IPSEC_TABLE, chains, sets=sets)
+    yield build_table("inet", IPSEC_TABLE, chains, sets=sets)
     egress = {}
     if underlay is not None:
         # At the device, encrypted packets are ESP. The chain's name tells the device, because some versions
@@ -318,7 +324,7 @@ def ipsec_tables(
         index, device = underlay
         hook = f'egress device "{device}" priority 0'
         egress[f"egress-{index}-{device.encode().hex()}"] = Chain(hook, (f"{vxlan} counter drop",))
-    yield _table("netdev", IPSEC_TABLE, egress, sets=sets)
+    yield build_table("netdev", IPSEC_TABLE, egress, sets=sets)
 
 
 def encrypted_vni(vni: int) -> Iterator[SetElement]:
@@ -342,16 +348,20 @@ def dropped_packets(listings: Iterable[Listing]) -> tuple[int, int]:
 # --- commands and listings -------------------------------------------------------------------
 
 
-def command(item: Table | SetElement, *, put: bool) -> str:
-    """Return the nft commands that create or delete a table or an element."""
+def command(item: Table | SetElement, *, put: bool, replaces: bool = False) -> str:
+    """Return the nft commands that create or delete a table or an element; ``replaces``: its key exists."""
     if isinstance(item, Table):
         # Deleting a table that does not exist fails; adding one that exists does not.
         table = f"{item.family} {item.name}"
         delete = f"add table {table}\ndelete table {table}"
         return f"{delete}\nadd table {table}\n{item.commands}" if put else delete
     value = f'"{item.value}"' if item.table == FORWARD_TABLE else item.value  # an interface name
-    element = f"element {item.family} {item.table} {item.set} {{ {value} }}"
-    return f"add {element}" if put else f"add {element}\ndelete {element}"
+    where = f"element {item.family} {item.table} {item.set}"
+    add = f"add {where} {{ {value}{item.data and ' : '}{item.data} }}"
+    delete = f"delete {where} {{ {value} }}"
+    if not put:
+        return f"{add}\n{delete}"
+    return f"{delete}\n{add}" if replaces else add
 
 
 def observed(family: str, name: str, listing: Listing | None) -> Iterator[Table | SetElement]:
@@ -361,12 +371,17 @@ def observed(family: str, name: str, listing: Listing | None) -> Iterator[Table 
     digest = ""
     rules: dict[str, int] = {}
     for item in listing:
-        if "set" in item:
-            for value in item["set"].get("elem", ()):
-                if isinstance(value, dict) and "elem" in value:  # with a counter
-                    value = value["elem"]["val"]  # noqa: PLW2901
+        if found := item.get("set") or item.get("map"):
+            if "timeout" in found.get("flags", ()):
+                continue  # packets add its elements
+            for element in found.get("elem", ()):
+                value, data = element if "map" in item else (element, "")
                 yield SetElement(
-                    family=family, table=name, set=item["set"]["name"], value=str(value)
+                    family=family,
+                    table=name,
+                    set=found["name"],
+                    value=_text(value),
+                    data=_text(data),
                 )
         elif "chain" in item and item["chain"]["name"].startswith(_DIGEST):
             digest = item["chain"]["name"].removeprefix(_DIGEST)
@@ -375,3 +390,13 @@ def observed(family: str, name: str, listing: Listing | None) -> Iterator[Table 
         elif "rule" in item:
             rules[item["rule"]["chain"]] = rules.get(item["rule"]["chain"], 0) + 1
     yield Table(family=family, name=name, digest=digest, chains=frozenset(rules.items()))
+
+
+def _text(value: object) -> str:
+    """Return a listed value in nft syntax."""
+    match value:
+        case {"elem": {"val": inner}}:  # with a counter
+            return _text(inner)
+        case {"concat": parts}:
+            return " . ".join(map(_text, parts))
+    return str(value)

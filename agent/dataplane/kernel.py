@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -17,6 +18,7 @@ from agent.dataplane import (
     host_routes,
     ipsec,
     iptables,
+    multicast,
     observer,
 )
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, EncryptionStatus, VxlanCounters
@@ -28,6 +30,7 @@ from agent.dataplane.names import (
     MESH_DEVICE,
     MESH_MARK_TABLE,
     MESH_ROUTING_TABLE,
+    MULTICAST_TABLE,
     TABLE,
     outbound_name,
 )
@@ -58,15 +61,37 @@ from swarm.ip import IPAddress
 from swarm.linux.netns import (
     NetnsDirectory,
     in_netns,
+    in_new_netns,
     netns_exists,
     own_netns,
 )
-from swarm.linux.nftables import Nftables
+from swarm.linux.nftables import Nftables, NftablesError
 from swarm.routes import HostRoute
 
 T = TypeVar("T")
 
 _MAX_CONTEXTS: Final = 64
+
+
+@functools.cache
+def _can_copy_packets() -> bool:
+    with in_new_netns(), Nftables() as nft:
+        try:
+            nft.run(multicast.PROBE)
+        except NftablesError:
+            return False
+    return True
+
+
+def _multicast_dropped(nft: Nftables) -> int:
+    """Read the counting chains only: the lists of receivers can be long."""
+    dropped = 0
+    for family in multicast.FAMILIES.values():
+        with contextlib.suppress(NftablesError):  # the network has no such table
+            for chain in multicast.COUNTING_CHAINS:
+                listing = nft.query(f"list chain {family} {MULTICAST_TABLE} {chain}")
+                dropped += multicast.dropped_packets(listing)
+    return dropped
 
 
 class Kernel:
@@ -189,12 +214,14 @@ class Kernel:
         """Return the traffic of a router's devices."""
         with self._inside(router), RouteSocket() as netlink:
             links = [netlink.link(device) for device in devices]
+            dropped = _multicast_dropped(self._nft(router))
         counters = [link.counters for link in links if link is not None]
         return VxlanCounters(
             rx_packets=sum(row[0] for row in counters),
             tx_packets=sum(row[1] for row in counters),
             rx_bytes=sum(row[2] for row in counters),
             tx_bytes=sum(row[3] for row in counters),
+            multicast_dropped=dropped,
         )
 
     # --- the host ----------------------------------------------------------------------------
@@ -284,6 +311,10 @@ class Kernel:
     def has_egress_hook(self) -> bool:
         """Tell whether nftables can see packets as they leave a device."""
         return features.has_egress_hook()
+
+    def can_copy_packets(self) -> bool:
+        """Tell whether nftables can copy packets, which multicast and broadcast need."""
+        return _can_copy_packets()
 
     def container_exists(self, netns: str) -> bool:
         """Tell whether a container's network namespace exists."""

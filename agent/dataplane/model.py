@@ -18,6 +18,7 @@ from typing import Final, Literal
 from swarm.contract import MAX_SUBNETS
 from swarm.errors import InvalidArgumentError
 from swarm.ip import IPAddress, IPInterface, IPNetwork
+from swarm.network_options import NetworkOptions
 
 MAX_VNI: Final = (1 << 24) - 1
 MIN_MTU: Final = 576
@@ -94,6 +95,7 @@ class OverlayNetwork:
         encrypted: whether packets leave the node only inside IPsec.
         internal: whether containers have no outbound access through it.
         l2: whether it needs a bridge instead of a router.
+        options: multicast, floating addresses and gateways.
     """
 
     id: str
@@ -103,6 +105,7 @@ class OverlayNetwork:
     encrypted: bool = False
     internal: bool = False
     l2: bool = False
+    options: NetworkOptions = field(default_factory=NetworkOptions)
 
     def __post_init__(self) -> None:
         _require(_ID.fullmatch(self.id) is not None, f"network id {self.id!r} is malformed")
@@ -181,6 +184,7 @@ class LocalEndpoint:
         addresses: with the prefix length of their subnet.
         default_route: whether the container has outbound access through this endpoint.
         mesh_protocols: protocols of the ports that the routing mesh sends to this endpoint, such as ``tcp``.
+        names: in lower case, by which the network's options may refer to it.
     """
 
     id: str
@@ -192,6 +196,7 @@ class LocalEndpoint:
     addresses: tuple[IPInterface, ...]
     default_route: bool = False
     mesh_protocols: frozenset[str] = frozenset()
+    names: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         _require(
@@ -288,12 +293,14 @@ class WantedState:
 
     Attributes:
         vips: service addresses, each with its network's id.
+        routes: floating addresses and gateways' prefixes, as (network's id, prefix, address of its holder).
     """
 
     networks: tuple[OverlayNetwork, ...] = ()
     endpoints: tuple[LocalEndpoint, ...] = ()
     peers: tuple[RemoteEndpoint, ...] = ()
     vips: tuple[tuple[str, IPAddress], ...] = ()
+    routes: tuple[tuple[str, IPNetwork, IPAddress], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -328,12 +335,17 @@ class ReconcileReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VxlanCounters:
-    """Traffic of a network between this node and others, since its VXLAN devices were created."""
+    """Traffic of a network between this node and others, since its VXLAN devices were created.
+
+    Attributes:
+        multicast_dropped: multicast and broadcast packets that exceeded a limit on this node.
+    """
 
     rx_packets: int = 0
     rx_bytes: int = 0
     tx_packets: int = 0
     tx_bytes: int = 0
+    multicast_dropped: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,6 +19,8 @@ TUNNEL_TABLE: Final = "overswarm-tunnel"
 IPSEC_TABLE: Final = "overswarm-ipsec"
 REPLIES_TABLE: Final = "overswarm-replies"
 """In containers with a UDP port in the routing mesh."""
+MULTICAST_TABLE: Final = "overswarm-multicast"
+"""Copies multicast and broadcast packets, in routers."""
 SERVICES_TABLE: Final = "overswarm-services"
 """Of the load balancer, in routers."""
 MESH_TABLE: Final = "overswarm-ports"
@@ -40,6 +42,8 @@ ROUTE_PROTOCOL: Final = 83
 """``rtm_protocol`` of all routes."""
 MESH_PROTOCOL: Final = 84
 """``rtm_protocol`` of the load balancer's routes."""
+OPTIONS_PROTOCOL: Final = 85
+"""``rtm_protocol`` of the routes that a network's options add to containers."""
 
 MESH_ROUTING_TABLE: Final = 0x6F76
 """The host's routes to the ingress network, which only connections to published ports use."""
@@ -50,6 +54,8 @@ PLAIN_SOURCE_PORTS: Final = (32768, 60999)
 """First and last UDP source port of plain networks; the kernel's default."""
 ENCRYPTED_SOURCE_PORTS: Final = (0xF000, 0xFFFF)
 """The same of encrypted networks, one masked IPsec selector (``docs/decisions/0005-source-ports.md``)."""
+
+BROADCAST_MAC: Final = "ff:ff:ff:ff:ff:ff"
 
 ROUTER_LINK_LOCAL: Final = IPv6Interface("fe80::1/64")
 """The router's address on each container's link, and the container's IPv6 next hop."""

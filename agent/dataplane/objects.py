@@ -184,6 +184,22 @@ class ContainerInterface(KernelObject):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerRoutes(KernelObject):
+    """The routes that a network's options add to a container.
+
+    Attributes:
+        ifname, netns, name: as for :class:`ContainerInterface`.
+        routes: (target, next hop); a target without a next hop is on the link.
+    """
+
+    ifname: str
+    netns: str
+    name: str
+    routes: frozenset[tuple[IPNetwork, IPAddress | None]]
+    order: ClassVar[int] = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ChecksumOffload(KernelObject):
     """Whether a device may leave checksums to the hardware; only wanted where that is broken."""
 
@@ -225,6 +241,16 @@ class FdbEntry(KernelObject):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FloodEntry(KernelObject):
+    """One of the tunnel endpoints to which a VXLAN device sends each broadcast frame."""
+
+    identifiers: ClassVar = ("ifname", "vtep")
+    ifname: str
+    vtep: IPAddress
+    order: ClassVar[int] = 7
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Table(KernelObject):
     """An nftables table with its chains and rules; see :mod:`agent.dataplane.firewall`.
 
@@ -250,24 +276,29 @@ class Table(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetElement(KernelObject):
-    """An element of a set in an nftables table."""
+    """An element of a set in an nftables table; in a map, ``value`` is the key of ``data``."""
 
     identifiers: ClassVar = ("family", "table", "set", "value")
     family: str
     table: str
     set: str
     value: str
+    data: str = ""
     order: ClassVar[int] = 9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route(KernelObject):
-    """A route to an interface, to the router itself (local), or an unreachable one."""
+    """A route to an interface, to the router itself (local), or an unreachable one; ``via`` is the next hop."""
 
     identifiers: ClassVar = ("local", "target")
     target: IPNetwork
     kind: Literal["unicast", "local", "unreachable"]
-    order: ClassVar[int] = 10
+    via: IPAddress | None = None
+
+    @property
+    def order(self) -> int:
+        return 10 if self.via is None else 11  # after the route to the next hop
 
     @property
     def local(self) -> bool:
@@ -371,9 +402,14 @@ ScopeState = Mapping[Key, KernelObject]
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Create the object, or replace the one with the same key. Repeating it changes nothing."""
+    """Create the object, or replace the one with the same key. Repeating it changes nothing.
+
+    Attributes:
+        replaces: there is an object with that key. nftables cannot overwrite an element of a map.
+    """
 
     object: KernelObject
+    replaces: bool = field(default=False, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

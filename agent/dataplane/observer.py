@@ -4,11 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from agent.dataplane import container, firewall, firewalld, forwarding, ipsec, iptables, objects
+from agent.dataplane import (
+    container,
+    container_routes,
+    firewall,
+    firewalld,
+    forwarding,
+    ipsec,
+    iptables,
+    objects,
+)
 from agent.dataplane.names import (
+    BROADCAST_MAC,
     DEVICE_GROUP,
     FORWARD_TABLE,
     IPSEC_TABLE,
+    MULTICAST_TABLE,
     OUTBOUND_PREFIX,
     PORT_PREFIX,
     ROUTE_PROTOCOL,
@@ -46,7 +57,13 @@ _TABLES = {
     FORWARDING: (("inet", FORWARD_TABLE),),
     ENCRYPTION: (("inet", IPSEC_TABLE), ("netdev", IPSEC_TABLE)),
 }
-_ROUTER_TABLES = (("netdev", TABLE), ("ip6", TABLE), ("inet", TABLE))
+_ROUTER_TABLES = (
+    ("netdev", TABLE),
+    ("ip6", TABLE),
+    ("inet", TABLE),
+    ("ip", MULTICAST_TABLE),
+    ("ip6", MULTICAST_TABLE),
+)
 
 
 def observe(
@@ -81,8 +98,8 @@ def observe(
     return keyed(found)
 
 
-def observe_containers(wanted: ScopeState) -> Iterator[objects.ContainerInterface]:
-    """Yield the wanted container interfaces as they are."""
+def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
+    """Yield the wanted interfaces and routes of containers as they are."""
     with RouteSocket() as netlink:
         for item in wanted.values():
             if isinstance(item, objects.ContainerInterface):
@@ -90,6 +107,8 @@ def observe_containers(wanted: ScopeState) -> Iterator[objects.ContainerInterfac
                 observed = None if port is None else container.observe(item, port.index)
                 if observed is not None:
                     yield observed
+            elif isinstance(item, objects.ContainerRoutes):
+                yield container_routes.observe(item)
 
 
 def _netlink_objects(netlink: RouteSocket, links: list[Link]) -> Iterator[KernelObject]:
@@ -98,7 +117,10 @@ def _netlink_objects(netlink: RouteSocket, links: list[Link]) -> Iterator[Kernel
         yield from _link_objects(link)
         if link.kind == "vxlan":
             for mac, vtep in netlink.fdb_entries(link.index):
-                yield objects.FdbEntry(ifname=link.name, mac=mac, vtep=vtep)
+                if mac == BROADCAST_MAC:
+                    yield objects.FloodEntry(ifname=link.name, vtep=vtep)
+                else:
+                    yield objects.FdbEntry(ifname=link.name, mac=mac, vtep=vtep)
     for index, address in netlink.addresses():
         if index in names and not address.ip.is_loopback:
             yield objects.Address(ifname=names[index], address=address)
@@ -132,7 +154,9 @@ def _link_objects(link: Link) -> Iterator[KernelObject]:
 
 def _route_objects(route: RouteEntry, names: Mapping[int, str]) -> Iterator[objects.Route]:
     if route.kind == RTN_UNICAST and route.ifindex in names:
-        yield objects.Route(target=route.target, kind="unicast", ifname=names[route.ifindex])
+        yield objects.Route(
+            target=route.target, kind="unicast", ifname=names[route.ifindex], via=route.via
+        )
     elif route.kind == RTN_LOCAL:
         yield objects.Route(target=route.target, kind="local")
     elif route.kind == RTN_UNREACHABLE:

@@ -59,7 +59,9 @@ def plan(
         else:
             deletes.append(Delete(old))
     puts = [
-        Put(new) for key, new in wanted.items() if key not in kept or not new.matches(kept[key])
+        Put(new, replaces=key in kept)
+        for key, new in wanted.items()
+        if key not in kept or not new.matches(kept[key])
     ]
     deletes.sort(key=lambda operation: -operation.object.order)
     puts.sort(key=lambda operation: operation.object.order)

@@ -7,11 +7,11 @@ change is undone and nothing is remembered. A caller that is cancelled only lose
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Literal, TypeVar
 
-from agent.dataplane import examination, names, preflight
+from agent.dataplane import examination, multicast, names, preflight
 from agent.dataplane.encryption import Encryption
 from agent.dataplane.host_forwarding import ForwardingControl
 from agent.dataplane.kernel import Kernel
@@ -30,7 +30,7 @@ from agent.dataplane.model import (
     WantedState,
 )
 from agent.dataplane.monitor import HOST, Notifications, Topic
-from agent.dataplane.objects import ContainerInterface, ScopeState, VethPort, keyed
+from agent.dataplane.objects import ContainerInterface, ContainerRoutes, ScopeState, VethPort, keyed
 from agent.dataplane.outbound import IFNAME, OutboundAccess
 from agent.dataplane.path_probe import PathResult, ProbeDevice
 from agent.dataplane.runner import CheckResult, PlanRunner
@@ -55,6 +55,8 @@ MAX_REFUSED: Final = 16
 
 MAX_EXAMINED: Final = 1024
 """Nodes without endpoints on our networks whose paths can be probed."""
+
+_IN_CONTAINERS: Final = (ContainerInterface, ContainerRoutes)
 
 T = TypeVar("T")
 
@@ -191,6 +193,9 @@ class Reconciler:
         if router in self._kernel.routers():
             observed = self._kernel.observe(router, network.objects())
         facts = examination.router_facts(network, endpoint_id, ip, observed)
+        if facts.delivery is not None and observed is not None:
+            dropped = self.counters(network.requested.id).multicast_dropped
+            facts = replace(facts, delivery=replace(facts.delivery, dropped=dropped))
         remote = network.remote.get(ip)
         if not facts.encrypted or remote is None:
             return facts
@@ -285,6 +290,18 @@ class Reconciler:
         self._runner.change(names.router_name(network_id), keyed(before), keyed(after))
         network.vips = vips
 
+    def set_routes(self, network_id: str, routes: Mapping[IPNetwork, IPAddress]) -> None:
+        network = self._network(network_id)
+        old, before = network.routes, keyed(network.route_objects())
+        network.routes = dict(routes)
+        try:
+            self._runner.change(
+                names.router_name(network_id), before, keyed(network.route_objects())
+            )
+        except SwarmError:
+            network.routes = old
+            raise
+
     def _wanted_network(self, requested: OverlayNetwork) -> WantedNetwork:
         """Return a network without endpoints, if this node can carry it."""
         mtu = self._mtu(requested)
@@ -294,6 +311,9 @@ class Reconciler:
             raise UnimplementedError(
                 f"network {requested.name} requests layer 2, which is not implemented yet"
             )
+        can_copy = self._kernel.can_copy_packets()
+        if not can_copy:
+            multicast.require_unused(requested)
         for other in (network.requested for network in self._networks.values()):
             if other.id == requested.id:
                 continue
@@ -308,6 +328,7 @@ class Reconciler:
             mtu=mtu,
             settings=self._settings,
             checksum_offload=self._underlay.checksum_offload,
+            can_copy=can_copy,
         )
 
     def _check_host_routes(self, network: OverlayNetwork) -> None:
@@ -416,7 +437,7 @@ class Reconciler:
                 f"endpoint {endpoint.id[:12]} is already attached with different settings"
             )
         network.check_endpoint(endpoint)
-        before, after = self._with_endpoint(network, endpoint)
+        before, after = network.add_with_objects(endpoint)
         try:
             self._runner.change(names.router_name(endpoint.network_id), before, after)
         except SwarmError:
@@ -441,9 +462,11 @@ class Reconciler:
         self._outbound.detach(endpoint_id)
         endpoint = network.endpoints[endpoint_id]
         network.remove_endpoint(endpoint_id)
-        without, with_it = self._with_endpoint(network, endpoint)
+        without, with_it = network.add_with_objects(endpoint)
         # It counts as attached until it is gone, so that a second attempt finds it after a failure.
-        self._runner.apply(names.router_name(network.requested.id), without, with_it)
+        # The list of multicast receivers must lead past it before it is taken out.
+        router = names.router_name(network.requested.id)
+        self._runner.apply(router, without, with_it, create_first=True)
         network.remove_endpoint(endpoint_id)
 
     def settle(self, endpoint: LocalEndpoint) -> None:
@@ -462,20 +485,6 @@ class Reconciler:
         except SwarmError:
             network.endpoints[endpoint.id] = before
             raise
-
-    @staticmethod
-    def _with_endpoint(
-        network: WantedNetwork, endpoint: LocalEndpoint
-    ) -> tuple[ScopeState, ScopeState]:
-        """Add an endpoint; return the affected part of the router's state before and after that.
-
-        Remote endpoints with one of its addresses are affected, too, because the local one takes precedence.
-        """
-        remote = network.affected(address.ip for address in endpoint.addresses)
-        before = keyed(network.remote_objects(remote))
-        network.add_endpoint(endpoint)
-        after = [*network.remote_objects(remote), *network.endpoint_objects(endpoint)]
-        return before, keyed(after)
 
     def check_host(self) -> CheckResult:
         """Compare outbound interfaces and the host's rules with the wanted state, and repair them."""
@@ -581,7 +590,7 @@ class Reconciler:
         remove: Collection[IPAddress],
     ) -> None:
         affected = network.affected([*(endpoint.ip for endpoint in put), *remove], put)
-        before = keyed(network.remote_objects(affected))
+        before = network.remote_state(affected)
         encrypted = network.requested.encrypted
         vteps = network.vteps if encrypted else frozenset()
         old = [network.remote[ip] for ip in affected if ip in network.remote]
@@ -589,7 +598,7 @@ class Reconciler:
             network.remove_remote_endpoint(ip)
         for endpoint in put:
             network.add_remote_endpoint(endpoint)
-        after = keyed(network.remote_objects(affected))
+        after = network.remote_state(affected)
         try:
             self._senders.accept({endpoint.vtep for endpoint in put})
             if encrypted and not network.vteps <= vteps:
@@ -701,6 +710,9 @@ class Reconciler:
             network.add_remote_endpoint(each)
         vips = {ip for network_id, ip in wanted.vips if network_id == requested.id}
         network.vips = {ip for ip in vips if requested.subnet_of(ip) is not None}
+        network.routes = {
+            target: via for each, target, via in wanted.routes if each == requested.id
+        }
         if requested.encrypted:
             self._encryption.extend(*self._encrypted(network))
         router = names.router_name(requested.id)
@@ -764,7 +776,7 @@ class Reconciler:
             item
             for endpoint in endpoints
             for item in network.endpoint_objects(endpoint)
-            if isinstance(item, ContainerInterface)
+            if isinstance(item, _IN_CONTAINERS)
         )
         router = names.router_name(network_id)
         observed = self._kernel.observe_containers(router, wanted)
@@ -806,6 +818,7 @@ def _copy_endpoints(old: WantedNetwork, new: WantedNetwork) -> None:
             new.check_remote_endpoint(remote)
             new.add_remote_endpoint(remote)
     new.vips = {ip for ip in old.vips if new.requested.subnet_of(ip) is not None}
+    new.routes = old.routes
 
 
 def _remove_missing_endpoints(network: WantedNetwork, observed: ScopeState) -> list[LocalEndpoint]:
@@ -818,4 +831,4 @@ def _remove_missing_endpoints(network: WantedNetwork, observed: ScopeState) -> l
 
 
 def _without_containers(objects: ScopeState) -> ScopeState:
-    return {key: item for key, item in objects.items() if not isinstance(item, ContainerInterface)}
+    return {key: item for key, item in objects.items() if not isinstance(item, _IN_CONTAINERS)}

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from agent.dataplane import firewall, names
+from agent.dataplane import firewall, gateways, names
 from agent.dataplane.model import (
     DataplaneSettings,
     LocalEndpoint,
@@ -19,15 +19,18 @@ from agent.dataplane.model import (
     OverlaySubnet,
     RemoteEndpoint,
 )
+from agent.dataplane.multicast import Multicast
 from agent.dataplane.objects import (
     Address,
     ChecksumOffload,
     ContainerInterface,
+    ContainerRoutes,
     FdbEntry,
     KernelObject,
     Key,
     Neighbour,
     Route,
+    ScopeState,
     Sysctl,
     VxlanDevice,
     container_link,
@@ -78,24 +81,32 @@ class WantedNetwork:
         mtu: the requested MTU in bytes, capped at what the underlay allows.
         settings: the node's settings.
         checksum_offload: whether the hardware may compute checksums.
+        can_copy: whether the kernel can copy packets, for ``multicast``.
         endpoints: local ones by id.
         owners: id of the local endpoint that has an address, a MAC or a port's name.
         remote: remote endpoints by address; those with the address of a local one are not used.
         vips: service addresses that the router answers for.
+        routes: for each floating address and gateway's prefix that has a holder, the holder's own address.
     """
 
     requested: OverlayNetwork
     mtu: int
     settings: DataplaneSettings
     checksum_offload: bool = True
+    can_copy: bool = True
+    multicast: Multicast = field(init=False)
     endpoints: dict[str, LocalEndpoint] = field(default_factory=dict)
     owners: dict[IPAddress | str, str] = field(default_factory=dict)
     remote: dict[IPAddress, RemoteEndpoint] = field(default_factory=dict)
     vips: set[IPAddress] = field(default_factory=set)
+    routes: dict[IPNetwork, IPAddress] = field(default_factory=dict)
     _sharing: dict[tuple[str, str], set[IPAddress]] = field(default_factory=dict)
     """Remote addresses by device and MAC, because they share a forwarding entry."""
     _fdb_keys: dict[IPAddress, tuple[str, str]] = field(default_factory=dict)
     """The device and MAC of each remote address."""
+
+    def __post_init__(self) -> None:
+        self.multicast = Multicast(self.requested, supported=self.can_copy)
 
     # --- local endpoints ---------------------------------------------------------------------
 
@@ -125,10 +136,25 @@ class WantedNetwork:
     def add_endpoint(self, endpoint: LocalEndpoint) -> None:
         self.endpoints[endpoint.id] = endpoint
         self.owners.update(dict.fromkeys(_unique_values(endpoint), endpoint.id))
+        self.multicast.add(endpoint)
 
     def remove_endpoint(self, endpoint_id: str) -> None:
-        for value in _unique_values(self.endpoints.pop(endpoint_id)):
+        endpoint = self.endpoints.pop(endpoint_id)
+        for value in _unique_values(endpoint):
             del self.owners[value]
+        self.multicast.remove(endpoint)
+
+    def add_with_objects(self, endpoint: LocalEndpoint) -> tuple[ScopeState, ScopeState]:
+        """Add an endpoint; return the affected part of the router's state before and after that.
+
+        Remote endpoints with one of its addresses are affected, too, because the local one takes precedence.
+        """
+        ips = self.affected(address.ip for address in endpoint.addresses)
+        before = keyed((*self.remote_objects(ips), *self.multicast.links_around(endpoint)))
+        before |= keyed(self.route_objects(ips))
+        self.add_endpoint(endpoint)
+        after = keyed((*self.remote_objects(ips), *self.multicast.links_around(endpoint)))
+        return before, after | keyed((*self.route_objects(ips), *self.endpoint_objects(endpoint)))
 
     # --- remote endpoints --------------------------------------------------------------------
 
@@ -190,15 +216,20 @@ class WantedNetwork:
         """Tell whether the router has objects for an IP address, a MAC address or an interface name."""
         if subject in self.owners or subject in self.remote or subject in self.vips:
             return True
+        if self.multicast.needs(subject) or any(
+            subject == target.network_address for target in gateways.targets(self.requested.options)
+        ):
+            return True
         devices = [names.vxlan_name(vni) for vni in self.requested.vnis]
-        gateways = (subnet.gateway for subnet in self.requested.subnets)
-        return subject in {"lo", *devices, *gateways} or any(
+        own = (subnet.gateway for subnet in self.requested.subnets)
+        return subject in {"lo", *devices, *own} or any(
             (device, subject) in self._sharing for device in devices
         )
 
     def objects(self) -> dict[Key, KernelObject]:
         """Return everything that the network's router must have."""
         found = [*self._router_objects(), *self.remote_objects(self.remote), *vip_routes(self.vips)]
+        found += (*self.route_objects(), *self._flood_entries())
         for endpoint in self.endpoints.values():
             found += self.endpoint_objects(endpoint)
         return keyed(found)
@@ -215,6 +246,7 @@ class WantedNetwork:
         for vni in self.requested.vnis:
             yield from self._vxlan_objects(vni)
         yield from firewall.router_tables([names.vxlan_name(vni) for vni in self.requested.vnis])
+        yield from self.multicast.router_objects()
 
     def _vxlan_objects(self, vni: int) -> Iterator[KernelObject]:
         name = names.vxlan_name(vni)
@@ -248,6 +280,13 @@ class WantedNetwork:
         yield firewall.accepted_mac(endpoint.mac)
         for address in endpoint.addresses:
             yield firewall.local_address(address.ip)
+        yield from self.multicast.endpoint_objects(endpoint)
+        options = self.requested.options
+        if endpoint.netns and (options.explicit or options.routes):
+            routes = frozenset(gateways.container_routes(self.requested, endpoint))
+            yield ContainerRoutes(
+                ifname=name, netns=endpoint.netns, name=endpoint.ifname, routes=routes
+            )
 
     def _reply_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPAddress, IPAddress]]:
         for ip in (address.ip for address in endpoint.addresses):
@@ -261,12 +300,12 @@ class WantedNetwork:
         """
         addresses = (address.ip for address in endpoint.addresses)
         own = {subnet.cidr: subnet for subnet in map(self._subnet, addresses)}
-        gateways = {cidr.version: subnet.gateway for cidr, subnet in own.items()}
+        hops = {cidr.version: subnet.gateway for cidr, subnet in own.items()}
         for cidr in (subnet.cidr for subnet in self.requested.subnets):
-            if cidr.version == 6 and 6 in gateways:
+            if cidr.version == 6 and 6 in hops:
                 yield cidr, names.ROUTER_LINK_LOCAL.ip
-            elif cidr.version == 4 and 4 in gateways and cidr not in own:
-                yield cidr, gateways[4]
+            elif cidr.version == 4 and 4 in hops and cidr not in own:
+                yield cidr, hops[4]
 
     def remote_objects(self, ips: Collection[IPAddress]) -> Iterator[KernelObject]:
         """Yield what the router needs for remote endpoints; nothing for unknown addresses."""
@@ -280,6 +319,28 @@ class WantedNetwork:
             yield Neighbour(ifname=device, ip=ip, mac=mac)
             yield FdbEntry(ifname=device, mac=mac, vtep=self.remote[last].vtep)
             yield Route(target=host_network(ip), kind="unicast", ifname=device)
+
+    def remote_state(self, ips: Collection[IPAddress]) -> ScopeState:
+        """Return the part of the router's state that a change of these remote endpoints can affect."""
+        return keyed((*self.remote_objects(ips), *self.route_objects(ips), *self._flood_entries()))
+
+    def _flood_entries(self) -> Iterator[KernelObject]:
+        """Yield what sends multicast and broadcast packets to the network's other nodes."""
+        return self.multicast.flood_entries(endpoint.vtep for endpoint in self.remote.values())
+
+    def route_objects(self, holders: Collection[IPAddress] | None = None) -> Iterator[Route]:
+        """Yield the routes to floating addresses and gateways' prefixes: all, or those through some addresses."""
+        for target in gateways.targets(self.requested.options):
+            via = self.routes.get(target)
+            if holders is not None and via not in holders:
+                continue
+            if via is not None and via in self.owners:
+                port = names.port_name(self.owners[via])
+                yield Route(target=target, kind="unicast", ifname=port, via=via)
+            elif via is not None and via in self.remote:
+                yield Route(target=target, kind="unicast", ifname=self._device(via), via=via)
+            else:
+                yield Route(target=target, kind="unreachable")
 
 
 def vip_routes(vips: Iterable[IPAddress]) -> Iterator[Route]:

@@ -60,9 +60,10 @@ _IFLA_VXLAN_ID, _IFLA_VXLAN_LOCAL, _IFLA_VXLAN_LEARNING, _IFLA_VXLAN_UDP_CSUM = 
 _IFLA_VXLAN_PORT_RANGE, _IFLA_VXLAN_PORT, _IFLA_VXLAN_LOCAL6, _IFLA_VXLAN_DF = 10, 15, 17, 29
 _IFLA_INET6_CONF, _DEVCONF_DISABLE_IPV6, _IFLA_INET6_ADDR_GEN_MODE = 2, 26, 8
 _NO_ADDRESSES = b"\1"  # IN6_ADDR_GEN_MODE_NONE
-_IFA_ADDRESS, _IFA_LOCAL, _IFA_FLAGS = 1, 2, 8
+_IFA_ADDRESS, _IFA_LOCAL, _IFA_BROADCAST, _IFA_FLAGS = 1, 2, 4, 8
 _IFA_F_NODAD, _IFA_F_NOPREFIXROUTE = 0x02, 0x200
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_MULTIPATH, _RTA_TABLE, _RTA_VIA = 1, 4, 5, 9, 15, 18
+_RTA_PRIORITY: Final = 6
 _RTNH_F_ONLINK: Final = 4
 _SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_HOST = 0, 253, 254
 _NDA_DST, _NDA_LLADDR = 1, 2
@@ -228,6 +229,8 @@ def put_address(index: int, address: IPInterface, *, prefix_route: bool = True) 
     if not prefix_route:
         flags |= _IFA_F_NOPREFIXROUTE
     body = _address(index, address) + attribute(_IFA_FLAGS, flags)
+    if address.version == 4 and address.network.prefixlen < 31:  # programs ask the interface for it
+        body += attribute(_IFA_BROADCAST, address.network.broadcast_address)
     return Message(_NEWADDR, CREATE_OR_REPLACE, body)
 
 
@@ -250,8 +253,9 @@ def put_route(
     kind: int = RTN_UNICAST,
     table: int = RT_TABLE_MAIN,
     onlink: bool = False,
+    metric: int = 0,
 ) -> Message:
-    """Add a route, or replace the one to the same target; local routes are always in the local table.
+    """Add a route, or replace the one with the same target and metric; local routes are always in the local table.
 
     ``protocol`` tells whose route it is. With ``onlink`` the next hop needs no route.
     """
@@ -271,6 +275,8 @@ def put_route(
         body += attribute(_RTA_OIF, index)
     if via is not None:
         body += attribute(_RTA_GATEWAY, via)
+    if metric:
+        body += attribute(_RTA_PRIORITY, metric)
     return Message(_NEWROUTE, CREATE_OR_REPLACE, body)
 
 
@@ -348,6 +354,11 @@ def delete_neighbour(index: int, ip: IPAddress) -> Message:
 def put_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
     """Have a VXLAN device send frames for a MAC address to a tunnel endpoint."""
     return Message(_NEWNEIGH, CREATE_OR_REPLACE, _fdb_entry(index, mac, vtep))
+
+
+def append_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
+    """Have a VXLAN device send frames for a group's MAC address to one more tunnel endpoint."""
+    return Message(_NEWNEIGH, NLM_F_CREATE | NLM_F_APPEND, _fdb_entry(index, mac, vtep))
 
 
 def delete_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:

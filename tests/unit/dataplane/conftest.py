@@ -31,6 +31,7 @@ from agent.dataplane.objects import (
     Alias,
     ChecksumOffload,
     ContainerInterface,
+    ContainerRoutes,
     Delete,
     FdbEntry,
     HostForwarding,
@@ -38,6 +39,7 @@ from agent.dataplane.objects import (
     KernelObject,
     Key,
     Operation,
+    Put,
     Route,
     ScopeState,
     SecurityAssociation,
@@ -62,6 +64,7 @@ class FakeKernel:
         }
         self.bridge_names: set[str] = set()
         self.firewalld = False
+        self.copies = True
         self.filtered: set[int] = set()
         """IP versions that the host filters with iptables."""
         self.containers: dict[str, set[str]] = {f"/box/{number}": set() for number in range(2, 10)}
@@ -138,6 +141,9 @@ class FakeKernel:
     def has_egress_hook(self) -> bool:
         return True
 
+    def can_copy_packets(self) -> bool:
+        return self.copies
+
     def forget_untranslated(self, sources: Any) -> None:
         pass
 
@@ -163,7 +169,14 @@ class FakeKernel:
         return VxlanCounters()
 
     def observe(self, scope: str, wanted: ScopeState) -> dict[Key, KernelObject]:
-        optional = Sysctl | ContainerInterface | ChecksumOffload | HostForwarding | AcceptRule
+        optional = (
+            Sysctl
+            | ContainerInterface
+            | ContainerRoutes
+            | ChecksumOffload
+            | HostForwarding
+            | AcceptRule
+        )
         return {
             key: item
             for key, item in self.scopes[scope].items()
@@ -185,6 +198,7 @@ class FakeKernel:
             if isinstance(operation, Delete):
                 self._delete(self.scopes[scope], operation.object)
             else:
+                self._check_element(self.scopes[scope], operation)
                 self._put(self.scopes[scope], operation.object)
             # Consecutive nftables operations are one transaction.
             if not (following and isinstance(following.object, Table | SetElement)):
@@ -207,6 +221,13 @@ class FakeKernel:
                         element = (SetElement, family, names.IPSEC_TABLE, "vnis", str(item.vni))
                         assert {(Table, family, names.IPSEC_TABLE), element} <= self.ipsec.keys()
                     assert blocked
+
+    @staticmethod
+    def _check_element(held: dict[Key, KernelObject], put: Put) -> None:
+        """An element of a map cannot be overwritten, and one that does not exist cannot be replaced."""
+        item, old = put.object, held.get(put.object.key)
+        if isinstance(item, SetElement):
+            assert old is not None if put.replaces else old in {None, item}
 
     def _put(self, held: dict[Key, KernelObject], item: KernelObject) -> None:
         if not isinstance(item, VxlanDevice | VethPort) and item.ifname not in {None, "lo"}:

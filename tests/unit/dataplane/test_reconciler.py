@@ -36,6 +36,7 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
+from swarm.network_options import parse_options
 from swarm.routes import HostRoute
 
 
@@ -66,9 +67,15 @@ def wanted_state(reconciler: Reconciler) -> WantedState:
         endpoints=tuple(each for network in networks for each in network.endpoints.values()),
         peers=tuple(each for network in networks for each in network.remote.values()),
         vips=tuple((network.requested.id, vip) for network in networks for vip in network.vips),
+        routes=tuple(
+            (each.requested.id, *route) for each in networks for route in each.routes.items()
+        ),
     )
 
 
+OPTIONS = {"overswarm.floating": "10.0.2.200", "overswarm.routes": "192.168.0.0/24 via vpn"}
+"""Of network 2."""
+ROUTED = [ipaddress.ip_network(each) for each in ("10.0.2.200", "192.168.0.0/24")]
 NUMBERS = st.integers(2, 6)
 NETS = st.integers(1, 2)
 CHANGES = st.one_of(
@@ -83,6 +90,7 @@ CHANGES = st.one_of(
     st.tuples(st.just("remove_remote"), NETS, NUMBERS),
     st.tuples(st.just("set_remote"), NETS, st.lists(st.tuples(NUMBERS, st.integers(1, 3)))),
     st.tuples(st.just("change_vips"), NETS, st.sets(NUMBERS), st.sets(NUMBERS)),
+    st.tuples(st.just("set_routes"), st.dictionaries(st.sampled_from(ROUTED), NUMBERS)),
 )
 STEPS = CHANGES | st.one_of(
     st.tuples(st.just("check_encryption"), st.integers(0, 200)),
@@ -96,9 +104,15 @@ def perform(make: Any, reconciler: Reconciler, kernel: Any, step: tuple[Any, ...
     net = f"network{step[1]}xxxxxxxx"
     match step:
         case ("put_network", number, extra, mtu, encrypted):
+            options = parse_options(OPTIONS if number == 2 else {})
             reconciler.put_network(
-                make.network(number, v6=True, extra=extra, mtu=mtu, encrypted=encrypted)
+                make.network(
+                    number, v6=True, extra=extra, mtu=mtu, encrypted=encrypted, options=options
+                )
             )
+        case ("set_routes", holders):
+            routes = {key: ipaddress.ip_address(f"10.0.2.{n}") for key, n in holders.items()}
+            reconciler.set_routes("network2xxxxxxxx", routes)
         case ("set_keys", numbers, now):
             reconciler.set_keys([make.key(number) for number in numbers], now)
         case ("check_encryption", now):
@@ -269,6 +283,18 @@ def test_one_check_repairs_any_damage(
     assert reconciler.check_router(network.id).drift == 0
     ids = reconciler.endpoint_ids(network.id)
     assert reconciler.check_containers(network.id, ids).drift == 0
+
+
+def test_a_kernel_that_cannot_copy_packets_refuses_only_networks_that_ask_for_it(
+    make: Any, settings: DataplaneSettings, kernel: Any
+) -> None:
+    kernel.copies = False
+    reconciler = Reconciler(settings, kernel)
+    reconciler.put_network(make.network(1))
+    reconciler.attach(make.endpoint(1, 2))
+    assert "overswarm-multicast" not in str(kernel.held)
+    with pytest.raises(HostError, match=r"n2 needs multicast.*CONFIG_NFT_DUP_IPV4"):
+        reconciler.put_network(make.network(2, options=parse_options(OPTIONS)))
 
 
 ROUTES = [

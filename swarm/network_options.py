@@ -1,0 +1,186 @@
+"""Driver options for multicast, floating addresses and gateways.
+
+============================  ======================================================================
+``overswarm.multicast``       how far multicast and broadcast go: ``local``, ``swarm`` or ``off``
+``overswarm.multicast.rate``  such packets that one container may send per second
+``overswarm.floating``        addresses that containers move between them: ``ADDRESS [on NAME], ...``
+``overswarm.routes``          prefixes behind a container: ``PREFIX via NAME|ADDRESS, ...``
+============================  ======================================================================
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from swarm.errors import InvalidArgumentError
+from swarm.ip import IPAddress, IPNetwork
+
+MULTICAST_OPTION: Final = "overswarm.multicast"
+RATE_OPTION: Final = "overswarm.multicast.rate"
+FLOATING_OPTION: Final = "overswarm.floating"
+ROUTES_OPTION: Final = "overswarm.routes"
+OPTIONS: Final = (MULTICAST_OPTION, RATE_OPTION, FLOATING_OPTION, ROUTES_OPTION)
+
+DEFAULT_RATE: Final = 10_000
+MAX_RATE: Final = 1_000_000
+MAX_ITEMS: Final = 256
+"""Floating addresses of a network, and routes."""
+
+_NAME = re.compile(r"(?![0-9.]+$)[a-z0-9][a-z0-9_.-]{0,252}")
+_UNROUTABLE: Final = tuple(
+    map(
+        ipaddress.ip_network,
+        ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/4", "::/127", "fe80::/10", "ff00::/8"),
+    )
+)
+
+
+class Scope(StrEnum):
+    """Which containers of a network receive a multicast or broadcast packet."""
+
+    OFF = "off"
+    LOCAL = "local"
+    """Those on the sender's node."""
+    SWARM = "swarm"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FloatingAddress:
+    """An address that belongs to the container that configured it last.
+
+    Attributes:
+        name: only containers with this name, service name or alias may take it; empty for all.
+    """
+
+    address: IPAddress
+    name: str = ""
+
+    def admits(self, names: Collection[str]) -> bool:
+        """Tell whether a container with these lower-case names may take the address."""
+        return not self.name or self.name in names
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayRoute:
+    """A prefix behind a container; ``via`` is its name, service name, alias or address."""
+
+    prefix: IPNetwork
+    via: str | IPAddress
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NetworkOptions:
+    """The parsed options of a network.
+
+    Attributes:
+        explicit: the user chose the scope, directly or through floating addresses.
+        rate: packets per second, for each container and IP version.
+    """
+
+    scope: Scope = Scope.LOCAL
+    explicit: bool = False
+    rate: int = DEFAULT_RATE
+    floating: tuple[FloatingAddress, ...] = ()
+    routes: tuple[GatewayRoute, ...] = ()
+
+    def floating_at(self, address: object) -> FloatingAddress | None:
+        return next((each for each in self.floating if each.address == address), None)
+
+
+def parse_options(options: Mapping[str, str]) -> NetworkOptions:
+    """Parse a network's driver options; others than ours are ignored.
+
+    Raises:
+        InvalidArgumentError: a value is invalid.
+    """
+    floating = tuple(map(_floating, _items(options, FLOATING_OPTION)))
+    routes = tuple(map(_route, _items(options, ROUTES_OPTION)))
+    _check_unique(FLOATING_OPTION, [each.address for each in floating])
+    _check_unique(ROUTES_OPTION, [each.prefix for each in routes])
+    # Programs that move an address elect its holder by multicast. Without it, each node would have one.
+    scope = options.get(MULTICAST_OPTION, Scope.SWARM if floating else Scope.LOCAL)
+    if scope not in tuple(Scope):
+        raise InvalidArgumentError(
+            f"{MULTICAST_OPTION} must be 'local', 'swarm' or 'off', not {scope[:60]!r}"
+        )
+    rate = options.get(RATE_OPTION, str(DEFAULT_RATE))
+    if not (rate.isascii() and rate.isdecimal() and len(rate) < 8 and 1 <= int(rate) <= MAX_RATE):
+        raise InvalidArgumentError(
+            f"{RATE_OPTION} must be a number of packets per second from 1 to {MAX_RATE}, not {rate[:60]!r}"
+        )
+    if scope == Scope.OFF and RATE_OPTION in options:
+        raise InvalidArgumentError(
+            f"{RATE_OPTION} has no effect with {MULTICAST_OPTION}=off: remove one of them"
+        )
+    return NetworkOptions(
+        scope=Scope(scope),
+        explicit=MULTICAST_OPTION in options or bool(floating),
+        rate=int(rate),
+        floating=floating,
+        routes=routes,
+    )
+
+
+def _items(options: Mapping[str, str], option: str) -> Iterator[list[str]]:
+    """Yield the words of each item in a comma-separated list."""
+    items = options[option].lower().split(",") if option in options else []
+    if len(items) > MAX_ITEMS:
+        raise InvalidArgumentError(f"{option} may have at most {MAX_ITEMS} entries")
+    return (item.split() for item in items)
+
+
+def _floating(words: list[str]) -> FloatingAddress:
+    match words:
+        case [text] if address := _address(text):
+            return FloatingAddress(address=address)
+        case [text, "on", name] if (address := _address(text)) and _NAME.fullmatch(name):
+            return FloatingAddress(address=address, name=name)
+    raise InvalidArgumentError(
+        f"{FLOATING_OPTION}: expected 'ADDRESS' or 'ADDRESS on NAME', such as '10.5.0.100 on proxy',"
+        f" not {' '.join(words)[:100]!r}"
+    )
+
+
+def _route(words: list[str]) -> GatewayRoute:
+    match words:
+        case [text, "via", via] if "/" in text and (_address(via) or _NAME.fullmatch(via)):
+            return GatewayRoute(prefix=_prefix(text), via=_address(via) or via)
+    raise InvalidArgumentError(
+        f"{ROUTES_OPTION}: expected 'PREFIX via NAME' or 'PREFIX via ADDRESS', such as"
+        f" '192.168.50.0/24 via vpn', not {' '.join(words)[:100]!r}"
+    )
+
+
+def _prefix(text: str) -> IPNetwork:
+    try:
+        prefix = ipaddress.ip_network(text[:100])
+    except ValueError as error:
+        raise InvalidArgumentError(f"{ROUTES_OPTION}: {error}") from error
+    if "%" in text or any(contains(each, prefix) for each in _UNROUTABLE):
+        raise InvalidArgumentError(
+            f"{ROUTES_OPTION}: {prefix} is a loopback, link-local or multicast range, which cannot be routed"
+        )
+    return prefix
+
+
+def contains(outer: IPNetwork, inner: IPNetwork) -> bool:
+    """Tell whether a prefix has all addresses of another, of any IP version."""
+    return inner.network_address in outer and inner.prefixlen >= outer.prefixlen
+
+
+def _address(text: str) -> IPAddress | None:
+    try:
+        return None if "%" in text else ipaddress.ip_address(text)
+    except ValueError:
+        return None
+
+
+def _check_unique(option: str, values: list[IPAddress] | list[IPNetwork]) -> None:
+    for index, value in enumerate(values):
+        if value in values[:index]:
+            raise InvalidArgumentError(f"{option} lists {value} twice")
