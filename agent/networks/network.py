@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -24,15 +27,20 @@ from agent.networks.attachment import Attachment
 from agent.networks.files import CachedEntry, GossipCache
 from agent.networks.records import addresses_by_key, endpoint_records
 from agent.networks.remote import RemoteEndpoints
+from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
 from swarm.errors import InvalidArgumentError, SwarmError, UnimplementedError, WireError
 from swarm.ip import IPAddress
 from swarm.model import Network
+from swarm.network_options import Scope, parse_options
 
 DRIVER: Final = "overlay"
 VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
 MTU_OPTION: Final = "com.docker.network.driver.mtu"
 ENCRYPTED_OPTION: Final = "encrypted"
 L2_OPTION: Final = "overswarm.l2"
+
+OWN_CLAIMS: Final = "own_claims"
+"""Table of this node's claims in the gossip cache. If a restarted agent made them anew, they would be the newest."""
 
 REMOTE_BATCH: Final = 8
 """If more remote endpoints than this have changed, the data plane gets the whole list at once."""
@@ -51,6 +59,7 @@ class LocalNetwork:
         attachments: the endpoints on this node by id.
         remote: the endpoints on other nodes.
         records: what remote endpoints are called, by gossip key.
+        routes: who holds its floating addresses and gateways' prefixes; calls ``routes_changed``.
         ingress: this node stays on the network even without endpoints.
     """
 
@@ -63,12 +72,14 @@ class LocalNetwork:
         balancer: Balancer,
         mesh: RoutingMesh,
         cache: GossipCache,
+        routes_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self.network = network
         self.overlay = overlay_network(network, vtep.version)
         self.attachments: dict[str, Attachment] = {}
         self.remote = RemoteEndpoints(self.overlay, vtep)
         self.records: dict[str, EndpointRecord] = {}
+        self.routes = Routes(self.overlay.options, self.remote, routes_changed)
         self.cache = cache
         self.ingress = False
         self._names = names
@@ -105,7 +116,8 @@ class LocalNetwork:
         """Use a newer description, and the entries of other nodes that only make sense with it."""
         self.network, self.overlay, self.remote.network = network, overlay, overlay
         for (table, key), entry in self.cache.entries.items():
-            if key not in (self.remote.by_key if table == PEER_TABLE else self.records):
+            known = self.remote.by_key if table == PEER_TABLE else self.records
+            if table != CLAIM_TABLE and key not in known:
                 self._apply(table, key, entry.value)
         if self.ingress:
             self._mesh.network_changed(overlay)
@@ -114,12 +126,21 @@ class LocalNetwork:
 
     def announce(self, attachment: Attachment) -> None:
         """Make an endpoint known on this node, or what has changed about it."""
+        self.routes.put_local(attachment)
         for key, record in endpoint_records(attachment).items():
             self._put_record(key, record, local=True)
 
     def withdraw(self, attachment: Attachment) -> None:
         for key in addresses_by_key(attachment):
             self._remove_record(key, local=True)
+        self.routes.remove_local(attachment)
+
+    def save_claim(self, key: str, claim: Claim | None) -> None:
+        """Keep a claim of this node for the next agent; None removes it."""
+        if claim is None:
+            self.cache.remove(OWN_CLAIMS, key)
+        else:
+            self.cache.put(OWN_CLAIMS, key, CachedEntry(claim.encode(), ""))
 
     # -- gossip entries of other nodes ---------------------------------------------------------
 
@@ -130,10 +151,15 @@ class LocalNetwork:
             self._apply(table, key, entry.value)
             if table == PEER_TABLE:
                 self.remote.mark_stale(key)
+            elif table == OWN_CLAIMS:
+                with contextlib.suppress(WireError):
+                    self.routes.own[key] = decode_claim_untrusted(key, entry.value)
+                    self.cache.unconfirmed.discard((table, key))
 
     def put_entry(self, table: str, key: str, value: bytes, owner: str) -> None:
-        self.cache.put(table, key, CachedEntry(value, owner))
-        self._apply(table, key, value)
+        if table != OWN_CLAIMS:
+            self.cache.put(table, key, CachedEntry(value, owner))
+            self._apply(table, key, value)
 
     def remove_entry(self, table: str, key: str) -> None:
         self.cache.remove(table, key)
@@ -143,6 +169,9 @@ class LocalNetwork:
         """Prefer any other endpoint, because the node that wrote this entry is dead."""
         if table == PEER_TABLE:
             self.remote.mark_stale(key)
+            self.routes.peer_changed(key)
+        elif table == CLAIM_TABLE:
+            self.routes.mark_stale(key)
         elif key in self.records:
             self._stale.add(key)
             self._put_record(key, self.records[key])
@@ -184,6 +213,9 @@ class LocalNetwork:
             if table == PEER_TABLE:
                 self.remote.put(key, decode_peer_untrusted(value))
                 self._mesh.peers_changed(self.id)
+                self.routes.peer_changed(key)
+            elif table == CLAIM_TABLE:
+                self.routes.put_claim(key, value)
             elif table == ENDPOINT_TABLE:
                 record = self._decode_endpoint(value)
                 self.records[key] = record
@@ -203,6 +235,9 @@ class LocalNetwork:
         if table == PEER_TABLE:
             self.remote.remove(key)
             self._mesh.peers_changed(self.id)
+            self.routes.peer_changed(key)
+        elif table == CLAIM_TABLE:
+            self.routes.remove_claim(key)
         elif table == ENDPOINT_TABLE and self.records.pop(key, None) is not None:
             self._stale.discard(key)
             self._remove_record(key)
@@ -214,6 +249,7 @@ class LocalNetwork:
         vip = self._virtual_ip(record)
         stale = not local and key in self._stale
         self._names.put(self.id, key, name_record(record, vip), local=local)
+        self.routes.put_record(key, record, stale=stale)
         self._mesh.put_endpoint(self.id, key, record, local=local, silent=stale)
         if vip is None:
             self._balancer.remove_backend(self.id, key)
@@ -227,6 +263,7 @@ class LocalNetwork:
         self._names.remove(self.id, key, local=local)
         self._balancer.remove_backend(self.id, key)
         self._mesh.remove_endpoint(self.id, key)
+        self.routes.remove_record(key)
 
     def _virtual_ip(self, record: EndpointRecord) -> IPAddress | None:
         """Return a record's virtual IP if it is a possible one."""
@@ -283,6 +320,7 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
             mtu = min(overlay_mtu(mtu, version, encrypted) for version in (4, underlay_version))
     except ValueError as error:
         raise InvalidArgumentError(f"network {name} is malformed: {error}") from error
+    options = parse_options(state.options)
     return OverlayNetwork(
         id=network.id,
         name=name,
@@ -291,4 +329,6 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
         encrypted=encrypted,
         internal=network.spec.internal,
         l2=state.options.get(L2_OPTION, "false").lower() in {"true", "1", "yes", ""},
+        # The tasks of unrelated services share the ingress network.
+        options=replace(options, scope=Scope.OFF) if network.spec.ingress else options,
     )

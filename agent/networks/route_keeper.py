@@ -1,0 +1,147 @@
+"""Moves floating addresses and gateways' prefixes: follows the containers, and tells other nodes and the data plane."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+import structlog
+
+from agent.networks.address_watch import AddressWatch
+from agent.networks.attachment import Attachment
+from agent.networks.exchange import EndpointExchange
+from agent.networks.network import LocalNetwork
+from agent.networks.routes import CLAIM_TABLE, Claim
+from swarm.errors import SwarmError
+
+PAUSE: Final = 0.05
+"""Seconds between two rounds, which limits what a container that keeps changing addresses costs the cluster."""
+RETRY: Final = 5.0
+
+log = structlog.get_logger(component="networks")
+
+
+class RouteKeeper:
+    """Keeps the routes through containers up to date, on all networks of this node.
+
+    Args:
+        networks: those on this node, by id.
+        exchange: publishes claims.
+        apply: passes a network's routes on to the data plane.
+    """
+
+    def __init__(
+        self,
+        networks: Mapping[str, LocalNetwork],
+        exchange: EndpointExchange,
+        apply: Callable[[LocalNetwork], Awaitable[None]],
+    ) -> None:
+        self._networks = networks
+        self._exchange = exchange
+        self._apply = apply
+        self._changed = asyncio.Event()
+        self._watches: dict[str, AddressWatch] = {}  # by endpoint id
+        self._unread: set[str] = set()
+
+    def wake(self) -> None:
+        """Look for networks whose routes are outdated."""
+        self._changed.set()
+
+    def publish(self) -> None:
+        """Publish all claims through a new gossip node."""
+        for network in self._networks.values():
+            for key, claim in network.routes.own.items():
+                self._exchange.put(CLAIM_TABLE, network.id, key, claim.encode())
+
+    async def run(self) -> None:
+        """Serve until cancelled; routes stay."""
+        try:
+            while True:
+                self._changed.clear()
+                succeeded = await self._update_all()
+                await asyncio.sleep(PAUSE)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(None if succeeded else RETRY):
+                        await self._changed.wait()
+        finally:
+            for endpoint_id in tuple(self._watches):
+                self._unwatch(endpoint_id)
+
+    async def _update_all(self) -> bool:
+        networks = tuple(self._networks.values())
+        for endpoint_id in tuple(self._watches):
+            if not any(endpoint_id in network.routes.local for network in networks):
+                self._unwatch(endpoint_id)
+        return all([await self._update(network) for network in networks if network.routes.outdated])
+
+    async def _update(self, network: LocalNetwork) -> bool:
+        """Bring one network up to date; return whether everything succeeded."""
+        routes, succeeded = network.routes, True
+        routes.outdated, before = False, dict(routes.own)
+        for attachment in tuple(routes.local.values()) if routes.options.floating else ():
+            try:
+                await self._follow(network, attachment)
+            except SwarmError as error:
+                succeeded = False
+                self._unwatch(attachment.endpoint_id)
+                log.warning(
+                    "addresses.unreadable", container=attachment.container_name, reason=str(error)
+                )
+        routes.drop_orphans()
+        if self._networks.get(network.id) is not network:
+            return True
+        self._announce(network, before)
+        try:
+            await self._apply(network)
+        except SwarmError as error:
+            succeeded = False
+            log.warning("routes.update.failed", network=network.id, reason=str(error))
+        routes.outdated |= not succeeded
+        return succeeded
+
+    async def _follow(self, network: LocalNetwork, attachment: Attachment) -> None:
+        """Read the addresses of an endpoint if it is new, or they have changed."""
+        endpoint_id, place = attachment.endpoint_id, (attachment.netns, attachment.interface)
+        names, floating = attachment.names, network.routes.options.floating
+        if attachment.waiting or not any(each.admits(names) for each in floating):
+            self._unwatch(endpoint_id)
+            network.routes.update_claims(attachment, (), (), 0)
+            return
+        watch = self._watches.get(endpoint_id)
+        if watch is None or watch.place != place:
+            self._unwatch(endpoint_id)
+            watch = self._watches[endpoint_id] = await asyncio.to_thread(AddressWatch, *place)
+        elif endpoint_id not in self._unread:
+            return
+        self._unread.discard(endpoint_id)
+        present, added = await asyncio.to_thread(watch.read)
+        network.routes.update_claims(attachment, present, added, time.time_ns())
+        asyncio.get_running_loop().add_reader(watch.fileno(), self._readable, network, endpoint_id)
+
+    def _readable(self, network: LocalNetwork, endpoint_id: str) -> None:
+        asyncio.get_running_loop().remove_reader(self._watches[endpoint_id].fileno())
+        self._unread.add(endpoint_id)
+        network.routes.outdated = True
+        self.wake()
+
+    def _unwatch(self, endpoint_id: str) -> None:
+        self._unread.discard(endpoint_id)
+        if (watch := self._watches.pop(endpoint_id, None)) is not None:
+            asyncio.get_running_loop().remove_reader(watch.fileno())
+            watch.close()
+
+    def _announce(self, network: LocalNetwork, before: Mapping[str, Claim]) -> None:
+        """Save and publish the claims of this node that have changed."""
+        own = network.routes.own
+        for key, claim in own.items():
+            if before.get(key) != claim:
+                network.save_claim(key, claim)
+                self._exchange.put(CLAIM_TABLE, network.id, key, claim.encode())
+                log.info("address.claimed", network=network.id, address=str(claim.address))
+        for key in before.keys() - own.keys():
+            network.save_claim(key, None)
+            self._exchange.delete(CLAIM_TABLE, network.id, key)
+            log.info("address.released", network=network.id, address=str(before[key].address))

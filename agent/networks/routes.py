@@ -1,0 +1,261 @@
+"""Which container holds each floating address of a network, and which is the gateway of each prefix. Pure.
+
+A container *claims* a floating address while its interface has it. Its node publishes the claim in gossip, and the newest
+claim wins on all nodes. Gateways need no records of their own: all nodes know the names of all endpoints, and choose the
+same one.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
+from typing import Final
+
+from agent.dataplane.objects import host_network
+from agent.gossip.records import EndpointRecord
+from agent.networks.attachment import Attachment
+from agent.networks.records import addresses_by_key
+from agent.networks.remote import RemoteEndpoints
+from swarm.errors import WireError
+from swarm.ip import IPAddress, IPNetwork
+from swarm.network_options import GatewayRoute, NetworkOptions
+
+CLAIM_TABLE: Final = "overswarm_claim_table"
+"""Gossip table of claims. A key is that of the holder's peer record, a slash and the address; the value is the claim's time."""
+
+_TIME_BYTES: Final = 8
+_LATEST: Final = (1 << 8 * _TIME_BYTES) - 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """A container has a floating address on its interface.
+
+    Attributes:
+        holder: key of the container's peer record.
+        time: nanoseconds since the epoch, but always later than the claims that its node knew: clocks may differ.
+        stale: its node is dead.
+    """
+
+    holder: str
+    address: IPAddress
+    time: int
+    stale: bool = False
+
+    @property
+    def key(self) -> str:
+        return f"{self.holder}/{self.address}"
+
+    def encode(self) -> bytes:
+        return self.time.to_bytes(_TIME_BYTES, "big")
+
+
+def decode_claim_untrusted(key: str, value: bytes) -> Claim:
+    """Return the claim in a gossip entry. Later releases may append to the value.
+
+    Raises:
+        WireError: it is malformed.
+    """
+    holder, _, text = key.partition("/")
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError as error:
+        raise WireError("the address of a claim is malformed") from error
+    claim = Claim(holder=holder, address=address, time=int.from_bytes(value[:_TIME_BYTES], "big"))
+    if len(value) < _TIME_BYTES or claim.key != key:
+        raise WireError("a claim is malformed")
+    return claim
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Gateway:
+    """An endpoint with a name that a route refers to."""
+
+    ip: IPAddress
+    names: frozenset[str]
+    draining: bool
+    stale: bool
+
+
+class Routes:
+    """The floating addresses and gateways of one network.
+
+    Args:
+        options: of the network.
+        remote: its endpoints on other nodes.
+        changed: called when :attr:`current` or :attr:`local` may have changed.
+
+    Attributes:
+        local: the endpoints on this node by id; only on networks with floating addresses or routes.
+        own: the claims of these endpoints, by key.
+        outdated: something has changed since the data plane was last updated.
+    """
+
+    def __init__(
+        self, options: NetworkOptions, remote: RemoteEndpoints, changed: Callable[[], None]
+    ) -> None:
+        self.options = options
+        self.local: dict[str, Attachment] = {}
+        self.own: dict[str, Claim] = {}
+        self.outdated = False
+        self._remote = remote
+        self._changed = changed
+        self._used = bool(options.floating or options.routes)
+        self._names = {route.via for route in options.routes}
+        self._addresses: dict[str, IPAddress] = {}  # of local endpoints, by key
+        self._others: dict[str, Claim] = {}
+        self._gateways: dict[str, _Gateway] = {}
+
+    @property
+    def current(self) -> dict[IPNetwork, IPAddress]:
+        """For each floating address and prefix that has a holder, the holder's own address."""
+        floating = {claim.address: ip for claim, ip in sorted(self._claims(), key=_precedence)}
+        found = {host_network(address): ip for address, ip in floating.items()}
+        for route in self.options.routes:
+            via = self._gateway(route) if isinstance(route.via, str) else route.via
+            if via is not None and self.options.floating_at(via) is not None:
+                via = floating.get(via)
+            if via is not None:
+                found[route.prefix] = via
+        return found
+
+    def _claims(self) -> Iterator[tuple[Claim, IPAddress]]:
+        """Yield the claims whose holder is known, each with the holder's own address."""
+        for claim in self.own.values():
+            if claim.holder in self._addresses:
+                yield claim, self._addresses[claim.holder]
+        for claim in self._others.values():
+            ip = self._address_of(claim.holder)
+            if ip is not None and ip.version == claim.address.version:
+                yield claim, ip
+
+    def _address_of(self, key: str) -> IPAddress | None:
+        """Return an endpoint's address, unless it leads to another container by now."""
+        endpoint = self._remote.by_key.get(key)
+        if endpoint is not None and self._remote.get(endpoint.ip) is endpoint:
+            return endpoint.ip
+        return self._addresses.get(key)
+
+    def _gateway(self, route: GatewayRoute) -> IPAddress | None:
+        """Choose one gateway, so that both directions of a connection pass the same."""
+        ranks = [
+            (each.stale, each.draining, each.ip)
+            for key, each in self._gateways.items()
+            if route.via in each.names
+            and each.ip.version == route.prefix.version
+            and each.ip == self._address_of(key)
+        ]
+        return min(ranks)[2] if ranks else None
+
+    def _touch(self) -> None:
+        if self._used:
+            self.outdated = True
+            self._changed()
+
+    # -- endpoints on this node ----------------------------------------------------------------
+
+    def put_local(self, attachment: Attachment) -> None:
+        if self._used:
+            self.local[attachment.endpoint_id] = attachment
+            self._addresses.update(zip(addresses_by_key(attachment), attachment.ips, strict=False))
+            self._touch()
+
+    def remove_local(self, attachment: Attachment) -> None:
+        if self.local.pop(attachment.endpoint_id, None) is not None:
+            for key in addresses_by_key(attachment):
+                del self._addresses[key]
+            self._touch()
+
+    def update_claims(
+        self,
+        attachment: Attachment,
+        present: Collection[IPAddress],
+        added: Collection[IPAddress],
+        now: int,
+    ) -> None:
+        """Make a local endpoint's claims match its interface.
+
+        Args:
+            attachment: the endpoint.
+            present: the addresses of its interface.
+            added: those that it has just configured, maybe not for the first time.
+            now: nanoseconds since the epoch.
+        """
+        names = attachment.names
+        for holder, ip in zip(addresses_by_key(attachment), attachment.ips, strict=False):
+            for floating in self.options.floating:
+                address = floating.address
+                key = f"{holder}/{address}"
+                if address.version != ip.version:
+                    continue
+                if address not in present or not floating.admits(names):
+                    self.own.pop(key, None)
+                elif key not in self.own or address in added:
+                    time = self._after_all(address, now)
+                    self.own[key] = Claim(holder=holder, address=address, time=time)
+
+    def _after_all(self, address: IPAddress, now: int) -> int:
+        claims = (*self.own.values(), *self._others.values())
+        return min(
+            max([now, *(each.time + 1 for each in claims if each.address == address)]), _LATEST
+        )
+
+    def drop_orphans(self) -> None:
+        """Forget the claims of endpoints that have left this node."""
+        self.own = {key: each for key, each in self.own.items() if each.holder in self._addresses}
+
+    # -- gossip --------------------------------------------------------------------------------
+
+    def put_claim(self, key: str, value: bytes) -> None:
+        """Add or replace the claim of another node.
+
+        Raises:
+            WireError: it is malformed, or the network has no such floating address.
+        """
+        claim = decode_claim_untrusted(key, value)
+        if self.options.floating_at(claim.address) is None:
+            raise WireError(f"{claim.address} is not a floating address of the network")
+        self._others[key] = claim
+        self._touch()
+
+    def remove_claim(self, key: str) -> None:
+        if self._others.pop(key, None) is not None:
+            self._touch()
+
+    def mark_stale(self, key: str) -> None:
+        """Prefer any other claim to one of a dead node."""
+        if key in self._others:
+            self._others[key] = replace(self._others[key], stale=True)
+            self._touch()
+
+    def put_record(self, key: str, record: EndpointRecord, *, stale: bool) -> None:
+        """Note the names of an endpoint on any node."""
+        if not self._names:
+            return
+        texts = (record.name, record.service_name, *record.aliases, *record.task_aliases)
+        names = frozenset(text.lower() for text in texts if text.lower() in self._names)
+        if names:
+            ip, draining = ipaddress.ip_address(record.endpoint_ip), record.service_disabled
+            self._gateways[key] = _Gateway(ip=ip, names=names, draining=draining, stale=stale)
+        elif self._gateways.pop(key, None) is None:
+            return
+        self._touch()
+
+    def remove_record(self, key: str) -> None:
+        """Forget the names of an endpoint. That of a dead node may still run, and stays the last resort."""
+        gateway = self._gateways.get(key)
+        if gateway is not None and not (gateway.stale and key in self._remote.by_key):
+            del self._gateways[key]
+            self._touch()
+
+    def peer_changed(self, key: str) -> None:
+        """Note that a remote endpoint has appeared, moved or gone."""
+        if key in self._gateways and self._gateways[key].stale and key not in self._remote.by_key:
+            del self._gateways[key]
+        self._touch()
+
+
+def _precedence(pair: tuple[Claim, IPAddress]) -> tuple[bool, int, str]:
+    claim = pair[0]
+    return not claim.stale, claim.time, claim.holder
