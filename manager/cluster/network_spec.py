@@ -29,6 +29,7 @@ from swarm.errors import (
     UnimplementedError,
 )
 from swarm.model import Driver, IPAMConfig, Network, NetworkSpec, Node
+from swarm.network_options import OPTIONS, parse_options
 
 OVERLAY: Final = "overlay"
 LOCAL_DRIVERS: Final = frozenset({"bridge", "host", "ipvlan", "macvlan"})
@@ -54,7 +55,7 @@ MAX_MTU: Final = 65535
 
 NO: Final = frozenset({"false", "0", "no", "off"})
 
-OVERLAY_OPTIONS: Final = (ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION, LAYER2_OPTION, "dsr")
+OVERLAY_OPTIONS: Final = (ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION, LAYER2_OPTION, "dsr", *OPTIONS)
 """``dsr`` makes Docker engines keep the address of a service's client, which our nodes always do."""
 
 WINDOWS_OPTIONS: Final = "com.docker.network.windowsshim."
@@ -148,6 +149,11 @@ def check_network_spec(spec: NetworkSpec) -> None:
     if spec.ingress and spec.attachable:
         raise InvalidArgumentError("ingress network cannot be attachable")
     _check_driver(spec.driver_config)
+    for key in spec.driver_config.options if spec.driver_config else ():
+        if key in OPTIONS and (spec.ingress or is_local(spec)):
+            raise InvalidArgumentError(
+                f"option {key} is only for overlay networks other than the ingress network"
+            )
     if driver_of(spec) == OVERLAY:
         vnis_of(spec.driver_config)
         _check_overlay_options(spec)
@@ -214,8 +220,9 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
         if key not in OVERLAY_OPTIONS and not key.startswith(WINDOWS_OPTIONS):
             raise InvalidArgumentError(
                 f"overlay networks have no option {key[:128]!r}: remove it, or use one of"
-                f" {ENCRYPTED_OPTION}, {MTU_OPTION} and {VNI_OPTION}"
+                f" {ENCRYPTED_OPTION}, {MTU_OPTION}, {', '.join(OPTIONS)} and {VNI_OPTION}"
             )
+    parse_options(options)
     if text := options.get(MTU_OPTION, ""):
         minimum = MIN_MTU[6 if spec.ipv6_enabled else 4]
         mtu = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else -1

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.errors import NameConflictError
+from manager.cluster.network_options import routed_prefixes, with_options
 from manager.cluster.network_spec import (
     NO,
     canonical,
@@ -16,6 +17,7 @@ from manager.cluster.network_spec import (
     driver_of,
     is_local,
 )
+from manager.cluster.requirements import use_features
 from manager.cluster.service_spec import service_networks
 from manager.cluster.subnets import allocate_subnets, allocate_vnis, requested_subnets
 from manager.store import (
@@ -41,6 +43,7 @@ def create_network(tx: Transaction, spec: NetworkSpec, *, network_id: str) -> Ne
     """Check a spec, allocate VNIs and subnets, and store the network."""
     spec = canonical(spec)
     check_network_spec(spec)
+    use_features(tx, spec)
     if tx.networks.find(spec.annotations.name):
         raise NameConflictError(f"network with name {spec.annotations.name} already exists")
     if spec.ingress and (existing := tx.networks.ingress()) is not None:
@@ -126,7 +129,8 @@ def allocate_network(view: View, network: Network) -> Network:
     if is_local(spec):
         state, ipam = Driver(name=driver_of(spec)), IPAMOptions(driver=Driver())
     else:
-        configs = allocate_subnets(view, requested_subnets(spec))
+        configs = allocate_subnets(view, requested_subnets(spec), routed_prefixes(spec))
+        configs = with_options(spec, configs)
         vnis = allocate_vnis(view, spec, sum(each.family is IPAMFamily.IPV4 for each in configs))
         options = {**_driver_options(spec), VNI_OPTION: ",".join(map(str, vnis))}
         state = Driver(name=driver_of(spec), options=options)

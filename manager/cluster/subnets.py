@@ -12,6 +12,7 @@ from dataclasses import replace
 from ipaddress import IPv6Network, ip_network
 from typing import Final
 
+from manager.cluster.network_options import routed_prefixes, with_options
 from manager.cluster.network_spec import check_subnets, is_any_subnet, is_local
 from manager.store import (
     MAX_VNI,
@@ -80,7 +81,8 @@ def add_subnets(tx: Transaction, network: Network, requested: tuple[IPAMConfig, 
     if not network.spec.ipv6_enabled and any(each.family is IPAMFamily.IPV6 for each in requested):
         raise PreconditionError(f"network {name} was created without --ipv6")
     check_subnets((*ipam.configs, *requested))
-    configs = (*ipam.configs, *allocate_subnets(tx, requested))
+    added = allocate_subnets(tx, requested, routed_prefixes(network.spec))
+    configs = with_options(network.spec, (*ipam.configs, *added))
     vnis = vnis_of(state)
     missing = sum(each.family is IPAMFamily.IPV4 for each in configs) - len(vnis)
     vnis += next_vnis(tx, max(missing, 0))

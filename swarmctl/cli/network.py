@@ -68,10 +68,19 @@ def network() -> None:
 @repeatable("--ip-range", "Allocate container addresses from a sub-range", "CIDR")
 @repeatable("--gateway", "IPv4 or IPv6 gateway of a subnet", "ADDRESS")
 @repeatable("--aux-address", "Address to exclude from allocation", type=KEY_VALUE)
+@option(
+    "--multicast",
+    "Who receives multicast and broadcast: the sender's node (default), all nodes, or nobody",
+    type=click.Choice(["local", "swarm", "off"]),
+    default=None,
+)
+@option("--multicast-rate", "Such packets that a container may send per second", metavar="N")
+@repeatable("--floating", "Address that containers can move between them", "'ADDRESS [on NAME]'")
+@repeatable("--route", "Route a prefix through a container or service", "'PREFIX via NAME'")
 @pass_api
 def create(api: Api, name: str, **flags: Any) -> None:
     """Create a network."""
-    options = dict(flags["opt"])
+    options = _driver_options(flags)
     policy = {"overswarm.policy": flags["policy"]} if flags["policy"] else {}
     spec = {
         "Name": name,
@@ -95,6 +104,20 @@ def create(api: Api, name: str, **flags: Any) -> None:
     if "dsr" in options:
         click.echo(_DSR_NOTE, err=True)
     click.echo(answer["Id"])
+
+
+def _driver_options(flags: dict[str, Any]) -> dict[str, str]:
+    """Return the options of ``--opt``, and those that have a flag of their own."""
+    options = dict(flags["opt"])
+    for key, name, value in (
+        ("overswarm.multicast", "--multicast", flags["multicast"]),
+        ("overswarm.multicast.rate", "--multicast-rate", flags["multicast_rate"]),
+        ("overswarm.floating", "--floating", ",".join(flags["floating"])),
+        ("overswarm.routes", "--route", ",".join(flags["route"])),
+    ):
+        if value and options.setdefault(key, value) != value:
+            raise click.UsageError(f"{name} and --opt {key} conflict: use only one of them")
+    return options
 
 
 def ipam_configs(

@@ -1,0 +1,120 @@
+"""Checks the options for multicast, floating addresses and gateways against a network's subnets, and reserves addresses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from manager.store import parse_address, parse_subnet
+from swarm.errors import InvalidArgumentError
+from swarm.features import Feature
+from swarm.ip import IPAddress
+from swarm.model import IPAMConfig, NetworkSpec
+from swarm.network_options import (
+    FLOATING_OPTION,
+    MULTICAST_OPTION,
+    RATE_OPTION,
+    ROUTES_OPTION,
+    GatewayRoute,
+    NetworkOptions,
+    contains,
+    parse_options,
+)
+from swarm.routes import HostRoute
+
+_FEATURES: Final = {
+    MULTICAST_OPTION: Feature.MULTICAST,
+    RATE_OPTION: Feature.MULTICAST,
+    FLOATING_OPTION: Feature.FLOATING_ADDRESSES,
+    ROUTES_OPTION: Feature.GATEWAYS,
+}
+
+
+def network_requirements(spec: NetworkSpec) -> Iterator[tuple[Feature, str]]:
+    """Yield the features that nodes need for a network, each with the setting that needs it."""
+    for key in spec.driver_config.options if spec.driver_config else ():
+        if key in _FEATURES:
+            yield _FEATURES[key], f"option {key}"
+
+
+def options_of(spec: NetworkSpec) -> NetworkOptions:
+    return parse_options(spec.driver_config.options if spec.driver_config else {})
+
+
+def routed_prefixes(spec: NetworkSpec) -> list[HostRoute]:
+    """Return the prefixes behind a network's gateways, which its automatic subnets avoid."""
+    return [HostRoute(route.prefix) for route in options_of(spec).routes if route.prefix.prefixlen]
+
+
+def with_options(spec: NetworkSpec, configs: tuple[IPAMConfig, ...]) -> tuple[IPAMConfig, ...]:
+    """Check the options against all subnets of a network; return these with the floating addresses reserved.
+
+    Raises:
+        InvalidArgumentError: they do not fit together.
+    """
+    options = options_of(spec)
+    for floating in options.floating:
+        config = _config_of(spec, configs, floating.address, FLOATING_OPTION)
+        if floating.address not in map(parse_address, config.reserved.values()):
+            reserved = {**config.reserved, f"floating-{floating.address}": str(floating.address)}
+            configs = tuple(
+                replace(each, reserved=reserved) if each is config else each for each in configs
+            )
+    for route in options.routes:
+        _check_route(spec, options, configs, route)
+    return configs
+
+
+def _config_of(
+    spec: NetworkSpec, configs: tuple[IPAMConfig, ...], address: IPAddress, option: str
+) -> IPAMConfig:
+    """Return the subnet of an address that a container can have."""
+    chosen = {each.subnet for each in (spec.ipam.configs if spec.ipam else ())}
+    for config in configs:
+        subnet = parse_subnet(config.subnet)
+        if address in subnet and config.subnet in chosen:
+            broadcast = subnet.broadcast_address if subnet.version == 4 else None
+            if address in {subnet.network_address, broadcast, parse_address(config.gateway)}:
+                raise InvalidArgumentError(
+                    f"{option}: {address} is the network, gateway or broadcast address of subnet"
+                    f" {subnet}: choose another one"
+                )
+            return config
+    raise InvalidArgumentError(
+        f"{option}: {address} is in none of the subnets that were given: specify its subnet with"
+        " --subnet, or under ipam in a stack file"
+    )
+
+
+def _check_route(
+    spec: NetworkSpec, options: NetworkOptions, configs: tuple[IPAMConfig, ...], route: GatewayRoute
+) -> None:
+    prefix, subnets = route.prefix, [parse_subnet(each.subnet) for each in configs]
+    if all(subnet.version != prefix.version for subnet in subnets):
+        raise InvalidArgumentError(f"{ROUTES_OPTION}: {prefix} needs a network with --ipv6")
+    for subnet in subnets:
+        if contains(subnet, prefix):
+            raise InvalidArgumentError(
+                f"{ROUTES_OPTION}: {prefix} is inside subnet {subnet} of the network itself: choose"
+                " another prefix or subnet"
+            )
+    if isinstance(route.via, str):
+        return
+    if route.via.version != prefix.version:
+        raise InvalidArgumentError(
+            f"{ROUTES_OPTION}: the gateway of {prefix} must be a name or an IPv{prefix.version} address"
+        )
+    config = _config_of(spec, configs, route.via, ROUTES_OPTION)
+    floating = options.floating_at(route.via)
+    if floating is None and route.via in parse_subnet(config.range or config.subnet):
+        raise InvalidArgumentError(
+            f"{ROUTES_OPTION}: any container could get {route.via} and become the gateway: use a"
+            " name, or exclude the address with --ip-range"
+        )
+    if floating is not None and not floating.name:
+        # Containers that may become the gateway get no route to the prefix, so then none would have one.
+        raise InvalidArgumentError(
+            f"{ROUTES_OPTION}: {route.via} is a gateway, so name the containers that may take it:"
+            f" {FLOATING_OPTION}='{route.via} on NAME'"
+        )
