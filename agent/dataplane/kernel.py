@@ -103,10 +103,10 @@ class Kernel:
         self._routers = NetnsDirectory(settings.run_dir / "netns")
         self._nftables: dict[str, Nftables] = {}
         self._probe_device: ProbeDevice | None = None
-        self.monitor = Monitor()
         self.legacy_iptables: tuple[bytes, ...] = ()
         """Not empty if the host has old iptables, which must be polled."""
         with self._inside(HOST):
+            self.monitor: Monitor = Monitor()
             self.monitor.watch(HOST)
 
     def close(self) -> None:
@@ -121,8 +121,9 @@ class Kernel:
     def _inside(self, scope: str) -> Iterator[None]:
         """Run the body in a scope's network namespace; errors of system calls become HostErrors."""
         is_router = scope != HOST and not scope.startswith("/")
+        netns = self.monitor.namespaces.get(scope) if is_router else self._host
         try:
-            with in_netns(self._routers.path(scope) if is_router else self._host):
+            with in_netns(self._routers.path(scope) if netns is None else netns):
                 yield
         except OSError as error:
             raise NetlinkError(f"a system call failed: {error}", error.errno or 0) from error
@@ -144,6 +145,7 @@ class Kernel:
 
     def observe(self, scope: str, wanted: ScopeState) -> dict[Key, KernelObject]:
         """Return our objects in a scope; some kinds only if ``wanted`` has them."""
+        self.monitor.expect(scope, wanted.values())
         with self._inside(scope):
             return observer.observe(scope, wanted, self._nft(scope), self._settings.source)
 
@@ -157,6 +159,7 @@ class Kernel:
         with self._inside(scope):
             nft = self._nft(scope)
             executor.execute(operations, settings=self._settings, host=self._host, nft=nft)
+        self.monitor.follow(scope, operations)
 
     def run(self, scope: str, step: Callable[[Nftables], T]) -> T:
         """Run a function in a scope's network namespace."""
@@ -180,18 +183,29 @@ class Kernel:
 
     def create_router(self, name: str) -> bool:
         """Create a router's namespace unless it exists; return whether it was created."""
+        self.restore_router_file(name)
         created = not netns_exists(self._routers.path(name))
         if created:
-            self._release(name)  # somebody may have removed an earlier one
             self._routers.create(name)
         with self._inside(name):
             loopback_up()
             self.monitor.watch(name)
         return created
 
+    def restore_router_file(self, name: str) -> bool:
+        """Mount a running router again if somebody has removed its file; return whether that was necessary."""
+        netns = self.monitor.namespaces.get(name)
+        if netns is None:
+            return False
+        with contextlib.suppress(OSError):
+            if os.path.samestat(self._routers.path(name).stat(), os.fstat(netns)):
+                return False
+        self._routers.remove(name)
+        self._routers.keep(name, f"/proc/self/fd/{netns}")
+        return True
+
     def remove_router(self, name: str) -> None:
         """Remove a router with everything in it, if it exists."""
-        self.monitor.unwatch(name)
         with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
             # The devices first: the namespace ends some time later, and would keep their VNIs until then.
             executor.delete_links(

@@ -506,6 +506,11 @@ class Reconciler:
             failures=(*failures, *more_failures, *last_failures),
         )
 
+    def check_outbound_interfaces(self, ports: Collection[str]) -> CheckResult:
+        """Repair only the containers' ends of some outbound interfaces, given the names of the host's ends."""
+        drift, failures = self._outbound.repair_interfaces(ports)
+        return CheckResult(drift=drift, failures=tuple(failures))
+
     def check_forwarding(self) -> CheckResult:
         """Repair only the host's forwarding, and our rules in other firewalls."""
         drift, failures = self._forwarding.repair()

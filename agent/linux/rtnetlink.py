@@ -22,6 +22,7 @@ from agent.linux.netlink import (
     NLM_F_CREATE,
     NLM_F_REPLACE,
     NOT_FOUND,
+    OWN_FDB_STATE,
     Message,
     NetlinkError,
     NetlinkSocket,
@@ -366,7 +367,7 @@ def delete_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
 
 
 def _fdb_entry(index: int, mac: str, vtep: IPAddress) -> bytes:
-    header = _NDMSG.pack(AF_BRIDGE, index, NUD_PERMANENT, NTF_SELF, 0)
+    header = _NDMSG.pack(AF_BRIDGE, index, OWN_FDB_STATE, NTF_SELF, 0)
     return header + attribute(_NDA_DST, vtep) + attribute(_NDA_LLADDR, _mac(mac))
 
 

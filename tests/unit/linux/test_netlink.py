@@ -35,7 +35,7 @@ def test_an_fdb_entry_belongs_to_the_device_itself() -> None:
     vtep = ipaddress.ip_address("2001:db8::2")
     message = rtnetlink.put_fdb_entry(7, MAC, vtep)
     family, index, state, flags, _ = struct.unpack_from("=BxxxiHBB", message.body)
-    assert (family, index, state, flags) == (7, 7, 0x80, 2)
+    assert (family, index, state, flags) == (7, 7, 0x82, 2)
     entry = rtnetlink.parse_neighbour(message.body)
     assert (entry.mac, entry.ip, entry.ifindex) == (MAC, vtep, 7)
 
