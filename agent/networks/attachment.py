@@ -198,6 +198,7 @@ class Attachment:
             addresses=tuple(map(ipaddress.ip_interface, self.addresses)),
             default_route=self.default_route and not self.waiting,
             mesh_protocols=frozenset(port.rpartition("/")[2] for port in ports),
+            names=self.names,
         )
 
 

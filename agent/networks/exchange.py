@@ -13,6 +13,7 @@ from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
 from agent.networks.attachment import Attachment
 from agent.networks.network import LocalNetwork
 from agent.networks.records import addresses_by_key, endpoint_records, peer_records
+from agent.networks.routes import CLAIM_TABLE
 from swarm.ip import IPAddress
 
 NAME_EXPIRY: Final = 5.0
@@ -103,7 +104,7 @@ class EndpointExchange:
         elif self._is_dead(change.owner) and not self._is_removed(change.owner):
             network.mark_stale(change.table, change.key)
             delay = NAME_EXPIRY
-            if change.table == PEER_TABLE:
+            if change.table in {PEER_TABLE, CLAIM_TABLE}:
                 delay = INGRESS_PEER_EXPIRY if network.network.spec.ingress else PEER_EXPIRY
             loop = asyncio.get_running_loop()
             self._expiry[entry] = loop.call_later(delay, self._expire, *entry)

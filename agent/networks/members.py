@@ -19,23 +19,29 @@ def explain(
     policies: Policies, network: LocalNetwork, attachment: Attachment, address: IPAddress, port: int
 ) -> PolicyFacts | None:
     """Return what the policy says about a connection from a local endpoint; None if no policy applies."""
-    if network.overlay.subnet_of(address) is None:
+    if network.overlay.subnet_of(address) is None and not any(
+        address in prefix for prefix in network.routes.current
+    ):
         return policies.explain_outbound(outbound_name(attachment.endpoint_id), address, port)
     source = next((ip for ip in attachment.ips if ip.version == address.version), attachment.ips[0])
     return policies.explain(network.id, source, address, port)
 
 
 class NetworkMembers:
-    """The :class:`agent.policy.Members` of a network. A remote address belongs to the record that its route follows."""
+    """The :class:`agent.policy.Members` of a network.
+
+    A remote address belongs to the record that its route follows, and a floating address to its holder.
+    """
 
     def __init__(self, network: LocalNetwork) -> None:
         self._network = network
         self._attachments: dict[str, Attachment] = {}  # at the last call
         self._local: dict[IPAddress, Member] = {}
+        self._holders: dict[IPAddress, IPAddress] = {}
 
     def changes(self, *, everything: bool) -> Mapping[IPAddress, Member | None]:
         remote = self._network.remote
-        addresses = remote.touched | self._update_local()
+        addresses = remote.touched | self._update_local() | self._update_holders()
         remote.touched.clear()
         if everything:
             addresses.update(self._local, (endpoint.ip for endpoint in remote))
@@ -66,6 +72,17 @@ class NetworkMembers:
                 changed.update(attachment.ips)
         return changed
 
+    def _update_holders(self) -> set[IPAddress]:
+        """Follow the floating addresses; return all of them, because their holders may have changed too."""
+        old, network = self._holders, self._network
+        self._holders = {
+            prefix.network_address: holder
+            for prefix, holder in network.routes.current.items()
+            if prefix.num_addresses == 1 and network.overlay.subnet_of(prefix.network_address)
+        }
+        return old.keys() | self._holders.keys()
+
     def _member(self, address: IPAddress) -> Member | None:
+        address = self._holders.get(address, address)
         record = self._network.remote.record(address)
         return self._local.get(address) if record is None else Member(owner=record.owner)

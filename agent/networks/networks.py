@@ -31,6 +31,7 @@ from agent.networks.leases import Leases
 from agent.networks.members import NetworkMembers
 from agent.networks.network import LocalNetwork, overlay_network
 from agent.networks.operations import Operations
+from agent.networks.route_keeper import RouteKeeper
 from agent.networks.service_names import ServiceNames
 from agent.policy import HOST, Policies
 from agent.session.service import Session
@@ -110,6 +111,7 @@ class Networks:
         self._service_names = ServiceNames(session, dns.names)
         self.expected = ExpectedEndpoints()
         self.exchange = EndpointExchange(self._networks, vtep)
+        self._routes = RouteKeeper(self._networks, self.exchange, self._update_routes)
         self._ingress = Ingress(self._mesh, self.exchange, self._use, node)
         self._availability = NodeAvailability.ACTIVE
         self._restore_error = ""
@@ -138,6 +140,7 @@ class Networks:
                 self._ready.set()
                 self._check_tasks()
                 group.create_task(self._check_namespaces())
+                group.create_task(self._routes.run())
                 while True:
                     refused = any(network.remote.changed for network in self.in_use())
                     with contextlib.suppress(TimeoutError):
@@ -562,6 +565,7 @@ class Networks:
         for attachment in self._attachments():
             self.exchange.publish(attachment)
         self._ingress.publish()
+        self._routes.publish()
 
     def _announce(self, attachment: Attachment) -> None:
         """Make an endpoint, or a change of it, known on this node and on others."""
@@ -586,6 +590,11 @@ class Networks:
             if not await self.policy.try_apply(network.id) or not network.remote.touched:
                 break
         await network.update_remote(self._dataplane)
+
+    async def _update_routes(self, network: LocalNetwork) -> None:
+        """Pass the holders of floating addresses and gateways' prefixes on to the data plane."""
+        await self.policy.try_apply(network.id)
+        await self._dataplane.set_routes(network.id, network.routes.current)
 
     # -- restart -------------------------------------------------------------------------------
 
@@ -646,6 +655,9 @@ class Networks:
                 vips=(
                     *self._ingress.vips,
                     *((network_id, vip) for network_id, each in vips.items() for vip in each),
+                ),
+                routes=tuple(
+                    (each.id, *route) for each in networks for route in each.routes.current.items()
                 ),
             )
         )
@@ -728,6 +740,7 @@ class Networks:
             balancer=self.balancer,
             mesh=self._mesh,
             cache=self._files.gossip_cache(network.id),
+            routes_changed=self._routes.wake,
         )
         if not network.spec.ingress:
             self._service_names.add_network(network.id)

@@ -14,6 +14,7 @@ from swarm.facts import (
     EndpointFacts,
     Facts,
     FindQuestion,
+    PathFacts,
     PathQuestion,
     PolicyFacts,
     PolicyQuestion,
@@ -23,9 +24,10 @@ from swarm.facts import (
     Target,
 )
 from swarm.policy import Mode
+from swarmctl.diagnose import delivery
 from swarmctl.diagnose.addressing import explain
-from swarmctl.diagnose.check import Check, first_failure
-from swarmctl.diagnose.names import Located, Names, judge_source, judge_target
+from swarmctl.diagnose.check import Check, first_failure, passed
+from swarmctl.diagnose.names import Located, Names, describe, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.path import Path, judge_outside, judge_path
 from swarmctl.diagnose.policy import judge_outbound, judge_policy
@@ -79,7 +81,9 @@ def trace(
             # Another form of a container's name, such as NAME.NETWORK, or a name outside
             found = _find(client, nodes, source, names.resolved.addresses[0])
             names = found if found.targets else names
-        if not names.targets and _is_outside(names):
+        if not names.targets and (routed := _follow_delivery(client, nodes, names, port)):
+            hops += routed
+        elif not names.targets and _is_outside(names):
             hops += _try_outside(nodes, names, port)
         else:
             hops.append(judge_target(names))
@@ -183,6 +187,43 @@ def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
     target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
     (result,) = _ask_source(nodes, source, target)
     yield judge_outside(names, result or ConnectionFacts(error="not tested"))
+
+
+# Groups, floating addresses and gateways
+
+
+def _follow_delivery(client: Client, nodes: Nodes, names: Names, port: int) -> list[Check]:
+    """Return the hops to an address that a network of the source delivers, but that is no container's own."""
+    address = next(iter(names.resolved.addresses), "") if names.resolved else names.target
+    if not _is_address(address):
+        return []
+    sources = (each for each in names.sources if each.endpoint.endpoint_id)
+    chosen = delivery.choose((each, _ask_path(nodes, each, address)) for each in sources)
+    if chosen is None or not (chosen[2].routed or chosen[2].scope):  # a gateway has its own way
+        return []
+    source, facts, route = chosen
+    hops = list(delivery.judge_delivery(source, facts, route))
+    if not _is_address(route.holder) or first_failure(hops):
+        return hops
+    for _, holder in _find(client, nodes, names.source, route.holder).pairs[:1]:
+        hops.append(passed("name", describe(holder)))
+        path = _collect(nodes, source, holder, 0)
+        skipped = {"process"} if path.ping or not path.policy else {"process", "container"}
+        hops += (hop for hop in judge_path(replace(path, policy=None)) if hop.name not in skipped)
+        hops += delivery.judge_holder(holder, route, _ask_path(nodes, holder, address))
+    if (policy := _ask_policy(nodes, source, address, port)) is not None:
+        hops.append(judge_policy(policy, source.endpoint.network, port))
+        if first_failure(hops[-1:]) or not (port or policy.ping):
+            return hops
+    target = Target(protocol="tcp" if port else "icmp", host=address, port=port)
+    tried = _ask_source(nodes, source, target)[0] or ConnectionFacts(error="not tested")
+    return [*hops, delivery.judge_destination(address, port, route, tried)]
+
+
+def _ask_path(nodes: Nodes, located: Located, address: str) -> PathFacts | None:
+    question = PathQuestion(endpoint_id=located.endpoint.endpoint_id, address=address)
+    (answer,) = _ask(nodes, located, Question(path=question))
+    return answer.facts.path
 
 
 # The path
