@@ -17,11 +17,13 @@ from agent.dataplane import Dataplane
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.listeners import listeners
 from agent.dns.names import fold
+from agent.flows import FlowRecorder
 from agent.gossip import MemberState
 from agent.gossip.records import EndpointRecord
 from agent.member.certificate import load_credentials
 from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
+from agent.networks.members import explain
 from agent.networks.records import SHORT_ID
 from agent.runtime.runtime import Runtime
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
@@ -34,6 +36,8 @@ from swarm.facts import (
     NodeFacts,
     PathFacts,
     PathQuestion,
+    PolicyFacts,
+    PolicyQuestion,
     ProbeFacts,
     ProbeQuestion,
     Question,
@@ -66,6 +70,8 @@ class Answers:
             return Facts(endpoints=tuple([await self._with_listeners(each) for each in found]))
         if question.path is not None:
             return Facts(path=await self._path(question.path))
+        if question.policy is not None:
+            return Facts(policy=self._policy(question.policy))
         if question.probe is not None:
             return Facts(probes=await self._probe(question.probe))
         if question.connect is not None:
@@ -74,6 +80,8 @@ class Answers:
             return Facts(node=await self._node())
         if question.status is not None:
             return Facts(status=await self._status())
+        if question.flows is not None:
+            return await self._flows().answer(question.flows)
         raise InvalidArgumentError("this node does not support this query: update its agent")
 
     # -- endpoints ---------------------------------------------------------------------------
@@ -147,6 +155,11 @@ class Answers:
         address = _address(question.address)
         return await self._dataplane().examine_path(question.endpoint_id, address)
 
+    def _policy(self, question: PolicyQuestion) -> PolicyFacts | None:
+        networks, attachment = self._member.networks(), self._attachment(question.endpoint_id)
+        network, address = networks.find(attachment.network_id), _address(question.address)
+        return explain(networks.policy, network, attachment, address, question.port)
+
     async def _probe(self, question: ProbeQuestion) -> tuple[ProbeFacts, ...]:
         vteps = dict.fromkeys(map(_address, _limited(question.vteps)))
         return await self._dataplane().examine_tunnels(tuple(vteps))
@@ -157,6 +170,13 @@ class Answers:
         if running is None or running.dataplane is None:
             raise PreconditionError("this node's networks are not ready")
         return running.dataplane
+
+    def _flows(self) -> FlowRecorder:
+        self._member.networks()  # raises unless this node is in a cluster and ready
+        running = self._member.running
+        if running is None or running.flows is None:
+            raise PreconditionError("this node's networks are not ready")
+        return running.flows
 
     async def _connect(self, question: ConnectQuestion) -> tuple[ConnectionFacts, ...]:
         place = Place()

@@ -80,7 +80,9 @@ class FlowRecorder:
 
     async def refresh(self) -> None:
         """Read all tables."""
-        for network_id in dict.fromkeys([*self._recorded(), *self._state.tables]):
+        recorded = self._recorded()
+        self._state.names |= recorded
+        for network_id in recorded:
             await self._read(network_id)
 
     async def answer(self, question: FlowsQuestion) -> Facts:
@@ -112,16 +114,20 @@ class FlowRecorder:
 
     def _recorded(self) -> dict[str, str]:
         """Return the names of the networks that have a policy now, by id."""
+        names = {each.id: each.name for each in self._networks.in_use()} | {_HOST: ""}
+        return {key: name for key, name in names.items() if self._has_policy(key)}
+
+    def _has_policy(self, network_id: str) -> bool:
+        """Return whether there is a table. After a restart, it counts only once its addresses have owners again."""
         policy = self._networks.policy
-        networks = (each for each in self._networks.in_use() if policy.mode(each.id) != Mode.OPEN)
-        return {each.id: each.name for each in networks} | (
-            {_HOST: ""} if policy.has_outbound else {}
-        )
+        return policy.mode(network_id) is not Mode.OPEN if network_id else policy.has_outbound
 
     async def _read(self, network_id: str) -> None:
         """Add a table's new connections to the flows. Errors are kept for the answers, not raised."""
         name = TABLE if network_id else OUTBOUND_TABLE
         async with self._reading:
+            if not self._has_policy(network_id):
+                return
             table = self._state.tables.get(network_id, state.Table())
             try:
                 marker, readings = await self._dataplane.run_in_router(
@@ -151,8 +157,8 @@ class FlowRecorder:
                 self._record(network_id, verdict, new, lost)
 
     def _record(self, network_id: str, verdict: str, new: dict[Element, Count], lost: int) -> None:
-        ledger, names = self._state.ledger, self._state.names
-        names[network_id] = self._recorded().get(network_id) or names.get(network_id, "")
+        ledger = self._state.ledger
+        self._state.names |= self._recorded()
         for element, count in sorted(new.items(), key=lambda item: item[1].last):
             seen = round(count.last * 1e9)
             key = self._key(network_id, verdict, element)
@@ -207,6 +213,10 @@ class FlowRecorder:
         ledger = self._state.ledger
         used = {flow.key.network_id for flow in ledger} | ledger.losses.keys()
         self._state.names = {key: name for key, name in self._state.names.items() if key in used}
+        present = {_HOST, *(each.id for each in self._networks.in_use())}
+        self._state.tables = {
+            key: each for key, each in self._state.tables.items() if key in present
+        }
         try:
             state.save(self._state, self._state_dir)
             self._unsaved = False
