@@ -19,12 +19,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from agent.dataplane import Dataplane
+from agent.flows import FlowRecorder
 from agent.gossip import Gossip, MemberState
 from agent.member.manager_client import ClusterStatus
 from agent.member.member import Member
 from agent.member.running import RunningMember
 from agent.session.events import SessionPhase
 from swarm.errors import HostError, NotFoundError
+from swarm.flows import ALLOWED, AUDITED, REFUSED
 from swarm.net.sockets import join_address
 
 SCRAPE_TIMEOUT: Final = 5.0
@@ -100,6 +102,8 @@ class Metrics(Collector):
                 found += _gossip(running.gossip)
             if running.dataplane is not None:
                 found += await _dataplane(running, running.dataplane)
+            if running.flows is not None:
+                found += _flows(running.flows)
         status = await self._member.cluster_status()
         if status is not None:
             found += _cluster(status)
@@ -207,6 +211,24 @@ def _gossip(gossip: Gossip) -> Iterator[Metric]:
     yield _gauge("gossip_peer_lacking_entries", "Entries missing at the peer.", lacking, "peer")
 
 
+def _flows(flows: FlowRecorder) -> Iterator[Metric]:
+    """Yield zeros too: without them, ``increase()`` would miss the first refusal."""
+    recordings = flows.recordings()
+    connections = {
+        (each.network_id, each.network, verdict): flows.totals[each.network_id, verdict]
+        for each in recordings
+        if each.network_id
+        for verdict in (ALLOWED, AUDITED, REFUSED)
+    }
+    labels = ("network", "network_name", "verdict")
+    yield _counter("policy_connections", "Connections on a network.", connections, *labels)
+    outbound = {verdict: flows.totals["", verdict] for verdict in (ALLOWED, REFUSED)}
+    yield _counter("policy_outbound_connections", "Outbound connections.", outbound, "verdict")
+    yield _gauge("policy_flows", "Recorded flows.", flows.size)
+    lost = sum(each.lost for each in recordings)
+    yield _counter("policy_unrecorded_connections", "Connections beyond the limits.", lost)
+
+
 async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metric]:
     stats = dataplane.stats()
     found = [
@@ -236,6 +258,7 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
     )
     packets: dict[tuple[str, ...], float] = {}
     octets: dict[tuple[str, ...], float] = {}
+    dropped: dict[tuple[str, ...], float] = {}
     for network in [each.id for each in networks.in_use()]:
         try:
             traffic = await dataplane.counters(network)
@@ -246,7 +269,10 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
             (network, "sent"): traffic.tx_packets,
         }
         octets |= {(network, "received"): traffic.rx_bytes, (network, "sent"): traffic.tx_bytes}
+        dropped[network,] = traffic.multicast_dropped
     labels = ("network", "direction")
     found.append(_counter("dataplane_vxlan_packets", "Packets in VXLAN.", packets, *labels))
     found.append(_counter("dataplane_vxlan_bytes", "Bytes in VXLAN.", octets, *labels))
+    text = "Multicast and broadcast packets over the rate limit."
+    found.append(_counter("dataplane_multicast_dropped_packets", text, dropped, "network"))
     return found

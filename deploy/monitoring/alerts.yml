@@ -51,3 +51,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} answers other hosts too slowly"
           description: "It lacks CPU time, or its network loses packets on port 7946."
+      - alert: OverswarmConnectionsRefused
+        expr: sum by (network_name) (increase(overswarm_policy_connections_total{verdict="refused"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The policy of {{ $labels.network_name }} keeps refusing connections"
+          description: "A rule is missing, or a container connects where it should not. 'swarm flows --filter verdict=refused --since 15m' names it."
+      - alert: OverswarmOutboundRefused
+        expr: increase(overswarm_policy_outbound_connections_total{verdict="refused"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Outbound rules keep refusing connections on {{ $labels.instance }}"
+          description: "'swarm flows --filter verdict=refused --since 15m' names the container and the destination."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import urllib.request
+from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,6 +20,7 @@ from agent.metrics import Metrics
 from agent.session.events import SessionPhase
 from swarm.errors import HostError
 from swarm.facts import PeerFacts
+from swarm.flows import RecordingFacts
 
 KEYS = [GossipKey(lamport=tag, key=bytes((tag,)) * 16) for tag in (1, 2, 3)]
 
@@ -42,6 +44,11 @@ def member_with(gossip: Gossip | None) -> Any:
             phase=SessionPhase.ACTIVE, managers=("a", "b"), tasks=lambda: ("t",)
         ),
         sessions=4,
+        flows=SimpleNamespace(
+            recordings=lambda: [RecordingFacts(network_id="n1", network="blue", lost=2)],
+            totals=Counter({("n1", "refused"): 5, ("", "refused"): 1}),
+            size=3,
+        ),
         gossip=gossip,
         dataplane=dataplane,
         networks=SimpleNamespace(balancer=SimpleNamespace(drift=3), in_use=tuple),
@@ -128,6 +135,14 @@ async def test_metrics_of_a_member() -> None:
     assert found["overswarm_gossip_datagrams_total"].keys() == {("sent",), ("received",)}
     assert found["overswarm_dataplane_drift_total"] == {(): 7.0}
     assert found["overswarm_dataplane_networks"] == {(): 2.0}
+    assert found["overswarm_policy_connections_total"] == {
+        ("n1", "blue", "allowed"): 0, ("n1", "blue", "audited"): 0, ("n1", "blue", "refused"): 5
+    }  # fmt: skip
+    assert found["overswarm_policy_outbound_connections_total"] == {
+        ("allowed",): 0,
+        ("refused",): 1,
+    }
+    assert found["overswarm_policy_unrecorded_connections_total"] == {(): 2}
     assert "process_cpu_seconds_total" in found
 
 
