@@ -472,7 +472,7 @@ class Dataplane:
         sysctls = kernel.monitor.sysctls
         while True:
             await asyncio.sleep(max(POLL_INTERVAL, self._settings.repair_delay))
-            steps: list[CheckResult] = []
+            steps = [await self._check(lambda _: _restore_router_files(kernel))]
             for step in await self._call(lambda _: sysctls.steps()):
                 steps += [await self._check(lambda _, due: _restore_sysctls(sysctls, due), step)]
             if (result := _combined(steps)).drift or result.failures:
@@ -690,6 +690,10 @@ async def _readable(descriptor: int, seconds: float) -> None:
 def _batches(items: Sequence[str]) -> list[Sequence[str]]:
     starts = range(0, len(items), CONTAINERS_PER_STEP)
     return [items[start : start + CONTAINERS_PER_STEP] for start in starts]
+
+
+def _restore_router_files(kernel: Kernel) -> CheckResult:
+    return CheckResult(drift=sum(map(kernel.restore_router_file, kernel.monitor.namespaces)))
 
 
 def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckResult:

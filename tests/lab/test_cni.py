@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from support.cluster import PROGRAM, Cluster
 
+from swarmctl.lab.processes import wait_until
+
 pytestmark = pytest.mark.lab
 
 ID = "c" * 64
@@ -75,6 +77,7 @@ def test_the_life_of_a_container_in_calls_of_cni(runtime: Runtime) -> None:
     assert runtime.call("STATUS") == {}
     result = runtime.call("ADD", portMappings=[{"hostPort": 30099, "containerPort": 8080}])
     assert [each["name"] for each in result["interfaces"]] == ["eth0"]
+    assert result["routes"] == [{"dst": "0.0.0.0/0"}]
     assert runtime.call("ADD") == result, "repeated, because the agent ended before it answered"
     assert runtime.call("CHECK") == {}
 
@@ -94,9 +97,8 @@ def test_the_life_of_a_container_in_calls_of_cni(runtime: Runtime) -> None:
     assert " 0% packet loss" in runtime.inside("ping", "-c1", "-W2", manager)
 
     runtime.inside("ip", "addr", "flush", "dev", "eth0")
-    assert f"lacks the address {address}/24" in runtime.call("CHECK")["msg"]
-    runtime.inside("ip", "link", "set", "eth0", "down")
-    assert "eth0 is down" in runtime.call("CHECK")["msg"]
+    wait_until(lambda: runtime.call("CHECK") == {}, seconds=20, what="the address does not return")
+    assert f"inet {address}/24" in runtime.inside("ip", "addr", "show", "eth0")
 
     assert runtime.call("DEL", netns="") == {}, "containerd does not always know the namespace"
     assert runtime.call("DEL") == {}, "twice"
