@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -135,6 +136,42 @@ def test_a_killed_agent_interrupts_nothing(run: Podman) -> None:
             assert fresh.communicate(timeout=60)[0].startswith("hello from")
         assert " 0% packet loss" in pings.communicate(timeout=60)[0]
     run("rm", "-f", "-t0", "staying")
+
+
+def test_restart_policies_work_once_a_manager_is_back(run: Podman) -> None:
+    """As after a reboot, where podman-restart.service tries once; the agent restarts in between, too."""
+    lab, idle = run.cluster.lab, (IMAGE, "sleep", "1000")
+    run("run", "-d", "--name", "always", "--restart", "always", "--network", "blue", *idle)
+    run("run", "-d", "--name", "once", "--network", "blue", *idle)
+    run("create", "--name", "never-ran", "--restart", "always", "--network", "blue", *idle)
+    run("run", "-d", "--name", "unanswered", "--restart", "always", "--network", "blue", *idle)
+    run("pod", "create", "--name", "pod", "--network", "blue", "--infra-image", IMAGE, "--infra-command", "sleep 1000")  # fmt: skip
+    run("run", "-d", "--name", "member", "--restart", "always", "--pod", "pod", *idle)
+    run("stop", "--all", "-t0")
+
+    def fail_to_start(*names: str) -> None:
+        with ThreadPoolExecutor(len(names)) as pool:
+            assert all(pool.map(lambda name: run.attempt("start", name).returncode, names))
+
+    def running() -> set[str]:
+        return {each for each in run("ps", "--format", "{{.Names}}").split() if "infra" not in each}
+
+    lab.kill("m1")
+    try:
+        fail_to_start("always", "once", "never-ran", "member")
+        lab.kill("w1")
+        fail_to_start("unanswered")
+        lab.start("w1")
+    finally:
+        lab.start("m1")
+    wanted = {"always", "member", "unanswered"}
+    wait_until(lambda: running() >= wanted, seconds=90, what=lambda: f"{running()}", pause=0.5)
+    notes = lab.state.run_dir("w1") / "cni.sock.refused"
+    wait_until(lambda: not any(notes.iterdir()), seconds=30, what="a container is still noted")
+    assert running() == wanted
+    assert run.eventually_fetches("always", "http://ours:8080/").startswith("hello from")
+    run("pod", "rm", "-f", "-t0", "pod")
+    run("rm", "-f", "-t0", "always", "once", "never-ran", "unanswered")
 
 
 def test_leaving_removes_everything_of_ours(run: Podman) -> None:
