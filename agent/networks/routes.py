@@ -22,7 +22,7 @@ from swarm.ip import IPAddress, IPNetwork
 from swarm.network_options import GatewayRoute, NetworkOptions
 
 CLAIM_TABLE: Final = "overswarm_claim_table"
-"""Gossip table of claims. A key is that of the holder's peer record, a slash and the address; the value is the claim's time."""
+"""Gossip table of claims. A key is that of the holder's peer record, ``@`` and the address; the value is the claim's time."""
 
 _TIME_BYTES: Final = 8
 _LATEST: Final = (1 << 8 * _TIME_BYTES) - 1
@@ -45,7 +45,7 @@ class Claim:
 
     @property
     def key(self) -> str:
-        return f"{self.holder}/{self.address}"
+        return f"{self.holder}@{self.address}"
 
     def encode(self) -> bytes:
         return self.time.to_bytes(_TIME_BYTES, "big")
@@ -57,7 +57,7 @@ def decode_claim_untrusted(key: str, value: bytes) -> Claim:
     Raises:
         WireError: it is malformed.
     """
-    holder, _, text = key.partition("/")
+    holder, _, text = key.partition("@")
     try:
         address = ipaddress.ip_address(text)
     except ValueError as error:
@@ -186,7 +186,7 @@ class Routes:
         for holder, ip in zip(addresses_by_key(attachment), attachment.ips, strict=False):
             for floating in self.options.floating:
                 address = floating.address
-                key = f"{holder}/{address}"
+                key = f"{holder}@{address}"
                 if address.version != ip.version:
                     continue
                 if address not in present or not floating.admits(names):

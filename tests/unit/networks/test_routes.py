@@ -9,6 +9,7 @@ import pytest
 from support.networks import VTEP, network, request
 
 from agent.dns.names import NameTable
+from agent.gossip.networkdb.wire import valid_name
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from agent.networks.attachment import new_attachment
 from agent.networks.files import GossipCache
@@ -45,7 +46,7 @@ def peer(local, key, number, *, claim=None, name="", **record):
     )
     local.put_entry(PEER_TABLE, key, location.encode(), "other")
     if claim is not None:
-        local.put_entry(CLAIM_TABLE, f"{key}/{FLOATING}", claim.to_bytes(8, "big"), "other")
+        local.put_entry(CLAIM_TABLE, f"{key}@{FLOATING}", claim.to_bytes(8, "big"), "other")
     if name:
         value = EndpointRecord(name=key, endpoint_ip=ip, aliases=(name,), **record).encode()
         local.put_entry(ENDPOINT_TABLE, key, value, "other")
@@ -66,9 +67,9 @@ def test_the_newest_claim_of_a_living_node_wins(local):
     peer(local, "b", 8, claim=20)
     peer(local, "a", 9, claim=10)
     assert holder(local) == holder(local, "172.16.0.0/12") == 8
-    local.mark_stale(CLAIM_TABLE, f"b/{FLOATING}")
+    local.mark_stale(CLAIM_TABLE, f"b@{FLOATING}")
     assert holder(local) == 9
-    local.remove_entry(CLAIM_TABLE, f"a/{FLOATING}")
+    local.remove_entry(CLAIM_TABLE, f"a@{FLOATING}")
     assert holder(local) == 8
     local.remove_entry(PEER_TABLE, "b")
     assert local.routes.current == {}
@@ -79,6 +80,7 @@ def test_a_new_claim_wins_even_if_this_nodes_clock_is_behind(local):
     web = attach(local)
     local.routes.update_claims(web, {FLOATING}, (), now=5)
     assert holder(local) == 2
+    assert all(map(valid_name, local.routes.own)), "gossip must accept the keys"
     peer(local, "a", 9, claim=2000)
     local.routes.update_claims(web, {FLOATING}, (), now=3000)
     assert holder(local) == 9, "an address that is still there is no new claim"
@@ -98,7 +100,7 @@ def test_a_restarted_agent_does_not_take_an_address_back(local, tmp_path):
     again.restore_entries()
     again.routes.update_claims(web, {FLOATING}, (), now=30)
     assert holder(again) == 9
-    again.remove_entry(CLAIM_TABLE, f"a/{FLOATING}")
+    again.remove_entry(CLAIM_TABLE, f"a@{FLOATING}")
     assert holder(again) == 2
 
 
@@ -110,7 +112,7 @@ def test_only_the_named_containers_claim_only_floating_addresses(local):
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [("a/10.0.1.7", bytes(8)), ("a", bytes(8)), (f"a/{FLOATING}", b"x"), ("a/::%x", bytes(8))],
+    [("a@10.0.1.7", bytes(8)), ("a", bytes(8)), (f"a@{FLOATING}", b"x"), ("a@::%x", bytes(8))],
 )
 def test_invalid_claims_are_ignored(local, key, value):
     peer(local, "a", 9)
