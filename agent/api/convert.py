@@ -9,6 +9,7 @@ from typing import Final
 
 from google.protobuf.message import Message
 
+from agent.dataplane import gateways
 from agent.dataplane.model import VxlanCounters
 from agent.gossip import Gossip, GossipMember
 from agent.member.member import Lifecycle
@@ -253,6 +254,20 @@ def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:
                 )
             )
     return found
+
+
+def held_routes(local: LocalNetwork) -> list[local_pb2.HeldRoute]:
+    """Convert a network's floating addresses and gateways' prefixes."""
+    options, current = local.overlay.options, local.routes.current
+    return [
+        local_pb2.HeldRoute(
+            prefix=str(target),
+            floating=options.floating_at(target.network_address) is not None
+            and target.num_addresses == 1,
+            holder=str(current.get(target, "")),
+        )
+        for target in gateways.targets(options)
+    ]
 
 
 def gossip(running: Gossip) -> local_pb2.GossipStatusResponse:

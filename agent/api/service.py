@@ -293,6 +293,9 @@ class LocalService:
         for network in found:
             response.local.extend(self._endpoint(each) for each in network.attachments.values())
             response.remote.extend(convert.remote_endpoints(network))
+            if request.network:
+                response.routes.extend(convert.held_routes(network))
+                response.multicast_dropped = (await networks.counters(network.id)).multicast_dropped
         return response
 
     async def GossipStatus(

@@ -160,6 +160,7 @@ def network_json(
         peers = sorted({(each.gossip_node, each.vtep) for each in endpoints.remote if each.vtep})
         if peers:
             result["Peers"] = [{"Name": name, "IP": address} for name, address in peers]
+        result |= _delivery_json(endpoints)
         if verbose:
             result["Endpoints"] = [
                 {
@@ -171,6 +172,22 @@ def network_json(
                 }
                 for each in endpoints.remote
             ]
+    return result
+
+
+def _delivery_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
+    """Return who holds floating addresses and gateways' prefixes, and dropped multicast packets, if there are any."""
+    names = {each.address.partition("/")[0]: each.name for each in endpoints.remote}
+    for local in endpoints.local:
+        names |= {address.partition("/")[0]: local.container_name for address in local.addresses}
+    result: Json = {}
+    for route in endpoints.routes:
+        holder = {"Name": names.get(route.holder, ""), "Address": route.holder}
+        key = route.prefix.partition("/")[0] if route.floating else route.prefix
+        section = result.setdefault("FloatingAddresses" if route.floating else "Routes", {})
+        section[key] = holder if route.holder else None
+    if endpoints.multicast_dropped:
+        result["MulticastDropped"] = endpoints.multicast_dropped
     return result
 
 
