@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
-from agent.dataplane import executor, firewall, ipsec, names
+from agent.dataplane import executor, firewall, ipsec, multicast, names
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.objects import Table, VxlanDevice
 from agent.linux import conntrack, rtnetlink
@@ -81,6 +81,7 @@ def try_features() -> list[Feature]:
         ("conntrack zones", ports, "NF_CONNTRACK_ZONES, NF_CONNTRACK_MARK", lambda: _run(_ZONES)),
         ("policy routing", ports, "IP_MULTIPLE_TABLES, IPV6_MULTIPLE_TABLES", _rules),
         ("dynamic sets", "published UDP ports", "NF_TABLES", replies),
+        ("packet copies", "multicast", multicast.KERNEL_OPTIONS, lambda: _run(multicast.PROBE)),
         ("IPsec", "encrypted networks", "", lambda: ipsec.check_support(_SETTINGS)),
     )
     found = [
