@@ -31,13 +31,13 @@ from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
 
 HOST: Final = ""
-"""Takes the place of a network's id for the published ports of this host."""
+"""Stands in for a network id for the published ports of this host."""
 
 RETRY_DELAY: Final = 1.0
 """Seconds after which a failed change is tried again."""
 
 CHECK_INTERVAL: Final = 60.0
-"""Seconds between two checks whether somebody else has changed our tables, besides those after a notification."""
+"""Seconds between periodic checks for external changes to our tables. Notifications trigger additional checks."""
 
 log = structlog.get_logger(component="balancer")
 
@@ -52,7 +52,7 @@ class _Network:
         routed: the virtual addresses that the network's router accepts packets for.
         serving: the published ports that have a backend in the kernel.
         ready: the router exists.
-        check_due: somebody else may have changed the table.
+        check_due: another program may have changed the table.
     """
 
     table: ServiceTable = field(default_factory=lambda: ServiceTable(VIRTUAL_ADDRESSES))
@@ -68,7 +68,7 @@ class _Network:
         return self.ready and (bool(changes) or self.table.exists is None)
 
     def rewrite(self) -> None:
-        """Have the table written again: its contents are not known."""
+        """Schedule a full rewrite, because the contents of the table are unknown."""
         self.table.forget()
         self.serving.clear()
         self.backends.changed.update(self.backends.frontends, self.routed)
@@ -85,7 +85,7 @@ class Balancer:
         self._host_watchers: list[Callable[[], None]] = []
         self.host_addresses = HostAddresses()
         self.drift = 0
-        """How often somebody else had changed a table, which was then written again."""
+        """Number of times that a table was rewritten after an external change."""
 
     def put_backend(self, network_id: str, key: str, backend: Backend) -> None:
         """Add or replace a backend."""
@@ -97,7 +97,7 @@ class Balancer:
             self._edit(network_id).backends.remove(key, _now(), linger)
 
     def add_network(self, network_id: str, vips: Collection[IPAddress] = ()) -> None:
-        """Start to write a network's services: its router exists, and accepts packets for ``vips``."""
+        """Start writing a network's services: its router exists, and accepts packets for ``vips``."""
         network = self._edit(network_id)
         network.ready, network.routed = True, set(vips)
         network.rewrite()
@@ -107,12 +107,12 @@ class Balancer:
         self._networks.pop(network_id, None)
 
     def start_ports(self) -> None:
-        """Start to write the published ports of this host, unless it is done already."""
+        """Start writing the published ports of this host, unless that has begun."""
         if not self._networks[HOST].ready:
             self.add_network(HOST)
 
     def stop_ports(self) -> None:
-        """Stop to write the published ports of this host; their table stays."""
+        """Stop writing the published ports of this host; their table stays."""
         self._networks[HOST].ready = False
 
     def has_backends(self, network_id: str, frontend: Frontend) -> bool:
@@ -266,7 +266,7 @@ class Balancer:
     async def has_drifted(
         self, network_id: str, commands: Sequence[str], elements: Elements
     ) -> bool:
-        """Return whether somebody else has changed the tables that these commands create."""
+        """Return whether another program has changed the tables that these commands create."""
         try:
             changed = await self._dataplane.run_in_router(
                 network_id, lambda nft: find_drift(nft, commands, elements)

@@ -16,7 +16,7 @@ from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.ip import IPAddress
 
 MEMORY: Final = 2 * CHECK_INTERVAL
-"""Seconds for which a port stays the host's after its program has stopped listening: it may only restart."""
+"""Seconds for which a port stays the host's after its program has stopped listening: it may be restarting."""
 
 _LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1", "::ffff:127.0.0.1")))
 
@@ -37,7 +37,7 @@ class HostListeners:
         self.on_loopback: dict[tuple[str, int], float] = {}
 
     def update(self, found: Iterable[Listener], now: float) -> None:
-        """Note who listens now."""
+        """Record the current listeners."""
         for ports in (self._seen, self.on_loopback):
             for port in [port for port, last in ports.items() if now - last >= MEMORY]:
                 del ports[port]

@@ -275,7 +275,7 @@ class RoutingMesh:
     async def _update(self, ingress: _Ingress, *, check: bool) -> None:
         """Write tables, links and routes, and pass the backends of published ports to the balancer.
 
-        With ``check``, what somebody else has changed is repaired.
+        With ``check``, external changes are repaired.
         """
         egress_hook = await self._dataplane.run_in_router(HOST, lambda _: has_egress_hook())
         network, peers = ingress.network, list(ingress.peers())

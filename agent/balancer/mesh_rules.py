@@ -357,7 +357,7 @@ def relayed_ports(
         if has(*(port := (each.protocol, each.number)), LOOPBACK[4], 4)
         and not has(*port, LOOPBACK[6], 6)
     }
-    by_address = {
+    by_address: set[tuple[str, int, IPAddress]] = {
         (protocol, number, address)
         for (_, protocol, number), prefixes in restricted.items()
         if has(protocol, number, RELAY_TARGET, 4)

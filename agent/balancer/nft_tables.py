@@ -1,4 +1,4 @@
-"""Creates and changes nftables tables, and finds out whether somebody else has changed them.
+"""Creates and changes nftables tables, and detects external changes to them.
 
 A table is described by two things: the commands that create it with its rules, and the elements of its
 sets and maps, which change all the time.
@@ -75,7 +75,7 @@ def _element(key: str, value: str) -> str:
 
 
 def find_drift(nft: Nftables, commands: Iterable[str], elements: Elements) -> str:
-    """Return what somebody else has changed in our tables; empty if nothing.
+    """Return what another program has changed in our tables; empty if nothing.
 
     To know how the kernel lists our rules, this creates them in a scratch table for a moment.
 

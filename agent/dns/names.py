@@ -37,8 +37,8 @@ class NameRecord:
         virtual_ips: the service's virtual IPs; without any, its name resolves to all tasks (DNS round robin).
         aliases: additional names of the service.
         task_aliases: additional names of this container.
-        disabled: the task is shutting down. Its own names are gone; the virtual address stays until
-            the last backend is removed.
+        disabled: the task is shutting down. Its own names are gone; those of its slot and its service stay
+            until it is removed.
         starting: the task is not healthy yet. It has its own names, but the service's name does not lead to it.
         ports: name, protocol and number of the ports that SRV records can be requested for.
         weight: the task's share of the connections.
@@ -132,14 +132,17 @@ class _Network:
         services = [fold(name) for name in (record.service_name, *record.aliases) if name]
         if not service_id:
             services = []
+        slots = {f"{name}.{slot}" for name in services} if (slot := record.slot) else set()
+        # With start-first, a slot has two tasks. Its name belongs to the one that serves.
+        preferred = self.standby if record.disabled or record.starting else self.direct
+        for address in record.addresses:
+            for name in slots:
+                yield preferred, name, ("", address)
         if not record.disabled:
-            slots = {f"{name}.{slot}" for name in services} if (slot := record.slot) else set()
             own = {fold(name) for name in (record.name, *record.task_aliases) if name} - slots
             for address in record.addresses:
                 for name in own:
                     yield self.direct, name, ("", address)
-                for name in slots:  # with start-first, the task that still serves keeps the name
-                    yield self.standby if record.starting else self.direct, name, ("", address)
                 for name in services:
                     yield self.members, name, record
                     yield self.tasks, TASKS_PREFIX + name, (service_id, address)
@@ -149,8 +152,7 @@ class _Network:
                     yield self.containers, address, fold(record.name)
         for address in record.virtual_ips:
             for name in services:
-                index = self.standby if record.disabled or record.starting else self.direct
-                yield index, name, (service_id, address)
+                yield preferred, name, (service_id, address)
             if service_id and record.service_name:
                 yield self.services, address, fold(record.service_name)
 
@@ -229,11 +231,9 @@ class NameTable:
         if found := _PORT_LABELS.fullmatch(rest):
             port_name, protocol, rest = found.groups()
         for network, label in self._candidates(networks, rest):
-            records = network.members.get(label) or network.members.get(
-                label.removeprefix(TASKS_PREFIX), ()
-            )
+            service = label if label in network.members else label.removeprefix(TASKS_PREFIX)
             targets: dict[tuple[str, int], int] = {}
-            for record in records:
+            for record in network.members.get(service, ()):
                 if (port := _port_of(record, port_name, protocol)) is not None:
                     own = f"{record.service_name}.{slot}" if (slot := record.slot) else record.name
                     targets[fold(own), port] = record.weight

@@ -33,7 +33,7 @@ IDLE: Final = 10.0
 """Seconds after which a TCP connection without new queries is closed (RFC 7766: a few seconds)."""
 BACKLOG: Final = 64
 LABEL_SECONDS: Final = 1.0
-"""Time of a container's engine to answer for a name of a single label. It knows its containers at once, but asks
+"""Seconds that a container's engine has to resolve a single-label name. It knows its containers at once, but asks
 its own upstreams for all other names, and Docker 20.10 stays silent if they fail."""
 
 Reply = Callable[[bytes], object]
@@ -68,7 +68,7 @@ class Server:
         self._closed = False
 
     async def listen(self, udp: socket.socket, tcp: socket.socket) -> None:
-        """Start to answer on two bound sockets; they are closed with the server."""
+        """Start answering on two bound sockets; they are closed with the server."""
         asyncio.get_running_loop().add_reader(udp, self._receive, udp)
         self._udp = udp
         try:

@@ -107,7 +107,7 @@ def on_network(view: View, network: Network, addresses: Iterable[Address]) -> li
 
 
 def slot_addresses(
-    tx: Transaction, network: Network, fixed: Iterable[Address], requested: Sequence[str]
+    tx: Transaction, network: Network, fixed: Sequence[Address], requested: Sequence[str]
 ) -> tuple[str, ...]:
     """Return the addresses to allocate for a task on a network: those of its slot, and the requested ones.
 
@@ -116,7 +116,7 @@ def slot_addresses(
     Raises:
         InvalidArgumentError: another address is requested in place of the slot's.
     """
-    own = on_network(tx, network, fixed)
+    own = on_network(tx, network, fixed) if fixed else ()
     for address in own:
         for other in map(parse_address, filter(None, requested)):
             if other.version == address.version and other != address:

@@ -93,7 +93,7 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
 
 
 def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -> None:
-    """Let a service go back to its previous spec.
+    """Revert a service to its previous spec.
 
     ``failure`` is why an update is rolled back automatically. Its spec is then forgotten, so that no further rollback
     deploys it again.

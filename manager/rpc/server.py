@@ -79,7 +79,8 @@ MANAGERS: Final = CallLimits(calls=16_384)
 class RpcService:
     """A service and its handler; without a handler it is unsupported.
 
-    ``access`` is the rule of a third-party contract, which cannot declare one.
+    ``access`` is the rule of a third-party contract, which cannot declare one. A handler's method ``before_forwarding``
+    may refuse a call on the manager that receives it, before the leader does.
     """
 
     descriptor: ServiceDescriptor
@@ -147,7 +148,7 @@ class RpcServer:
                 size = 0 if method.client_streaming else len(request)
                 async with self._within_quota(caller, size, stream=method.server_streaming):
                     if access.leader and self.forwarder is not None:
-                        if check is not None:
+                        if check is not None and not caller.forwarded:
                             check(method.name, lambda: _parse_untrusted(method, request))
                         return await self.forwarder.call_leader(
                             method, request, caller, context, answer

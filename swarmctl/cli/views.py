@@ -203,7 +203,7 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
         _print_pretty(each)
 
 
-def _with_addresses(service: Row, ports: Sequence[Row]) -> Sequence[Row]:
+def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[Row]:
     """Add ``Addresses`` to those ports of a service or its tasks that are published on some addresses only."""
     spec = service["Spec"]
     if any(key.startswith("overswarm.publish") for key in spec.get("Labels") or ()):

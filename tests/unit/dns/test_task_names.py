@@ -68,7 +68,10 @@ def test_a_slot_has_a_name_under_each_name_of_its_service(table):
         assert values(table, name) == ["10.0.0.11"]
     assert values(table, "db.2", "AAAA") == ["fd00::12"]
     add(table, 1, 11, stage=Stage.DRAINING)
-    assert ask(table, "db.1").rcode() == dns.rcode.NXDOMAIN
+    assert values(table, "db.1") == ["10.0.0.11"]
+    add(table, 1, 21)
+    assert values(table, "db.1") == ["10.0.0.21"]
+    assert ask(table, "db.3").rcode() == dns.rcode.NXDOMAIN
 
 
 def test_the_slot_of_a_task_on_an_engine_is_in_its_name(table):
