@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from manager.cluster.endpoints import allocate_endpoint
+from manager.cluster.policy import check_service_policy, is_limited
 from manager.cluster.requirements import use_features
 from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_addressing import addressing_of
@@ -125,7 +126,7 @@ def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
 
 def _for_tasks(spec: ServiceSpec) -> object:
     """Return the parts of a spec that its tasks depend on."""
-    return spec.task, spec.endpoint, addressing_of(spec)
+    return spec.task, spec.endpoint, addressing_of(spec), is_limited(spec)
 
 
 def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
@@ -187,8 +188,10 @@ def remove_service(tx: Transaction, service_id: str) -> None:
 def _with_endpoint(tx: Transaction, service: Service) -> Service:
     check_files_exist(tx, service.spec.task)
     use_features(tx, service.spec)
+    networks = _resolve_networks(tx, service.spec)
+    check_service_policy(service.spec, networks)
     try:
-        endpoint = allocate_endpoint(tx, service, _resolve_networks(tx, service.spec))
+        endpoint = allocate_endpoint(tx, service, networks)
     except ConflictError as error:  # engines expect INVALID_ARGUMENT for a port in use
         raise InvalidArgumentError(str(error)) from error
     return replace(service, endpoint=endpoint)

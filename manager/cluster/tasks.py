@@ -19,6 +19,7 @@ from manager.cluster.addresses import (
 )
 from manager.cluster.network_spec import check_platform
 from manager.cluster.nodes import has_overlay_driver
+from manager.cluster.policy import check_node_policy, escapes_limits
 from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
 from swarm.errors import (
@@ -60,6 +61,7 @@ def attach_container(
     network = _attachable_network(tx, config.target)
     node = _active_node(tx, node_id)
     check_platform(network, node)
+    check_node_policy(network, node)
     attachment = NetworkAttachment(
         network=network,
         addresses=allocate_addresses(tx, network, config.addresses),
@@ -151,7 +153,7 @@ def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
         return task.job_iteration == job_iteration(service)
     if task.spec_version is not None and task.spec_version == service.spec_version:
         return True
-    if not has_addressing(service.spec, task):
+    if not has_addressing(service.spec, task) or escapes_limits(service.spec, task):
         return False
     if task.endpoint is not None and task.endpoint.spec != service.spec.endpoint:
         default = EndpointSpec()

@@ -124,7 +124,10 @@ def send_update(
     """Store the spec of a service that was read from the API, and print the API's warnings."""
     version = service["Version"]["Index"]
     target = path("services", service["ID"], "update", version=version, **query)
-    answer = api.call("POST", target, service["Spec"], headers) or {}
+    print_warnings(api.call("POST", target, service["Spec"], headers) or {})
+
+
+def print_warnings(answer: Row) -> None:
     for warning in answer.get("Warnings") or ():
         click.echo(f"Warning: {printable(warning)}", err=True)
 

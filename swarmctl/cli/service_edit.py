@@ -20,8 +20,9 @@ from swarmctl.cli.options import (
     repeatable,
     switch,
 )
+from swarmctl.cli.policy_flags import policy_options
 from swarmctl.cli.retry import retry_if_changed
-from swarmctl.cli.service import send_update
+from swarmctl.cli.service import print_warnings, send_update
 from swarmctl.cli.service_addressing import addressing_options
 from swarmctl.cli.service_flags import COLLECTIONS, SETTINGS
 from swarmctl.cli.service_spec import MODES, Flags, is_given, new_spec, update_spec
@@ -39,6 +40,7 @@ def _options(*, for_update: bool) -> list[Any]:
         ),
         option("--max-concurrent", "Number of a job's tasks that run at a time", type=COUNT),
         *_collection_options(for_update=for_update),
+        *policy_options(for_update=for_update),
         *addressing_options(for_update=for_update),
         *(
             switch(setting.names, setting.help)
@@ -93,7 +95,9 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
     """
     flags = _by_option(values)
     spec = new_spec(command, flags, partial(_resolve, api))
-    service_id = api.call("POST", "/services/create", spec, _credentials(spec, flags))["ID"]
+    answer = api.call("POST", "/services/create", spec, _credentials(spec, flags))
+    print_warnings(answer)
+    service_id = answer["ID"]
     click.echo(service_id)
     if wait:
         wait_until_converged(api, service_id, quiet=quiet)

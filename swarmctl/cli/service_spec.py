@@ -13,6 +13,7 @@ import click
 from swarm.contract import PROCESS_KIND
 from swarmctl.cli.inputs import env_file
 from swarmctl.cli.options import put
+from swarmctl.cli.policy_flags import edit_rules
 from swarmctl.cli.service import set_replicas
 from swarmctl.cli.service_addressing import apply_addressing, edit_ports
 from swarmctl.cli.service_flags import COLLECTIONS, PORTS, PROCESS_FIELDS, SETTINGS, Collection
@@ -113,6 +114,7 @@ class _Editor:
                 error.param_hint = given
                 raise
         apply_addressing(self._spec, self._flags, suffix)
+        edit_rules(self._spec, self._flags, suffix)
 
     def set(self, option: str, path: str, value: object) -> None:
         put(self._spec, self._keys(option, path), value)
