@@ -148,6 +148,10 @@ class Balancer:
         """Report that another program may have changed our objects on the host."""
         self._host_watchers.append(callback)
 
+    def keep_sysctl(self, path: str, value: str) -> None:
+        """Restore a sysctl of one of the host's interfaces whenever another program changes it."""
+        self._dataplane.keep_sysctls(HOST, {path: value})
+
     def _changed_by_others(self, network_id: str) -> None:
         if network_id in self._networks:
             self._edit(network_id).check_due = True

@@ -179,7 +179,7 @@ class HostPorts:
         for key, container in self._containers.items():
             for version in container.loopback:
                 with suppress(HostError):  # the container has ended
-                    _enable_loopback(key, version)
+                    _enable_loopback(self._balancer, key, version)
 
     def _follow_all(self) -> None:
         for key, container in self._containers.items():
@@ -214,7 +214,7 @@ class HostPorts:
                         sockets.enter_context(sock)
                     if port.address is not None and port.address.is_loopback:
                         container.loopback.add(ip.version)
-                        _enable_loopback(key, ip.version)
+                        _enable_loopback(self._balancer, key, ip.version)
                     container.followed[name] = sockets.pop_all()
             except (ConflictError, HostError) as error:
                 failure = error
@@ -278,7 +278,7 @@ class HostPorts:
                         if host is not None and host.is_loopback:
                             container.loopback.add(ip.version)
             for version in container.loopback:
-                _enable_loopback(key, version)
+                _enable_loopback(self._balancer, key, version)
             self._follow(key, container)
         except BaseException:
             self.withdraw(key)
@@ -375,11 +375,13 @@ def _bind(port: HostPort, version: int, *, free: bool = False) -> socket.socket 
     return sock
 
 
-def _enable_loopback(key: str, version: int) -> None:
+def _enable_loopback(balancer: Balancer, key: str, version: int) -> None:
     """Let a container's outbound interface receive connections from loopback addresses of the host."""
     interface = names.outbound_name(key)
     if version == 4:
-        sysctl.write(f"net/ipv4/conf/{interface}/route_localnet", "1")
+        path = f"net/ipv4/conf/{interface}/route_localnet"
+        sysctl.write(path, "1")
+        balancer.keep_sysctl(path, "1")
     else:
         with RouteSocket() as netlink:
             index = netlink.index(interface)

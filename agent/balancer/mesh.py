@@ -417,6 +417,7 @@ class RoutingMesh:
             )  # it may lead to an earlier router
         await self._dataplane.enable_forwarding(versions)
         changes = await run(HOST, lambda _: mesh_links.connect_host(router, host_end))
+        self._dataplane.keep_sysctls(HOST, host_end.sysctls)
         changes += await run(network.id, lambda _: mesh_links.connect_router(router_end))
         await self._dataplane.change_vips(network.id, [each.ip for each in ingress.addresses], ())
         self._balancer.start_ports()

@@ -94,6 +94,7 @@ def host_end(subnets: Collection[IPNetwork], mtu: int) -> LinkEnd:
             for version in versions
         },
         sysctls={
+            f"{conf}/forwarding": "1",
             f"{conf}/route_localnet": "1",  # for clients on 127.0.0.1
             # The reverse path filter finds the route to a task only by the mark, which some replies lack.
             f"{conf}/src_valid_mark": "1",

@@ -80,11 +80,28 @@ def open_sockets(netns: str, others: Iterable[str] = ()) -> tuple[socket.socket,
                     servers=frozenset({ADDRESS, *others}),
                 )
                 if wanted != before:
-                    nft.run(_DELETE_TABLE + _create_table(wanted))
+                    _install(nft, wanted)
         except (NftablesError, OSError) as error:
             raise HostError(f"cannot answer at {ADDRESS}:53 in {netns}: {error}") from error
         cleanup.pop_all()
         return udp, tcp
+
+
+def restore(netns: str, wanted: Redirect) -> bool:
+    """Repair the redirect of a container; return whether that was necessary. Call it in a worker thread.
+
+    Raises:
+        SwarmError: the namespace does not exist, or the kernel refused.
+    """
+    with in_netns(netns), Nftables() as nft:
+        if damaged := installed(nft) != wanted:
+            _install(nft, wanted)
+    return damaged
+
+
+def _install(nft: Nftables, wanted: Redirect) -> None:
+    exists = nft.list_table("ip", _TABLE) is not None  # a deletion would look like damage
+    nft.run((_DELETE_TABLE if exists else "") + _create_table(wanted))
 
 
 def engine_socket(netns: str, kind: socket.SocketKind) -> socket.socket:

@@ -44,6 +44,7 @@ class DnsService:
         self._group: asyncio.TaskGroup | None = None
         self._served: dict[str, tuple[str, Server]] = {}
         """Network namespace and server of each container."""
+        self._redirects: dict[str, redirect.Redirect] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self) -> None:
@@ -59,6 +60,7 @@ class DnsService:
                 for _, server in self._served.values():
                     server.close()
                 self._served.clear()
+                self._redirects.clear()
 
     async def serve(
         self,
@@ -123,6 +125,11 @@ class DnsService:
                 tcp.close()
                 raise
             self._served[key] = netns_path, server
+            self._redirects[key] = redirect.Redirect(
+                udp=udp.getsockname()[1],
+                tcp=tcp.getsockname()[1],
+                servers=frozenset({redirect.ADDRESS, *replaces}),
+            )
         log.info("dns.started", container=key, networks=networks, upstreams=upstreams)
 
     async def stop(self, key: str) -> None:
@@ -133,6 +140,22 @@ class DnsService:
                 with suppress(SwarmError):  # the namespace may be gone, and the redirect with it
                     await asyncio.to_thread(redirect.remove, netns_path)
                 log.info("dns.stopped", container=key)
+
+    def check_redirect(self, netns_path: str) -> None:
+        """Repair a container's redirect in the background: another program may have changed it."""
+        for key, (path, _) in self._served.items():
+            if path == netns_path:
+                self._require_group().create_task(self._restore(key))
+
+    async def _restore(self, key: str) -> None:
+        async with self._lock(key):
+            if key in self._served:
+                netns_path, wanted = self._served[key][0], self._redirects[key]
+                try:
+                    if await asyncio.to_thread(redirect.restore, netns_path, wanted):
+                        log.warning("dns.drifted", container=key)
+                except SwarmError as error:
+                    log.warning("dns.unrepaired", container=key, reason=str(error))
 
     def _lock(self, key: str) -> asyncio.Lock:
         """Return the lock that is held while a container's server starts or stops."""
@@ -145,6 +168,7 @@ class DnsService:
 
     def _close(self, key: str) -> str | None:
         """Close a container's server, if there is one, and return the namespace."""
+        self._redirects.pop(key, None)
         netns_path, server = self._served.pop(key, (None, None))
         if server is not None:
             server.close()
