@@ -248,6 +248,11 @@ def _refused(error: grpc.aio.AioRpcError, *, first: bool) -> SwarmError:
         text = (
             "it has reached its quota; compact and defragment it, then run 'etcdctl alarm disarm'"
         )
+    elif text.startswith((_DENIED, "user name")):  # "not found" or "is empty"
+        text += (
+            "; the common name of the client certificate must be an etcd user whose role may read and write"
+            " the swarm's prefix"
+        )
     return EtcdRefusedError(f"etcd refused the call: {text}", first=first)
 
 

@@ -74,7 +74,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
 
 
 async def test_a_role_for_the_prefix_is_enough(tmp_path: Path) -> None:
-    """Run this with an etcd from 3.6.0 to 3.6.11 on the PATH, too: those keep ``Status`` from such a role."""
+    """Run this with etcd 3.5.30 on the PATH, too: it keeps ``Status`` from such a role."""
     with etcd_with_tls(tmp_path) as etcd:
         files = [
             f"--{flag}={tmp_path / name}"
@@ -89,7 +89,7 @@ async def test_a_role_for_the_prefix_is_enough(tmp_path: Path) -> None:
             "auth enable",
         ):
             etcd.ctl(*files, *command.split())
-        with pytest.raises(PreconditionError, match="permission denied"):
+        with pytest.raises(PreconditionError, match="must be an etcd user whose role"):
             await check_etcd(EtcdAccess.create(etcd.url, certificates("somebody")))
         group = Group(etcd, tmp_path / "managers", snapshot_entries=20)
         group.access = EtcdAccess.create(etcd.url, certificates("overswarm"))
