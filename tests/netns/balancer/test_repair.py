@@ -1,4 +1,4 @@
-"""Every kind of object is removed in turn. All periodic checks are an hour away, so only a notification helps."""
+"""Every kind of object is removed or overwritten in turn. All periodic checks are an hour away."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long]
 GW = "$(ls /proc/sys/net/ipv4/conf | grep ^gw)"
 PORT = "$(ls /proc/sys/net/ipv4/conf | grep ^ep)"
 VXLAN = "vx-001010"
+WRONG_MAC = "02:00:00:00:00:99"
 
 ON_HOST = (
     "nft flush ruleset",
@@ -50,6 +51,14 @@ ON_HOST = (
     ),
     "ip route del 172.30.192.2",
     f"ip neigh del 172.30.192.2 dev {GW}",
+    "ip route replace 172.30.192.2 dev eth0",
+    "ip route replace blackhole 10.0.1.0/24 table 28534",
+    "ip -6 route replace fd00:1::/64 dev eth0 table 28534",
+    f"ip neigh replace 172.30.192.2 dev {GW} lladdr {WRONG_MAC} nud permanent",
+    f"sysctl -w net.ipv4.conf.{GW}.rp_filter=2",  # as systemd does for each new interface
+    f"sysctl -w net.ipv4.conf.{GW}.send_redirects=1",
+    f"sysctl -w net.ipv6.conf.{GW}.disable_ipv6=1",
+    *(f"sysctl -w net.ipv4.conf.ovmesh0.{each}=0" for each in ("forwarding", "route_localnet")),
 )
 IN_ROUTER = (
     "nft flush ruleset",
@@ -68,12 +77,64 @@ IN_ROUTER = (
         f"ip link {each}"
         for each in (f"set {PORT} down", f"del {PORT}", "set host0 down", "set lo down")
     ),
+    *(
+        f"ip route replace {each} dev lo"
+        for each in ("10.0.1.11", "10.0.1.12", "fd00:1::/64", "default", "default table 100")
+    ),
+    *(
+        f"ip neigh replace {address} dev {device} lladdr {mac} nud {state}"
+        for address, device, mac, state in (
+            ("10.0.1.11", PORT, WRONG_MAC, "permanent"),
+            ("10.0.1.12", VXLAN, WRONG_MAC, "permanent"),
+            ("10.0.1.12", VXLAN, "02:42:0a:00:01:0c", "stale"),
+            ("169.254.6.1", VXLAN, WRONG_MAC, "noarp"),
+        )
+    ),
+    f"bridge fdb replace 02:42:0a:00:01:0c dev {VXLAN} dst 192.0.2.99",
+    *(
+        f"sysctl -w net.{each}"
+        for each in (
+            f"ipv4.conf.{PORT}.proxy_arp=0",
+            f"ipv4.conf.{VXLAN}.rp_filter=1",
+            f"ipv4.neigh.{PORT}.proxy_delay=80",
+            "ipv4.conf.all.send_redirects=1",
+            "netfilter.nf_conntrack_tcp_be_liberal=0",
+        )
+    ),
+)
+IN_CONTAINER = (
+    "nft flush ruleset",
+    "nft flush table inet overswarm-replies",
+    "ip link set lo down",
+    "ip rule del priority 6007",
+    "ip route flush table 6007",
+    "ip route replace default dev lo",
+    "ip -6 route del default",
+    *(f"ip route del {each}" for each in ("default", "10.0.1.0/24")),
+    *(
+        command.format(device)
+        for device in ("eth0", "gw0")
+        for command in (
+            "ip -4 addr flush dev {0}",
+            "ip link set {0} down",
+            "ip link set {0} mtu 1300",
+            f"ip link set {{0}} address {WRONG_MAC}",
+            "ip link del {0}",
+        )
+    ),
+    "ip neigh del fe80::1 dev gw0",
+    f"ip neigh replace fe80::1 dev gw0 lladdr {WRONG_MAC}",
 )
 LISTINGS = (
     "set +e; ip -o link | cut -d' ' -f2,3,5 | sed 's/@if[0-9]*//'; ip -o addr | grep -v 'fe80::.*ff:fe' | cut -d: -f2-; "
     "ip route show table all | grep -v 'fe80::.*ff:fe'; ip rule; ip -6 rule; ip neigh show nud permanent; "
     "ip -4 neigh show nud noarp | grep 169; bridge fdb | grep dst; nft -s list ruleset; "
-    "grep . /proc/sys/net/ipv4/conf/[gov]*/forwarding /proc/sys/net/ipv6/conf/all/forwarding; true"
+    "cd /proc/sys/net; grep . ipv4/conf/[gov]*/forwarding ipv6/conf/all/forwarding; true"
+)
+SYSCTLS = (
+    "; grep . ipv4/conf/[ov]*/rp_filter ipv4/conf/gw*/rp_filter ipv4/conf/all/send_redirects "
+    "ipv4/conf/gw*/send_redirects ipv4/conf/ep*/proxy_arp ipv4/neigh/ep*/proxy_delay "
+    "ipv4/conf/ov*/route_localnet ipv6/conf/gw*/disable_ipv6 netfilter/*liberal 2>&1; true"
 )
 
 
@@ -92,8 +153,9 @@ def restores(read: Any, run: Any, damage: str) -> None:
 
 def test_each_kind_of_object_returns(nodes: Any) -> None:
     ingress, one = Ingress(nodes), nodes.one
+    tasks = []
     for node, address, word in ((one, "10.0.1.11", "a"), (nodes.two, "10.0.1.12", "b")):
-        ingress.task(node, address, word)
+        tasks.append(ingress.task(node, address, word))
         ingress.record(node, address)
     nodes.service("10.0.1.200", "10.0.1.12")
     assert one.plane("stats").drift + one.call("drift") == 0, "our own changes need no repair"
@@ -104,10 +166,11 @@ def test_each_kind_of_object_returns(nodes: Any) -> None:
         return one.in_router(nodes.net, command)
 
     def everything() -> str:
-        return one.sh(LISTINGS) + in_router(LISTINGS)
+        inside = tasks[0].sh(f"{LISTINGS}; ip -o link | grep -o 'ether [^ ]*'")
+        return one.sh(LISTINGS + SYSCTLS) + in_router(LISTINGS + SYSCTLS) + inside
 
     lasting: list[str] = []
-    for run, damages in ((one.sh, ON_HOST), (in_router, IN_ROUTER)):
+    for run, damages in ((one.sh, ON_HOST), (in_router, IN_ROUTER), (tasks[0].sh, IN_CONTAINER)):
         for damage in damages:
             try:
                 restores(everything, run, damage)
@@ -118,6 +181,50 @@ def test_each_kind_of_object_returns(nodes: Any) -> None:
     for entry, source in (("198.51.100.1", CLIENT), ("2001:db8:2::1", "2001:db8:2::9")):
         answers = {ingress.client.call("ask_udp", entry, 30080) for _ in range(24)}
         assert answers == {f"a {source}", f"b {source}"}
+
+
+def test_a_routers_file_returns_and_no_packet_is_lost(nodes: Any) -> None:
+    one, path = nodes.one, nodes.router(nodes.one)
+    box = nodes.box(one, "10.0.1.2/24")
+    nodes.box(nodes.two, "10.0.1.3/24")
+    box.call("ping_start", "10.0.1.3")
+    for damage in (
+        f"umount {path}",
+        f"umount {path}; rm {path}",
+        f"umount -l $(dirname {path}); rm -r $(dirname {path}) || true",
+    ):
+        restores(lambda: one.sh(f"stat -c '%d %i' {path} || true"), one.sh, damage)
+    sent, answered = box.call("ping_stop")
+    assert answered == sent > 0
+
+
+def test_a_restarted_agent_watches_what_it_has_adopted(nodes: Any) -> None:
+    one = nodes.one
+    box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
+    one.restart()
+    assert one.plane("reconcile", nodes.world.wanted(one, nodes.net)).operations == 0
+    for damage in ("ip route del default", "ip addr flush dev eth0"):
+        restores(lambda: box.sh("ip route"), box.sh, damage)
+    name = f"net.ipv4.conf.{GW}.send_redirects"
+    restores(lambda: one.sh(f"sysctl {name}"), one.sh, f"sysctl -w {name}=1")
+
+
+def test_watching_does_not_keep_an_ended_container(nodes: Any) -> None:
+    one = nodes.one
+    box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
+    restores(lambda: box.sh("ip route"), box.sh, "ip route del default")
+    box.kill()
+    wait_until(lambda: one.call("plane_gone"), seconds=20, what="its namespace is still there")
+
+
+def test_a_limit_may_be_raised_but_not_lowered(nodes: Any) -> None:
+    one, path = nodes.one, "net/netfilter/nf_conntrack_tcp_timeout_close_wait"
+    other = "net/netfilter/nf_conntrack_tcp_timeout_fin_wait"
+    one.sh(f"sysctl -w {path}=3600 {other}=120")
+    one.plane("keep_sysctls", "", {path: "3600", other: "120"}, are_minimums=True)
+    one.sh(f"sysctl -w {other}=500")
+    restores(lambda: one.sh(f"sysctl {path}"), one.sh, f"sysctl -w {path}=60")
+    assert one.sh(f"sysctl -n {other}").strip() == "500"
 
 
 @pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])
