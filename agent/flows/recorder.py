@@ -36,6 +36,9 @@ READ_INTERVAL: Final = 5.0
 SAVE_INTERVAL: Final = 60.0
 """Seconds."""
 
+MAX_READING_SHARE: Final = 0.05
+"""Of the time. Readings occupy the data plane's worker, and take long during a port scan."""
+
 _HOST: Final = ""
 """The network id of outbound connections."""
 
@@ -70,11 +73,13 @@ class FlowRecorder:
         next_save = time.monotonic() + SAVE_INTERVAL
         try:
             while True:
+                start = time.monotonic()
                 await self.refresh()
+                pause = max(READ_INTERVAL, (time.monotonic() - start) / MAX_READING_SHARE)
                 if time.monotonic() >= next_save:
                     next_save = time.monotonic() + SAVE_INTERVAL
                     self._save()
-                await asyncio.sleep(READ_INTERVAL)
+                await asyncio.sleep(min(pause, SAVE_INTERVAL))
         finally:
             self._save()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -111,12 +112,23 @@ def policy() -> None:
 @policy.command()
 @click.argument("network")
 @option("--stack", "Only print the labels of this stack", metavar="NAME")
+@option(
+    "--file-version",
+    "Version line for the output; Docker merges only files of the same version",
+    metavar="VERSION",
+)
 @flag("--include-refused", "Also allow connections that were refused")
 @_SINCE
 @option("--format, form", "Format output as 'json' or with a Go template, instead of YAML")
 @pass_client
 def suggest(
-    client: Client, network: str, stack: str, include_refused: bool, start: str, form: str
+    client: Client,
+    network: str,
+    stack: str,
+    file_version: str,
+    include_refused: bool,
+    start: str,
+    form: str,
 ) -> int:
     """Print the labels that allow exactly the connections that were observed on NETWORK.
 
@@ -130,6 +142,10 @@ def suggest(
     from swarmctl.flows.collect import Collector
     from swarmctl.flows.suggest import suggest as derive
 
+    if file_version and not re.fullmatch(r"3(\.\d+)?", file_version, re.ASCII):
+        raise click.BadParameter(
+            f"{file_version!r} is not a version such as 3.8", param_hint="--file-version"
+        )
     first = _time(start)
     services = client.services()
     observed = Collector().poll(client).only(since=first)
@@ -169,7 +185,7 @@ def suggest(
         }
         print_objects([fields], form=form)
     else:
-        click.echo("\n".join(stack_file.lines(result)))
+        click.echo("\n".join(stack_file.lines(result, file_version)))
     if result.gaps:
         more = f" (and {len(result.gaps) - 1} more)" if len(result.gaps) > 1 else ""
         click.echo(
@@ -269,7 +285,7 @@ def _row(flow: FlowFacts, network: str) -> Row:
 
     key = flow.key
     return {
-        "Network": network or "(outbound)",
+        "Network": (network or key.network_id) if key.network_id else "(outbound)",
         "NetworkID": key.network_id,
         "Client": key.client,
         "ClientKind": key.client_kind,
