@@ -74,7 +74,7 @@ def test_rules_and_dashboard_have_data(tmp_path: Path) -> None:
     with clean_lab("mon") as lab:
         lab.up(workers=1)
         cluster = Cluster(lab)
-        cluster.network("blue")
+        cluster.network("blue", "--label", "overswarm.policy=enforce")
         cluster.serve("m1", "one", "blue")
         cluster.serve("w1", "two", "blue")
         cluster.swarm("m1", "service", "create", "--name", "web", "--", "sleep", "1000")
@@ -85,6 +85,10 @@ def test_rules_and_dashboard_have_data(tmp_path: Path) -> None:
             for expression in wanted:
                 _await_result(lab, expression)
             assert _query(lab, 'ALERTS{alertstate="firing"}') == []
+            assert cluster.fetch("m1", "blue", "http://one:8080/").returncode != 0
+            _await_result(
+                lab, 'ALERTS{alertname="OverswarmConnectionsRefused",network_name="blue"}'
+            )
             lab.kill("w1")
             _await_result(lab, 'ALERTS{alertname="OverswarmHostNotReady"}')
 
