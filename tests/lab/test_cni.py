@@ -99,6 +99,12 @@ def test_the_life_of_a_container_in_calls_of_cni(runtime: Runtime) -> None:
     runtime.inside("ip", "addr", "flush", "dev", "eth0")
     wait_until(lambda: runtime.call("CHECK") == {}, seconds=20, what="the address does not return")
     assert f"inet {address}/24" in runtime.inside("ip", "addr", "show", "eth0")
+    runtime.inside("nft", "flush", "ruleset")
+    wait_until(
+        lambda: "dnat" in runtime.inside("nft", "list", "ruleset"),
+        seconds=20,
+        what="the name server stays unreachable",
+    )
 
     assert runtime.call("DEL", netns="") == {}, "containerd does not always know the namespace"
     assert runtime.call("DEL") == {}, "twice"
