@@ -38,6 +38,9 @@ STREAMS: Final = frozenset(
 TIMEOUT: Final = 60.0
 """Longest time for a call that returns one response, in seconds."""
 
+CLOSE_GRACE: Final = 1.0
+"""Seconds for calls on a failed channel to learn of the failure."""
+
 
 class ManagerProxy(grpc.GenericRpcHandler):
     """Forwards requests and responses as bytes.
@@ -77,7 +80,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
             await self._channel.close()
 
     async def _stream(self, method: str, request: bytes, context: Context) -> None:
-        stream: Any = self._connect().unary_stream(method)
+        stream: Any = (await self._connect()).unary_stream(method)
         call = stream(request, metadata=context.invocation_metadata())
         try:
             async for message in call:
@@ -90,7 +93,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
             call.cancel()
 
     async def _call(self, method: str, request: bytes, context: Context) -> bytes:
-        call: Any = self._connect().unary_unary(method)
+        call: Any = (await self._connect()).unary_unary(method)
         try:
             response: bytes = await call(
                 request,
@@ -111,8 +114,14 @@ class ManagerProxy(grpc.GenericRpcHandler):
             raise
         return response
 
-    def _connect(self) -> grpc.aio.Channel:
+    async def _connect(self) -> grpc.aio.Channel:
+        """Return the channel. One that has failed is replaced: until its next attempt, it would refuse calls."""
         self._require_manager()
-        if self._channel is None:
-            self._channel = grpc.aio.insecure_channel(self._target, options=grpc_options.client())
-        return self._channel
+        old = self._channel
+        if old is not None and old.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            return old
+        options = (*grpc_options.client(), *grpc_options.OWN_CONNECTIONS)
+        new = self._channel = grpc.aio.insecure_channel(self._target, options=options)
+        if old is not None:
+            await old.close(CLOSE_GRACE)
+        return new

@@ -1,0 +1,39 @@
+"""Calls that the agent forwards to its manager."""
+
+from __future__ import annotations
+
+import grpc
+import grpc.aio
+import pytest
+
+from agent.api.proxy import ManagerProxy
+from swarm.contract import MANAGER_SOCKET
+
+SERVICE, METHOD = "docker.swarmkit.v1.Control", "ListNodes"
+
+
+async def test_a_manager_that_has_just_started_is_reached_at_once(tmp_path):
+    """``swarm init --force-new-cluster`` restarts it, and asks for the join token right afterwards."""
+
+    async def echo(request, _):
+        return request
+
+    proxy = ManagerProxy(tmp_path, lambda: None, str)
+    agent = grpc.aio.server(handlers=[proxy])
+    agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
+    handlers = {METHOD: grpc.unary_unary_rpc_method_handler(echo)}
+    manager = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(SERVICE, handlers)])
+    await agent.start()
+    try:
+        async with grpc.aio.insecure_channel(f"unix:{tmp_path}/agent.sock") as channel:
+            call = channel.unary_unary(f"/{SERVICE}/{METHOD}")
+            with pytest.raises(grpc.aio.AioRpcError, match="it is starting or stopping"):
+                await call(b"early")
+            (tmp_path / MANAGER_SOCKET).parent.mkdir(exist_ok=True)
+            manager.add_insecure_port(f"unix:{tmp_path / MANAGER_SOCKET}")
+            await manager.start()
+            assert await call(b"now") == b"now"
+    finally:
+        await proxy.close()
+        await agent.stop(None)
+        await manager.stop(None)
