@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_address
+
 import pytest
 from support.cluster import Cluster
+from support.etcd import lab_etcd
 from support.labs import clean_lab, shared_lab
 from support.majority import await_managers, statuses
 from support.nodes import await_active, await_info, await_status, await_traffic, info
@@ -94,6 +97,58 @@ def test_chosen_address_is_changed_with_one_command(cluster):
     await_traffic(cluster, "m1", "w1")
     cluster.swarm("w1", "node", "set-address", "--advertise-addr", "auto", "--listen-addr", "auto")
     await_active(cluster, "w1")
+
+
+def test_a_new_cluster_is_forced_at_another_address(cluster):
+    """The manager's host has two addresses, and the other node learns of the second."""
+    first = ip_address(cluster.lab.state.hosts["m1"].address)
+    second = str(first + 100)
+    assert cluster.lab.run("m1", "ip", "addr", "add", f"{second}/32", "dev", "eth0").returncode == 0
+    for option, address in ((second, second), ("auto", str(first))):
+        if option == "auto":
+            cluster.lab.run("m1", "ip", "addr", "del", f"{second}/32", "dev", "eth0")
+        cluster.swarm("m1", "init", "--force-new-cluster", "--advertise-addr", option)
+        await_info(
+            cluster,
+            "w1",
+            lambda node, address=address: (
+                [each.addr for each in node.managers] == [f"{address}:2377"]
+            ),
+        )
+        await_status(cluster, "m1", "ready", address)
+        await_traffic(cluster, "m1", "w1")
+
+
+def test_managers_on_etcd_get_new_addresses():
+    with clean_lab("adre") as lab:
+        lab.build(["m1", "m2"])
+        lab.add_bare("e1")
+        with lab_etcd(lab, ["e1"]) as etcd:
+            lab.form(["m1", "m2"], detect=True, log=etcd.url)
+            cluster = Cluster(lab)
+            cluster.network("blue")
+            for host in ("m1", "m2"):
+                cluster.serve(host, f"on-{host}", "blue")
+
+            def await_members():
+                wanted = {f"{lab.state.hosts[each].address}:2377" for each in ("m1", "m2")}
+                await_active(cluster, "m1", "m2")
+                wait_until(
+                    lambda: {each.addr for each in statuses(lab, "m1").values()} == wanted,
+                    seconds=60,
+                    what=lambda: str(statuses(lab, "m1")),
+                )
+                await_traffic(cluster, "m1", "m2")
+
+            for host in ("m2", "m1"):  # a follower, then the leader
+                await_status(cluster, host, "ready", readdress(cluster, host))
+                await_members()
+            for host in ("m1", "m2"):
+                lab.kill(host)
+                readdress(cluster, host)
+            for host in ("m1", "m2"):  # etcd tells them where the other one is
+                lab.start(host)
+            await_members()
 
 
 def test_two_managers_with_only_ipv6_get_new_addresses():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from support.cluster import Cluster
@@ -11,6 +12,9 @@ from support.majority import await_managers
 from support.nodes import await_active, await_info, info
 
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.identity.authority import new_key_and_csr, new_root
+from swarm.identity.certs import Credentials, Role
+from swarm.identity.keystore import KeyStore
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
@@ -65,6 +69,25 @@ def test_membership_is_rebuilt(cluster, host):
     await_active(cluster, host)
     after = info(cluster, host)
     assert (after.node_id, after.manager) == (before.node_id, before.manager)
+
+
+def test_an_expired_certificate_is_named_and_its_remedy_works(cluster):
+    lab, node = cluster.lab, info(cluster, "w1")
+    issued = datetime.now(UTC) - timedelta(days=100)
+    root, (key, request) = new_root(issued), new_key_and_csr()
+    certificate = root.issue(
+        request, node_id=node.node_id, cluster_id=node.cluster_id, role=Role.WORKER, now=issued
+    )
+    lab.kill("w1")
+    KeyStore(lab.state.state_dir("w1") / "certificates").save(
+        Credentials(root_pem=root.cert_pem, cert_pem=certificate, key_pem=key)
+    )
+    lab.start("w1")
+    error = await_error(cluster, "w1", "this node's certificate expired on").error
+    assert "run 'swarm leave --force' and join the swarm again" in error
+    cluster.swarm("w1", "leave", "--force")
+    lab.join("w1", lab.state.hosts["m1"].address, lab.tokens("m1")["worker"])
+    await_active(cluster, "w1")
 
 
 def test_only_manager_does_not_replace_a_lost_log_by_a_new_swarm(cluster):
