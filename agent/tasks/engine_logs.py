@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator, Iterable
 from datetime import datetime
 from functools import lru_cache
 from typing import Final
@@ -27,14 +27,13 @@ async def read_lines(
 
     A line without a time, such as an error of the engine, has that of the line before it.
     """
-    rest, last = b"", LogLine("stdout", 0, 0, b"")
+    rest, parser = b"", _Parser(details=details)
     async for chunk in chunks:
         frames, rest = (_split_lines if tty else split_frames)(rest + chunk)
-        lines = [last := _parse(*frame, last, details=details) for frame in frames]
-        if lines:
-            yield lines
+        if frames:
+            yield parser.parse(frames)
     if tty and rest:
-        yield [_parse("stdout", rest, last, details=details)]
+        yield parser.parse([("stdout", rest)])
 
 
 def _split_lines(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
@@ -43,16 +42,38 @@ def _split_lines(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
     return ([*frames, ("stdout", rest)], b"") if len(rest) > MAX_LINE else (frames, rest)
 
 
-def _parse(stream: str, line: bytes, previous: LogLine, *, details: bool) -> LogLine:
-    match = _TIME.match(line)
-    if match is None:
-        return LogLine(stream, previous.seconds, previous.nanos, line)
-    second, fraction, zone = match.groups(b"")
-    attributes, text = b"", line[match.end() :]
-    if details:
-        attributes, _, text = text.partition(b" ")
-    nanos = int(fraction.ljust(9, b"0"))
-    return LogLine(stream, _epoch(second + zone), nanos, text, _attributes(attributes))
+class _Parser:
+    """Parses consecutive lines. In a busy log, most begin like the one before, except for the nanoseconds."""
+
+    def __init__(self, *, details: bool) -> None:
+        self._details = details
+        self._last = LogLine("stdout", 0, 0, b"")
+        self._before = self._after = b""  # what the last line has around its nine digits
+
+    def parse(self, frames: Iterable[tuple[str, bytes]]) -> list[LogLine]:
+        lines = []
+        for stream, line in frames:
+            end, digits, last = 29 + len(self._after), line[20:29], self._last
+            if line[:20] == self._before and line[29:end] == self._after and digits.isdigit():
+                last = LogLine(stream, last.seconds, int(digits), line[end:], last.attributes)
+            else:
+                last = self._parse_fully(stream, line)
+            self._last = last
+            lines.append(last)
+        return lines
+
+    def _parse_fully(self, stream: str, line: bytes) -> LogLine:
+        match, self._before = _TIME.match(line), b""
+        if match is None:
+            return LogLine(stream, self._last.seconds, self._last.nanos, line)
+        second, fraction, zone = match.groups(b"")
+        attributes, text = b"", line[match.end() :]
+        if self._details:
+            attributes, _, text = text.partition(b" ")
+        if len(fraction) == 9 and text:
+            self._before, self._after = line[:20], line[29 : -len(text)]
+        nanos = int(fraction.ljust(9, b"0"))
+        return LogLine(stream, _epoch(second + zone), nanos, text, _attributes(attributes))
 
 
 @lru_cache(maxsize=64)

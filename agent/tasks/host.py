@@ -57,7 +57,7 @@ class ImageHost:
     def __init__(self, settings: HostSettings) -> None:
         self.namespaces = NetnsDirectory(settings.run_dir / "task-netns")
         self.settings = settings
-        self._engines: dict[Path, Engine] = {}
+        self._engines: dict[tuple[Path, bool], Engine] = {}
         self._version: EngineVersion | None = None
         self._version_expires = 0.0
         self._asking = asyncio.Lock()
@@ -67,7 +67,7 @@ class ImageHost:
         for engine in self._engines.values():
             await engine.close()
 
-    def engine(self) -> Engine:
+    def engine(self, *, chunked: bool = True) -> Engine:
         """Return the engine of this host.
 
         Raises:
@@ -76,10 +76,10 @@ class ImageHost:
         path = find_engine(self.settings.engine)
         if path is None:
             raise UnavailableError(NO_ENGINE)
-        if path not in self._engines:
-            self._engines[path] = Engine(path)
+        if (path, True) not in self._engines:
+            self._engines |= {(path, each): Engine(path, chunked=each) for each in (True, False)}
             self._version = None
-        return self._engines[path]
+        return self._engines[path, chunked]
 
     async def version(self) -> EngineVersion:
         engine, now = self.engine(), asyncio.get_running_loop().time()

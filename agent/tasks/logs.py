@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from typing import Final
 
 import structlog
@@ -28,9 +28,11 @@ UNSUPPORTED_PAUSE: Final = 300.0
 
 NEW_TASKS_INTERVAL: Final = 1.0
 
-BATCH_LINES: Final = 1000
 BATCH_BYTES: Final = 128 << 10
-"""A message to the manager ends with the line that reaches either limit."""
+"""A message to the manager ends with the line that reaches this size."""
+
+GATHER_SECONDS: Final = 0.01
+"""How long a smaller message waits for more lines. Every message costs CPU time in each process on its way."""
 
 _STREAMS: Final = {"stdout": pb.LOG_STREAM_STDOUT, "stderr": pb.LOG_STREAM_STDERR}
 
@@ -107,6 +109,8 @@ class LogPublisher:
                         reading = _read(task, container, message.options, batches)
                         readers[task.id] = asyncio.create_task(reading)
                         readers[task.id].add_done_callback(lambda _: batches.changed.set())
+                if not all(reader.done() for reader in readers.values()):
+                    await batches.gather()
                 if (batch := batches.take()) is not None:
                     yield batch
                     continue
@@ -127,33 +131,63 @@ class _Batches:
 
     def __init__(self, subscription_id: str) -> None:
         self.changed = asyncio.Event()
+        self._full = asyncio.Event()
         self._taken = asyncio.Event()
-        self._batch = pb.PublishLogsMessage(subscription_id=subscription_id)
+        self._subscription_id = subscription_id
+        self._lines: list[bytes] = []
         self._bytes = 0
 
-    async def add(self, context: pb.LogContext, lines: Iterable[LogLine]) -> None:
+    async def add(self, lines: Iterable[bytes]) -> None:
+        """Add lines from :func:`_encode`."""
         for line in lines:
-            while len(self._batch.messages) >= BATCH_LINES or self._bytes >= BATCH_BYTES:
+            while self._bytes >= BATCH_BYTES:
                 self.changed.set()
+                self._full.set()
                 self._taken.clear()
                 await self._taken.wait()
-            added = self._batch.messages.add(
-                context=context, stream=_STREAMS[line.stream], data=line.data
-            )
-            added.timestamp.seconds, added.timestamp.nanos = line.seconds, line.nanos
-            self._bytes += len(line.data)
-            for key, value in line.attributes:
-                added.attrs.add(key=key, value=value)
-                self._bytes += len(key) + len(value)
+            self._lines.append(line)
+            self._bytes += len(line)
         self.changed.set()
 
+    async def gather(self) -> None:
+        """Give a batch that has begun a moment to fill."""
+        if self._lines:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(GATHER_SECONDS):
+                    await self._full.wait()
+
     def take(self) -> pb.PublishLogsMessage | None:
-        batch = self._batch
-        if not batch.messages:
+        if not self._lines:
             return None
-        self._batch, self._bytes = pb.PublishLogsMessage(subscription_id=batch.subscription_id), 0
+        batch = pb.PublishLogsMessage.FromString(b"".join(self._lines))
+        batch.subscription_id = self._subscription_id
+        self._lines, self._bytes = [], 0
+        self._full.clear()
         self._taken.set()
         return batch
+
+
+def _encode(
+    context: pb.LogContext, lines: Iterable[LogLine], streams: Container[str]
+) -> Iterator[bytes]:
+    """Yield each line of these streams as a serialized batch; concatenated, they are one batch.
+
+    Reusing one message takes a third of the time of building one for each line.
+    """
+    batch = pb.PublishLogsMessage()
+    message = batch.messages.add(context=context)
+    time, serialize = message.timestamp, batch.SerializeToString
+    last_attributes: object = ()
+    for stream, seconds, nanos, data, attributes in lines:
+        if stream not in streams:
+            continue
+        if attributes != last_attributes:
+            last_attributes = attributes
+            del message.attrs[:]
+            message.attrs.extend(pb.LogAttr(key=key, value=value) for key, value in attributes)
+        message.stream, message.data = _STREAMS[stream], data
+        time.seconds, time.nanos = seconds, nanos
+        yield serialize()
 
 
 async def _read(
@@ -170,7 +204,7 @@ async def _read(
     }
     try:
         async for lines in container.logs(wanted):
-            await batches.add(context, (line for line in lines if line.stream in streams))
+            await batches.add(_encode(context, lines, streams))
     except SwarmError as error:
         log.warning("log.unreadable", task=task.id, reason=str(error))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,15 +28,19 @@ class EngineError(SwarmError):
 
 
 class Engine:
-    """The engine behind one socket. Its methods raise UnavailableError while the engine does not answer."""
+    """The engine behind one socket. Its methods raise UnavailableError while the engine does not answer.
 
-    def __init__(self, path: Path, *, timeout: float = 30.0) -> None:
+    Without ``chunked``, it speaks HTTP/1.0. That is faster for logs, where each line would be a chunk.
+    """
+
+    def __init__(self, path: Path, *, timeout: float = 30.0, chunked: bool = True) -> None:
         self.path = path
         self._http = aiohttp.ClientSession(
             "http://engine",
             connector=aiohttp.UnixConnector(str(path), limit=0),
             timeout=aiohttp.ClientTimeout(total=timeout),
             read_bufsize=LINE_BYTES,
+            version=aiohttp.HttpVersion11 if chunked else aiohttp.HttpVersion10,
         )
 
     async def close(self) -> None:
@@ -106,7 +110,7 @@ class Engine:
 
     async def events(
         self, filters: Mapping[str, list[str]], *, since: float | None = None
-    ) -> AsyncIterator[dict[str, Any]]:
+    ) -> AsyncGenerator[dict[str, Any]]:
         """Follow the engine's events until the connection ends, from now on or from a Unix time."""
         query = {"filters": json.dumps(filters)}
         if since is not None:

@@ -72,7 +72,8 @@ def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes
         prefix = b"%b.%09dZ " % (_second(at.seconds), at.nanos)
     if details:
         context = message.context
-        attributes = tuple((each.key, each.value) for each in message.attrs)
+        attrs = message.attrs  # usually empty, and slow to iterate over
+        attributes = tuple((each.key, each.value) for each in attrs) if attrs else ()
         prefix += _details(context.node_id, context.service_id, context.task_id, attributes)
     return prefix
 

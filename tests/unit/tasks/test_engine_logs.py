@@ -48,6 +48,26 @@ async def test_details_and_lines_without_a_time(step: int) -> None:
     ]
 
 
+async def test_lines_of_the_same_second() -> None:
+    lines = (
+        ("stdout", b"00.000000001Z a=1 one\n"),
+        ("stderr", b"00.000000002Z a=1 two\n"),
+        ("stdout", b"00.000000003Z a=12 three\n"),
+        ("stdout", b"00.0000000x4Z a=12 four\n"),
+        ("stdout", b"00.000000005Z a=12 "),
+        ("stdout", b"01.000000006Z a=12 six\n"),
+    )
+    data = b"".join(frame(stream, b"2026-01-01T12:00:" + rest) for stream, rest in lines)
+    assert await parse(data, details=True) == [
+        LogLine("stdout", NOON, 1, b"one\n", (("a", "1"),)),
+        LogLine("stderr", NOON, 2, b"two\n", (("a", "1"),)),
+        LogLine("stdout", NOON, 3, b"three\n", (("a", "12"),)),
+        LogLine("stdout", NOON, 3, b"2026-01-01T12:00:00.0000000x4Z a=12 four\n"),
+        LogLine("stdout", NOON, 5, b"", (("a", "12"),)),
+        LogLine("stdout", NOON + 1, 6, b"six\n", (("a", "12"),)),
+    ]
+
+
 async def test_a_terminal_has_no_frames_and_its_lines_are_limited() -> None:
     long = b"x" * 3 * MAX_LINE
     data = b"2026-01-01T12:00:00Z one\r\n2026-01-01T12:00:00Z " + long
