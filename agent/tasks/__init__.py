@@ -13,6 +13,7 @@ each, which runs the task's command or image as a container on the task's networ
 - ``image_spec``: what the engine is asked to create. ``wiring`` has it connect the container, ``secrets`` writes its files.
 - ``spec``, ``endpoints``: the command, names, ports and load balancing options of a task.
 - ``logs``: sends output to ``service logs``; ``engine_logs`` parses an engine's.
+- ``health``: the health check of a container.
 - ``listening``: whether a command accepts connections; only then is the task announced.
 
 Containers are labelled with the id of their task, so a restarted agent finds running tasks.

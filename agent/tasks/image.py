@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
@@ -14,6 +16,7 @@ from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
 from agent.tasks.container import LogLine, LogOptions, Observed
 from agent.tasks.engine_logs import read_lines
+from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost
 from agent.tasks.secrets import TaskFiles
 from agent.tasks.spec import workload_id
@@ -38,7 +41,7 @@ STOP_TIMEOUT: Final = 30.0
 """Seconds that an engine may take to stop a container, in addition to the grace period."""
 
 MIN_HEALTH_INTERVAL: Final = 1.0
-DEFAULT_HEALTH_INTERVAL: Final = 30.0
+"""Shortest time between two looks at the health of a Podman container, in seconds."""
 
 _STATES: Final = {
     "created": State.CREATED,
@@ -61,8 +64,7 @@ class ImageContainer:
         self._pause_id = ""
         self._wiring = Wiring(host, task)
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
-        self._has_health_check = False
-        self._health_interval = DEFAULT_HEALTH_INTERVAL
+        self._health: Health | None = None
 
     @cached_property
     def _spec(self) -> specs_pb2.ContainerSpec:
@@ -106,9 +108,23 @@ class ImageContainer:
                 raise
             self.observed = self._leftover  # somebody has removed it
             return self.observed
-        self._read_health_check(found["Config"])
-        self.observed = _observed(found)
-        return self.observed
+        self._health = Health(found)
+        observed = _observed(found, self._health)
+        if observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
+            observed = replace(observed, healthy=await self._has_passed_start_check(found))
+        self.observed = observed
+        return observed
+
+    @cached_property
+    def _start_checks(self) -> StartChecks | None:
+        check = specs.container_of(self._task.spec).healthcheck
+        interval, period = check.start_interval.ToNanoseconds(), check.start_period.ToNanoseconds()
+        return StartChecks(interval / 1e9, period / 1e9) if interval and period else None
+
+    async def _has_passed_start_check(self, found: Mapping[str, Any]) -> bool:
+        if self._start_checks is None or (await self._host.version()).has_start_interval:
+            return False
+        return await self._start_checks.have_passed(self._host.engine(), found)
 
     @property
     def _leftover(self) -> Observed:
@@ -127,12 +143,6 @@ class ImageContainer:
                 self._pause_id = found["Id"]
             else:
                 self._id = found["Id"]
-
-    def _read_health_check(self, config: Mapping[str, Any]) -> None:
-        check = config.get("Healthcheck") or {}
-        self._has_health_check = bool(check.get("Test")) and check["Test"] != ["NONE"]
-        interval = check.get("Interval", 0) / 1e9 or DEFAULT_HEALTH_INTERVAL
-        self._health_interval = max(interval, MIN_HEALTH_INTERVAL)
 
     async def fetch(self) -> None:
         image_spec.check_supported(self._task, self._spec, await self._host.version())
@@ -168,6 +178,8 @@ class ImageContainer:
                 try:
                     await self._call("POST", "start", timeout=CREATE_TIMEOUT)
                 except EngineError as error:
+                    with contextlib.suppress(SwarmError):
+                        await self.observe()  # for its exit code
                     raise CommandError(f"starting container failed: {error}", 127) from error
         except CommandError:
             raise
@@ -186,14 +198,34 @@ class ImageContainer:
     async def wait(self) -> None:
         while True:
             try:
-                observed = await self.observe()
-                if observed is None or observed.state.over or observed.unhealthy:
+                since = time.time()
+                if await self._is_over():
                     return
-                limit = self._health_interval if self._has_health_check else None
-                await self._call("POST", "wait", timeout=limit or 0)
+                if self._health is None or not self._health.command:
+                    await self._call("POST", "wait", timeout=0)
+                elif (await self._host.version()).podman:  # its events can be turned off
+                    limit = max(self._health.interval, MIN_HEALTH_INTERVAL)
+                    await self._call("POST", "wait", timeout=limit)
+                elif await self._is_over_after_event(since):
+                    return
+                else:
+                    await asyncio.sleep(RETRY_SECONDS)  # the engine is shutting down
             except UnavailableError:
                 # The health has to be checked again, or the engine restarts. Then it knows later what has happened.
                 await asyncio.sleep(RETRY_SECONDS)
+
+    async def _is_over(self) -> bool:
+        observed = await self.observe()
+        return observed is None or observed.state.over or observed.unhealthy
+
+    async def _is_over_after_event(self, since: float) -> bool:
+        """Wait until the container ends or becomes unhealthy; False if the engine's events end first."""
+        filters = {"container": [self._id], "event": ["health_status", "die", "destroy"]}
+        async with contextlib.aclosing(self._host.engine().events(filters, since=since)) as events:
+            async for _ in events:
+                if await self._is_over():
+                    return True
+        return False
 
     async def stop(self, grace: float) -> None:
         if not self._id:
@@ -234,7 +266,7 @@ class ImageContainer:
             "since": f"{options.since:.9f}",
         }
         path, tty = f"/containers/{self._id}/logs", specs.container_of(self._task.spec).tty
-        async with self._host.engine().stream("GET", path, query=query) as content:
+        async with self._host.engine(chunked=False).stream("GET", path, query=query) as content:
             async for lines in read_lines(content.iter_any(), tty=tty, details=details):
                 yield lines
 
@@ -265,23 +297,22 @@ class ImageContainer:
         return await self._host.engine().call(method, path, **options)
 
 
-def _observed(found: Mapping[str, Any]) -> Observed:
+def _observed(found: Mapping[str, Any], health: Health) -> Observed:
     """Read the engine's description of a container."""
     state = found["State"]
     code = state["ExitCode"]
     message = state.get("Error") or ""
     if state.get("OOMKilled"):
         message = f"task: non-zero exit ({code}): out of memory"
-    health = (state.get("Health") or {}).get("Status") or "none"
     over = _STATES.get(state["Status"], State.RUNNING).over
     return Observed(
         state=_STATES.get(state["Status"], State.RUNNING),
         container_id=found["Id"],
         pid=state["Pid"],
-        exit_code=code if over else None,
+        exit_code=code if over else code or None,  # one that could not start is still "created"
         message=message,
-        healthy=health in {"none", "healthy"},
-        unhealthy=health == "unhealthy",
+        healthy=health.is_healthy,
+        unhealthy=health.has_failed,
         ports=tuple(_ports(found["NetworkSettings"].get("Ports") or {})),
     )
 

@@ -36,6 +36,11 @@ class EngineVersion:
     api: tuple[int, ...]
     podman: bool = False
 
+    @property
+    def has_start_interval(self) -> bool:
+        """Whether the engine runs health checks at their start interval."""
+        return not self.podman and self.api >= (1, 44)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkSettings:
@@ -159,6 +164,8 @@ def container_request(
     ports = _host_ports(task) if network.publishes else {}
     # Podman ignores NoCopy in a mount, but not in a bind.
     uncopied = [each for each in spec.mounts if engine.podman and each.volume_options.no_copy]
+    # Only a bind can ask for an SELinux label, but its syntax allows no colon.
+    unlabelled = {target: path for target, path in secrets.items() if ":" in target}
     dns = spec.dns_config
     request: dict[str, Any] = {
         "Image": spec.image,
@@ -176,13 +183,23 @@ def container_request(
             "PortBindings": ports,
             "Binds": [
                 # With SELinux, Z gives a file the label of this container alone.
-                *(f"{path}:{target}:ro,Z" for target, path in secrets.items()),
+                *(
+                    f"{path}:{target}:ro,Z"
+                    for target, path in secrets.items()
+                    if target not in unlabelled
+                ),
                 *(
                     f"{m.source}:{m.target}:nocopy,{'ro' if m.read_only else 'rw'}"
                     for m in uncopied
                 ),
             ],
-            "Mounts": [to_json(mount) for mount in spec.mounts if mount not in uncopied],
+            "Mounts": [
+                *(to_json(mount) for mount in spec.mounts if mount not in uncopied),
+                *(
+                    {"Type": "bind", "Source": str(path), "Target": target, "ReadOnly": True}
+                    for target, path in unlabelled.items()
+                ),
+            ],
             "ReadonlyRootfs": spec.read_only,
             "GroupAdd": list(spec.groups),
             "CapAdd": list(spec.capability_add),

@@ -278,7 +278,12 @@ class ServiceTask:
         if stopping:
             self._report(TaskState.SHUTDOWN)
         elif unhealthy:
-            self._report(TaskState.FAILED, "unhealthy container")
+            observed = self.container.observed
+            code = observed.exit_code if observed else 0
+            cause = "dockerexec: unhealthy container"  # Docker's words, which monitors look for
+            self._report(
+                TaskState.FAILED, f"task: non-zero exit ({code}): {cause}" if code else cause
+            )
         else:
             self.report_container()
 

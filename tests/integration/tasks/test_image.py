@@ -15,7 +15,6 @@ from support.networks import World
 from agent.engines.plugins import Plugins
 from agent.networks import Networks
 from agent.runtime.spec import CommandError, State
-from agent.tasks import image as module
 from agent.tasks.container import TaskContainer
 from agent.tasks.images import Images
 from swarm.api.docker.swarmkit import specs_pb2
@@ -39,10 +38,13 @@ class FakeEngine:
         self.start_error = ""
         self.container: dict[str, Any] = {}
         self.ended = asyncio.Event()
+        self.events: asyncio.Queue[str] = asyncio.Queue()
+        self.listening = asyncio.Event()
 
     def routes(self) -> list[web.RouteDef]:
         return [
             web.get("/version", self.version),
+            web.get("/events", self.send_events),
             web.post("/images/create", self.pull),
             web.get("/images/{name:.+}/json", self.inspect_image),
             web.get("/containers/json", self.list),
@@ -56,6 +58,13 @@ class FakeEngine:
 
     async def version(self, _: web.Request) -> web.Response:
         return web.json_response({"ApiVersion": "1.41"})
+
+    async def send_events(self, request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse()
+        await response.prepare(request)
+        self.listening.set()
+        while True:
+            await response.write(json.dumps({"Action": await self.events.get()}).encode() + b"\n")
 
     async def pull(self, request: web.Request) -> web.StreamResponse:
         self.pulled.append((request.query["fromImage"], request.headers["X-Registry-Auth"]))
@@ -114,8 +123,8 @@ class FakeEngine:
         self.container["State"] = {"Status": "exited", "ExitCode": code, "Pid": 0}
         self.ended.set()
 
-    def report_health(self, health: str) -> None:
-        self.container["State"]["Health"] = {"Status": health}
+    def report_health(self, health: str, failures: int) -> None:
+        self.container["State"]["Health"] = {"Status": health, "FailingStreak": failures}
 
 
 @pytest.fixture
@@ -194,24 +203,35 @@ async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: Im
 
 
 async def test_a_container_is_healthy_after_its_first_check(
-    engine: FakeEngine, images: Images, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, images: Images
 ) -> None:
-    monkeypatch.setattr(module, "MIN_HEALTH_INTERVAL", 0.01)
-    monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
     check = specs_pb2.HealthConfig(test=["CMD", "true"])
-    check.interval.FromMilliseconds(10)
     container = await started(images.container(task(healthcheck=check)))
-    for health, healthy, unhealthy in (
-        ("starting", False, False),
-        ("healthy", True, False),
-        ("unhealthy", False, True),
+    for health, failures, healthy, unhealthy in (
+        ("starting", 0, False, False),
+        ("healthy", 2, True, False),
+        ("unhealthy", 2, False, False),  # paused
+        ("unhealthy", 3, False, True),
     ):
-        engine.report_health(health)
+        engine.report_health(health, failures)
         observed = await container.observe()
         assert observed is not None
         assert (observed.healthy, observed.unhealthy) == (healthy, unhealthy)
-    async with asyncio.timeout(5):
-        await container.wait()  # although the command still runs
+
+
+async def test_an_unhealthy_container_is_noticed_before_its_next_check(
+    engine: FakeEngine, images: Images
+) -> None:
+    check = specs_pb2.HealthConfig(test=["CMD", "true"], interval={"seconds": 3600})
+    container = await started(images.container(task(healthcheck=check)))
+    engine.report_health("healthy", 0)
+    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+        group.create_task(container.wait())
+        await engine.listening.wait()
+        engine.report_health("unhealthy", 3)
+        engine.events.put_nowait("health_status: unhealthy")
+    assert container.observed is not None
+    assert container.observed.unhealthy
 
 
 async def test_an_older_image_is_used_if_the_registry_fails(

@@ -59,6 +59,21 @@ def test_a_container_is_created_on_its_first_network() -> None:
     assert not {"Memory", "CpuQuota", "PidsLimit"} & host.keys(), "the engine's defaults apply"
 
 
+def test_the_path_of_a_secret_may_have_a_colon() -> None:
+    spec = specs_pb2.ContainerSpec(image="nginx")
+    host = image_spec.container_request(
+        task(spec),
+        spec,
+        engine=image_spec.EngineVersion(api=(1, 41)),
+        network=NetworkSettings(),
+        secrets={"/certs/registry:5000": Path("/memory/0")},
+    )["HostConfig"]
+    assert not host["Binds"]
+    assert host["Mounts"] == [
+        {"Type": "bind", "Source": "/memory/0", "Target": "/certs/registry:5000", "ReadOnly": True}
+    ]
+
+
 def test_limits_mounts_and_checks_reach_the_engine() -> None:
     spec = specs_pb2.ContainerSpec(
         image="nginx", read_only=True, user="7:8", stop_signal="SIGQUIT", pids_limit=50

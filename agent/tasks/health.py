@@ -1,0 +1,83 @@
+"""The health of a task's container, from the engine's description of it.
+
+Source: moby ``daemon/health.go``.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, Final
+
+from swarm.docker.client import Engine, EngineError
+
+DEFAULT_INTERVAL: Final = 30.0
+DEFAULT_RETRIES: Final = 3
+
+
+class Health:
+    """One snapshot of a container's health check.
+
+    Attributes:
+        command: what the check runs; empty if there is no check.
+        interval: seconds between two checks.
+        is_healthy: there is no check, or it passes.
+        has_failed: too many consecutive checks have failed.
+    """
+
+    def __init__(self, container: Mapping[str, Any]) -> None:
+        config, state = container["Config"], container["State"].get("Health") or {}
+        check = config.get("Healthcheck") or {}
+        kind, *words = check.get("Test") or ["NONE"]
+        shell = (config.get("Shell") or ["/bin/sh", "-c"]) if kind == "CMD-SHELL" else []
+        self.command: list[str] = [] if kind == "NONE" else [*shell, *words]
+        self.interval: float = check.get("Interval", 0) / 1e9 or DEFAULT_INTERVAL
+        status = state.get("Status") or "none"
+        self.is_healthy: bool = status in {"none", "healthy"}
+        # Docker also shows "unhealthy" from a pause, such as that of "docker commit", until the next check.
+        retries = check.get("Retries") or DEFAULT_RETRIES
+        self.has_failed: bool = status == "unhealthy" and state.get("FailingStreak", 0) >= retries
+
+
+class StartChecks:
+    """Runs a health check at its start interval, for engines that only know the normal interval.
+
+    Args:
+        interval: seconds from the end of one check to the next.
+        period: seconds after the container's start in which checks run.
+    """
+
+    def __init__(self, interval: float, period: float) -> None:
+        self._interval = interval
+        self._period = period
+        self._exec_id = ""  # of the check that is running
+        self._last_end = 0.0
+        self._has_passed = False
+
+    async def have_passed(self, engine: Engine, container: Mapping[str, Any]) -> bool:
+        """Return whether a check has passed, and start the next one if it is due. This does not wait for it."""
+        try:
+            if self._exec_id:
+                await self._collect(engine)
+            if not self._has_passed and not self._exec_id and self._is_due(container):
+                await self._start(engine, container)
+        except EngineError:  # the container is paused or has ended, or the command does not exist
+            self._exec_id, self._last_end = "", time.time()
+        return self._has_passed
+
+    def _is_due(self, container: Mapping[str, Any]) -> bool:
+        started = datetime.fromisoformat(container["State"]["StartedAt"]).timestamp()
+        return max(started, self._last_end) + self._interval <= time.time() < started + self._period
+
+    async def _start(self, engine: Engine, container: Mapping[str, Any]) -> None:
+        request = {"Cmd": Health(container).command}
+        made = await engine.call("POST", f"/containers/{container['Id']}/exec", request)
+        await engine.call("POST", f"/exec/{made['Id']}/start", {"Detach": True})
+        self._exec_id = made["Id"]
+
+    async def _collect(self, engine: Engine) -> None:
+        found = await engine.call("GET", f"/exec/{self._exec_id}/json")
+        if not found["Running"] and found["ExitCode"] is not None:
+            self._exec_id, self._last_end = "", time.time()
+            self._has_passed = found["ExitCode"] == 0
