@@ -10,7 +10,7 @@ import asyncio
 import json
 from collections.abc import Iterator
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from aiohttp import web
 
@@ -58,7 +58,7 @@ async def describe(call: Call) -> web.Response:
 
     Docker Compose creates a container anew if they differ.
     """
-    answer = await call.ask_engine()
+    answer = await _ask_with_network_names(call)
     if answer.status != 200:
         return answer
     found = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
@@ -80,6 +80,20 @@ async def describe(call: Call) -> web.Response:
         endpoint["NetworkID"] = engine.network_ids.get(endpoint["NetworkID"], endpoint["NetworkID"])
     answer.body = json.dumps(found, separators=(",", ":")).encode() + b"\n"
     return answer
+
+
+async def _ask_with_network_names(call: Call) -> web.Response:
+    """Pass a request on, with names in place of the swarm's ids in the filter ``network``."""
+    if call.name or '"network"' not in call.query.get("filters", ""):
+        return await call.ask_engine()
+    filters = call.filters(None)
+    texts = filters.get("network", [])
+    names = await _names_by_id(call, texts)
+    if not names:
+        return await call.ask_engine()
+    filters["network"] = [names.get(text, text) for text in texts]
+    query = urlencode({**call.query, "filters": json.dumps(filters)})
+    return await call.ask_engine(query=query)
 
 
 def _take_others(body: Json) -> Json:

@@ -95,10 +95,10 @@ class Call:
                 raise RefusedError(400, f"invalid filter '{name}'")
         return found
 
-    async def ask_engine(self, body: Json | None = None) -> web.Response:
-        """Let the host's engine answer."""
+    async def ask_engine(self, body: Json | None = None, *, query: str = "") -> web.Response:
+        """Let the host's engine answer; ``query`` replaces the client's."""
         path = f"/v{await self.engine.translate(self.version)}{quote(self.path)}"
-        if query := self.request.rel_url.raw_query_string:
+        if query := query or self.request.rel_url.raw_query_string:
             path += f"?{query}"
         status, content_type, data = await self.engine.forward(self.request.method, path, body)
         headers = {"Content-Type": content_type} if content_type else {}
