@@ -7,6 +7,7 @@
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.
 - ``compat``: deprecated parts of the library.
+- ``raft_settings``: warnings about Raft settings that have no effect.
 - ``text``: helpers for user-facing text.
 
 This package imports ``swarm``. It reaches the agent and the managers only through their sockets.

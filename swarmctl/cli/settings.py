@@ -15,6 +15,7 @@ from swarmctl.cli.options import DURATION, add_options, flag, option, pass_api, 
 from swarmctl.cli.output import spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.views import find_node
+from swarmctl.raft_settings import ineffective_settings
 
 MOVE_TIMEOUT: Final = 90
 LOG_CERT: Final = option(
@@ -27,7 +28,7 @@ LOG_CERT: Final = option(
 SETTINGS: Final = (
     ("--task-history-limit", "Task history retention limit", int, 5),
     ("--snapshot-interval", "Number of log entries between Raft snapshots", int, 10_000),
-    ("--max-snapshots", "Number of additional Raft snapshots to retain", int, 0),
+    ("--max-snapshots", "Accepted for compatibility; managers keep one snapshot", int, 0),
     ("--dispatcher-heartbeat", "Dispatcher heartbeat period", DURATION, "5s"),
     ("--cert-expiry", "Validity period for node certificates", DURATION, "2160h"),
 )
@@ -48,6 +49,12 @@ def check_log_options(log: str | None, log_cert: str | None) -> None:
     """Refuse certificates for an etcd cluster that nobody has named."""
     if log_cert and not (log or "").startswith("etcd://"):
         raise click.UsageError("--log-cert needs --log etcd://...")
+
+
+def warn_of_max_snapshots(count: int | None) -> None:
+    """Tell the user that ``--max-snapshots`` has no effect."""
+    for warning in ineffective_settings({"KeepOldSnapshots": count}):
+        click.echo(f"Warning: {warning}", err=True)
 
 
 @click.command("join-token")
@@ -133,6 +140,7 @@ def update(ctx: click.Context, /, log: str | None, log_cert: str | None, **flags
         with spinner("Moving the managers' state"):
             _move_log(log, log_cert)
     new_key = _change(flags) if is_changed else ""
+    warn_of_max_snapshots(flags["max_snapshots"])
     click.echo("Swarm updated.")
     if new_key:
         print_unlock_key(new_key)

@@ -7,17 +7,19 @@ import time
 from collections.abc import Awaitable
 from typing import Any, Final
 
+import structlog
 from aiohttp import web
 
 from swarm.api.docker.swarmkit import ca_pb2, control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.backoff import Backoff
-from swarm.docker.convert import fields
+from swarm.docker.convert import fields, to_json
 from swarm.identity.unlock import format_unlock_key
 from swarmctl.engineapi.daemon import CALL_TIMEOUT, JOIN_TIMEOUT
 from swarmctl.engineapi.errors import IN_SWARM, NOT_IN_SWARM, RefusedError
 from swarmctl.engineapi.objects import cluster_json, tokens_json
 from swarmctl.engineapi.request import Call, answer, read_spec, warn_of_other_keys
+from swarmctl.raft_settings import ineffective_settings
 
 _NODE_KEYS: Final = ("listenaddr", "advertiseaddr", "datapathaddr", "availability")
 _JOIN_KEYS: Final = (*_NODE_KEYS, "remoteaddrs", "jointoken")
@@ -34,6 +36,8 @@ _INIT_KEYS: Final = (
 )
 
 _NAME: Final = "default"
+
+log = structlog.get_logger(component="engineapi")
 
 
 async def inspect(call: Call) -> web.Response:
@@ -73,9 +77,16 @@ async def init(call: Call) -> web.Response:
         max_snapshots=spec.raft.keep_old_snapshots,
     )
     made = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
+    _log_ineffective(spec)
     if force:
         await _await_manager(call)
     return answer(made.node_id)
+
+
+def _log_ineffective(spec: specs_pb2.ClusterSpec) -> None:
+    """Docker's answers to these requests have no room for warnings; ``docker info`` shows them, too."""
+    for warning in ineffective_settings(to_json(spec.raft)):
+        log.warning("swarm.setting.ignored", detail=warning)
 
 
 async def _await_manager(call: Call) -> None:
@@ -135,6 +146,7 @@ async def update(call: Call) -> web.Response:
             ),
         ),
     )
+    _log_ineffective(spec)
     return answer()
 
 

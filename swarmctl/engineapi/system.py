@@ -15,6 +15,7 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.host import MAX_VERSION, MIN_VERSION, text
 from swarmctl.engineapi.objects import LIFECYCLES, cluster_json
 from swarmctl.engineapi.request import Call, answer
+from swarmctl.raft_settings import ineffective_settings
 
 _PAGE: Final = "SC_PAGE_SIZE"
 
@@ -63,7 +64,11 @@ async def info(call: Call) -> web.Response:
     about = asyncio.create_task(call.engine.get("/info"))  # engines take their time
     try:
         swarm = await _swarm(call, node)
-        return answer({**(await about or _host(node)), "Swarm": swarm})
+        found = {**(await about or _host(node)), "Swarm": swarm}
+        raft = swarm.get("Cluster", {}).get("Spec", {}).get("Raft", {})
+        if warnings := [f"WARNING: {text}" for text in ineffective_settings(raft)]:
+            found["Warnings"] = [*(found.get("Warnings") or ()), *warnings]
+        return answer(found)
     finally:
         about.cancel()
 

@@ -13,7 +13,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import StaleError
 from swarmctl.cli.api import Api
 from swarmctl.cli.cluster import join
-from swarmctl.cli.settings import join_token
+from swarmctl.cli.settings import join_token, update
 
 
 def test_the_token_need_not_be_in_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,3 +54,15 @@ def test_a_rotation_tries_again_if_managers_changed_the_cluster(
     assert updates == [
         ("POST", f"/swarm/update?version={version}&rotateWorkerToken=1") for version in (1, 2, 3)
     ]
+
+
+@pytest.mark.parametrize(("count", "warns"), [("0", False), ("3", True)])
+def test_max_snapshots_has_no_effect_and_says_so(
+    monkeypatch: pytest.MonkeyPatch, count: str, warns: bool
+) -> None:
+    spec = {"EncryptionConfig": {"AutoLockManagers": False}, "Raft": {}}
+    monkeypatch.setattr(Api, "get", lambda *_: {"Version": {"Index": 1}, "Spec": spec})
+    monkeypatch.setattr(Api, "call", lambda *_: None)
+    result = CliRunner().invoke(update, ["--max-snapshots", count], standalone_mode=False)
+    assert spec["Raft"] == {"KeepOldSnapshots": int(count)}
+    assert ("has no effect: managers keep one snapshot" in result.stderr) is warns
