@@ -47,6 +47,8 @@ class EngineNetworks:
         self._records = records
         self._attachable: Sequence[Network] | None = None  # None until a manager has listed them
         self._withdrawn = False
+        self._refusals: dict[str, str] = {}
+        """By network; logged once, because a node may lack the ``--config-from`` network for good."""
         self._lock = asyncio.Lock()
 
     async def run(self, session: Session, in_use: Callable[[], Collection[str]]) -> None:
@@ -134,6 +136,7 @@ class EngineNetworks:
                 await self._remove(each) for each in known if self._swarm_id(each) not in kept
             ]
             present = {(self._swarm_id(each), each.name) for each in known}
+            refusals = {}
             for network in attachable.values():
                 name = network.spec.annotations.name
                 if (network.id, name) in present:
@@ -142,7 +145,10 @@ class EngineNetworks:
                     await self._docker.reconnect_stopped(name, await self._create(network, name))
                 except SwarmError as error:
                     accepted.append(False)
-                    log.warning("engine.network.refused", name=name, reason=str(error))
+                    if self._refusals.get(network.id) != str(error):
+                        log.warning("engine.network.refused", name=name, reason=str(error))
+                    refusals[network.id] = str(error)
+            self._refusals = refusals
         return all(accepted)
 
     def _swarm_id(self, copy: EngineNetwork) -> str:
