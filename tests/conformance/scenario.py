@@ -11,6 +11,8 @@ MAX_HOSTS = 3
 WORDING = "Error messages"
 """The topic of commands that fail as on Docker, but with other words."""
 
+_TWELVE_LETTERS = re.compile(r"\b[a-z]{12}\b")
+
 
 @dataclass(slots=True)
 class Step:
@@ -38,6 +40,12 @@ class Step:
         return self.overswarm if self.topic not in {"", WORDING} else self.docker
 
     def matches(self, output: list[str]) -> bool:
+        # One short id in fifty has no digit, and looks like a word.
+        words = set(_TWELVE_LETTERS.findall("\n".join(self.expected)))
+        output = [
+            _TWELVE_LETTERS.sub(lambda found: found[0] if found[0] in words else "ID", line)
+            for line in output
+        ]
         if self.topic == WORDING:
             return _without_wording(output) == _without_wording(self.docker)
         return output == self.expected
