@@ -1,7 +1,8 @@
 """Services on one host, against a Docker swarm: starting tasks, the outage during an update, and logs.
 
 The same commands go in turns to our socket and to a stock engine in swarm mode. The outage is measured on a host-mode port,
-because Docker's routing mesh needs IPVS.
+because Docker's routing mesh needs IPVS. Both swarms have the engine start their containers, so one row shows what that
+alone takes.
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from support.docker_clients import docker_lab
 from support.mixed import engines_in
@@ -28,7 +30,8 @@ from swarmctl.lab.engine import missing_programs
 from swarmctl.lab.image import IMAGE
 from swarmctl.lab.processes import wait_until
 
-ROUNDS = 5
+ROUNDS = 3
+LOG_ROUNDS = 15
 MANY = 20
 LINES: Final = 20_000
 PORT: Final = 8099
@@ -49,13 +52,23 @@ class Manager:
             command, capture_output=True, text=True, check=True, timeout=120
         ).stdout
 
-    def running(self) -> set[str]:
-        """Return the ids of running tasks. The docker command would take the CPU from what is measured."""
+    def api(self, request: str, body: object = None) -> Any:
+        """Call the Engine API. The docker command would take the CPU from what is measured."""
+        data = "" if body is None else json.dumps(body)
+        head = (
+            f"{request} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {len(data)}"
+        )
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(self.socket))
-            connection.sendall(b"GET /tasks HTTP/1.0\r\nHost: docker\r\n\r\n")
+            connection.sendall(f"{head}\r\n\r\n{data}".encode())
             with connection.makefile("rb") as answer:
-                tasks = json.loads(answer.read().partition(b"\r\n\r\n")[2])
+                status, _, content = answer.read().partition(b"\r\n\r\n")
+        assert status.split()[1].startswith(b"2"), content
+        return json.loads(content or b"null")
+
+    def running(self) -> set[str]:
+        """Return the ids of running tasks."""
+        tasks = self.api("GET /tasks")
         return {task["ID"] for task in tasks if task["Status"]["State"] == "running"}
 
     def create(self, replicas: int, *words: str) -> float:
@@ -110,22 +123,51 @@ def run() -> Sequence[Row]:
         for manager in managers:
             manager.docker("network", "create", "-d", "overlay", "net")
             _start(manager, 1)  # the first container of an engine takes longer
-        return [
-            _compare("service create until 1 task runs", 0.5, managers, lambda m: _start(m, 1)),
-            _compare(f"the same with {MANY} tasks", 0.7, managers, lambda m: _start(m, MANY)),
-            _compare("outage of a single replica in an update", 1, managers, _outage),
-            _compare(f"service logs, {LINES:,} lines", 1, managers, _logs),
-        ]
+        one = _compare("service create until 1 task runs", 0.5, managers, lambda m: _start(m, 1))
+        many = _compare(f"the same with {MANY} tasks", 0.7, managers, lambda m: _start(m, MANY))
+        managers[1].docker("network", "create", "plain")
+        alone = of_times(
+            f"the engine alone: {MANY} containers on a bridge",
+            [_start_containers(managers[1]) for _ in range(ROUNDS)],
+            floor=many.floor / 1000,
+            floor_name=many.floor_name,
+        )
+        outage = _compare("outage of a single replica in an update", 1, managers, _outage)
+        for manager in managers:
+            manager.create(1, IMAGE, "sh", "-c", f"busybox seq {LINES}; exec httpd -f")
+        logs = _compare(f"service logs, {LINES:,} lines", 1, managers, _logs, LOG_ROUNDS)
+        return [one, many, alone, outage, logs]
 
 
 def _compare(
-    what: str, limit: float, managers: Sequence[Manager], measure: Callable[[Manager], float]
+    what: str,
+    limit: float,
+    managers: Sequence[Manager],
+    measure: Callable[[Manager], float],
+    rounds: int = ROUNDS,
 ) -> Row:
     progress(what)
-    ours, theirs = zip(*([measure(m) for m in managers] for _ in range(ROUNDS)), strict=True)
+    ours, theirs = zip(*([measure(m) for m in managers] for _ in range(rounds)), strict=True)
     floor = statistics.median(theirs)
     goal = f"<= {1000 * limit * floor:.0f} ms"
     return of_times(what, ours, floor=floor, floor_name="a Docker swarm", goal=goal)
+
+
+def _start_containers(engine: Manager) -> float:
+    """Return the seconds that an engine needs to start containers with one interface, without any orchestrator."""
+
+    def start(_: int) -> str:
+        request = {"Image": IMAGE, "Cmd": WEB[1:], "HostConfig": {"NetworkMode": "plain"}}
+        container = engine.api("POST /containers/create", request)["Id"]
+        engine.api(f"POST /containers/{container}/start")
+        return container
+
+    with ThreadPoolExecutor(MANY) as pool:
+        begun = time.perf_counter()
+        containers = list(pool.map(start, range(MANY)))
+        seconds = time.perf_counter() - begun
+    engine.docker("rm", "--force", *containers)
+    return seconds
 
 
 def _start(manager: Manager, replicas: int) -> float:
@@ -159,14 +201,7 @@ def _outage(manager: Manager) -> float:
 
 
 def _logs(manager: Manager) -> float:
-    manager.create(1, IMAGE, "sh", "-c", f"busybox seq {LINES}; exec httpd -f")
-
-    def complete() -> bool:
-        return manager.docker("service", "logs", "--raw", "s").count("\n") == LINES
-
-    wait_until(complete, seconds=60, what="lines are missing")
     begun = time.perf_counter()
-    assert complete()
-    seconds = time.perf_counter() - begun
-    manager.remove()
-    return seconds
+    lines = manager.docker("service", "logs", "--raw", "s").count("\n")
+    assert lines == LINES
+    return time.perf_counter() - begun
