@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 from agent.dataplane import names
 from agent.dataplane.kernel import Kernel
@@ -13,12 +13,15 @@ from agent.dataplane.model import DataplaneSettings, VxlanCounters
 from agent.dataplane.monitor import HOST, Notifications, Topic
 from agent.dataplane.objects import ChecksumOffload, Operation, Put, VethPort, VxlanDevice
 from agent.dataplane.runner import CheckResult
-from agent.fastpath import UPLINK, FastPath, uplink_name
+from agent.fastpath import UPLINK, FastPath, tracking, uplink_name
 from agent.linux import ethtool
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import SwarmError
 from swarm.facts import FAST_PATH_DISABLED
 from swarm.ip import IPAddress
+from swarm.linux.nftables import Nftables
+
+T = TypeVar("T")
 
 _IPV6: Final = "the data path address is IPv6, and only IPv4 tunnels are supported"
 _CHECKSUMS: Final = "the network card computes wrong checksums for VXLAN packets"
@@ -65,7 +68,17 @@ class FastKernel(Kernel):
             with self._inside(scope):
                 self._fast.add_ports(scope, ports)
 
+    def run(self, scope: str, step: Callable[[Nftables], T]) -> T:
+        self._expire_resets()  # the step may count connections
+        return super().run(scope, step)
+
+    def _expire_resets(self) -> None:
+        for router, resets in self._fast.take_resets().items():
+            with contextlib.suppress(SwarmError), self._inside(router):  # it may be gone
+                tracking.expire(resets)
+
     def notifications(self) -> dict[str, Notifications]:
+        self._expire_resets()
         found = super().notifications()
         subjects = found.get(HOST, Notifications()).subjects
         for router in self._fast.routers:
@@ -105,6 +118,7 @@ class FastKernel(Kernel):
 
     def check_fast_path(self) -> CheckResult:
         """Repair the programs on the underlay. That is no drift: without them, packets take the ordinary path."""
+        self._expire_resets()
         underlay = self.underlay()
         with self._inside(HOST):
             self._fast.put_underlay(underlay)

@@ -7,6 +7,7 @@ attaches the programs, and empties the cache after every change (:mod:`agent.dat
 - ``cache.h``, ``router.c``, ``host.c``: the programs. ``deploy/build_programs.py`` compiles them.
 - :mod:`~agent.fastpath.fastpath`: ``FastPath`` attaches, repairs and removes them.
 - :mod:`~agent.fastpath.libbpf`: loads them, and accesses their maps.
+- :mod:`~agent.fastpath.tracking`: makes up for the packets that connection tracking misses.
 - :mod:`~agent.fastpath.tc`: the qdiscs and filters that run them.
 
 More in ``docs/fast-path.md``.

@@ -4,8 +4,8 @@
  * packets that entered it after the period began: these carry the slot's ticket in skb->tc_index, and are recognised by
  * it when they leave. The period ends after LIFETIME, when the agent starts a new generation, or with a SYN, FIN or RST.
  *
- * A restarted agent takes over the maps "state", "received" and "traffic" from programs that may be of another release.
- * Give a map a new name when its layout changes.
+ * A restarted agent takes over the maps "state", "received", "resets" and "traffic" from programs that may be of
+ * another release. Give a map a new name when its layout changes.
  */
 
 #include <stdbool.h>
@@ -23,17 +23,23 @@
 #include <bpf/bpf_helpers.h>
 
 #define SLOTS_LOG2 14
+#define MAX_RESETS 65536
 #define LIFETIME 1000000000 /* nanoseconds */
 
 #define ORDINARY TC_ACT_UNSPEC /* other filters and then the kernel get the packet */
 #define OVERHEAD 50            /* outer IP, UDP and VXLAN headers, and the inner Ethernet header */
-#define RELAYED 0x6f766670     /* in skb->cb[0]: cb[1] has the interface to send the packet through */
+#define CACHED 0xffff          /* in place of a ticket */
+
+/* In skb->cb[0] of a packet that crosses an uplink; cb[1] has the interface to send it through. */
+#define QUEUED 0x6f766670
+#define DIRECT 0x6f766671 /* it may skip the interface's queue */
 
 #define IP_FRAGMENT 0x3fff
 #define ECN_MASK 3
 #define ECN_ECT0 2
 #define ECN_CE 3
 #define TCP_CONTROL 0x07 /* FIN, SYN, RST */
+#define TCP_RESET 0x04
 #define TCP_CHECKSUM 16
 
 char LICENSE[] SEC("license") = "Apache-2.0";
@@ -103,6 +109,7 @@ struct slot {
 	__u32 in_size;
 	__s32 queued;             /* payload that is still on the ordinary path, and must not be overtaken */
 	__u32 label[LABEL_WORDS]; /* zero before the first packet */
+	bool settled;             /* the container has sent since the last such packet, so its queue is empty, too */
 	union frame frame;
 };
 
@@ -125,6 +132,22 @@ struct {
 	__type(value, struct state);
 } state SEC(".maps");
 
+/* TCP connections whose last packet on a port was a reset. Connection tracking has missed too many packets to believe
+ * it, so the agent lets their entries expire. */
+struct reset {
+	struct ends ends;
+	union address peer;
+	__u32 router, port;
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__uint(max_entries, MAX_RESETS);
+	__type(key, struct reset);
+	__type(value, __u8);
+} resets SEC(".maps");
+
 /* A TCP or UDP packet of a container. */
 struct packet {
 	struct ends ends;
@@ -133,6 +156,7 @@ struct packet {
 	__u32 payload; /* bytes */
 	__u8 ttl, ecn;
 	bool control; /* begins or ends a connection */
+	bool reset;   /* aborts a connection that had been established */
 	bool simple;  /* the fast path can carry it */
 };
 
@@ -178,6 +202,7 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 	union {
 		struct udphdr udp;
 		__u8 tcp[14];
+		__be32 words[2];
 	} l4;
 
 	if (type == bpf_htons(ETH_P_IP)) {
@@ -218,11 +243,12 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 		if (bpf_skb_load_bytes(skb, offset + headers, &l4, sizeof(l4.tcp)))
 			return false;
 		packet->control = l4.tcp[13] & TCP_CONTROL;
+		packet->reset = l4.tcp[13] & TCP_RESET && l4.words[1]; /* a refusal has sequence number 0 */
 		headers += (l4.tcp[12] >> 4) * 4;
 	} else if (packet->ends.protocol == IPPROTO_UDP) {
 		if (bpf_skb_load_bytes(skb, offset + headers, &l4, sizeof(l4.udp)))
 			return false;
-		packet->control = false;
+		packet->control = packet->reset = false;
 		/* Only the outer checksum protects a datagram without its own. And a batch of datagrams stays marked
 		 * as tunnelled after decapsulation, so it could not be segmented. */
 		packet->simple &= l4.udp.check && !skb->gso_size;
@@ -301,9 +327,9 @@ static __always_inline long forward(struct __sk_buff *skb, __u32 offset, bool in
 }
 
 /* Pass a packet through an uplink; the program at its other end sends it through an interface there. */
-static __always_inline long hand_over(struct __sk_buff *skb, __u32 uplink, __u32 interface)
+static __always_inline long hand_over(struct __sk_buff *skb, __u32 uplink, __u32 interface, __u32 how)
 {
-	skb->cb[0] = RELAYED;
+	skb->cb[0] = how;
 	skb->cb[1] = interface;
 	return bpf_redirect_peer(uplink, 0);
 }

@@ -6,6 +6,8 @@ The filters keep the programs and their maps in the kernel, so nothing is pinned
 from __future__ import annotations
 
 import contextlib
+import platform
+import re
 import struct
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -14,11 +16,10 @@ from typing import Final
 
 import structlog
 
-from agent.fastpath import libbpf, tc
+from agent.fastpath import libbpf, tc, tracking
 from agent.linux import rtnetlink
 from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import Link, RouteSocket
-from agent.linux.sysctl import IpSysctls
 from swarm.errors import HostError
 from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns
@@ -29,19 +30,13 @@ PROGRAMS: Final = Path(__file__).parent
 UPLINK: Final = "fastpath"
 """The router's end of the veth pair through which cached packets cross between the router and the host."""
 
-KERNEL: Final = "it needs Linux 5.14 or newer with CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS"
-
-_ESTABLISHED: Final = str(5 * 24 * 3600)
-_CONNTRACK: Final = {
-    # A router's connection tracking sees only some packets, so its sequence numbers are out of date. It must neither
-    # refuse a reset because of them, nor forget an idle connection whose last acknowledgement it has missed.
-    "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst": "1",
-    "net/netfilter/nf_conntrack_tcp_timeout_unacknowledged": _ESTABLISHED,
-    "net/netfilter/nf_conntrack_tcp_timeout_max_retrans": _ESTABLISHED,
-}
+KERNEL: Final = (
+    "use Linux 5.14 or newer with CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF and CONFIG_NET_SCH_INGRESS"
+)
 
 _U32: Final = struct.Struct("=I")
-_PAIR: Final = struct.Struct("=II")  # struct state, struct uplink
+_STATE: Final = struct.Struct("=II")
+_UPLINK: Final = struct.Struct("=III")
 _ONLY: Final = _U32.pack(0)
 _IFLA_GROUP: Final = 27
 
@@ -92,7 +87,10 @@ class FastPath:
 
     @property
     def reason(self) -> str:
-        """Why some or all networks use the ordinary path; empty if none does. Any thread may read it."""
+        """Why some or all networks use the ordinary path; empty if none does. A remedy follows a semicolon.
+
+        Any thread may read it.
+        """
         return next(iter(self._reasons.copy().values()), "")
 
     @property
@@ -112,21 +110,24 @@ class FastPath:
             if veto:
                 raise HostError(veto)
             self._load(earlier)
+        if self._programs is None:  # first, because they send packets through the routers' uplinks
+            self.put_underlay(None)
 
     def _load(self, earlier: int | None) -> None:
         if not all((PROGRAMS / name).exists() for name in ("host.o", "router.o")):
             raise HostError(
-                "this installation was built without it: install clang and libbpf-dev, and then Overswarm again"
+                "this installation was built without it; install clang and libbpf-dev, and then install Overswarm again"
             )
         with libbpf.maps_of(earlier) as maps:
             # The generation also governs the earlier programs, as long as routers have them.
-            kept = {name: maps[name] for name in ("state", "received") if name in maps}
+            kept = {name: maps[name] for name in ("state", "received", "resets") if name in maps}
             try:
                 self._programs = libbpf.Programs(PROGRAMS / "host.o", kept)
             except HostError as error:
                 raise HostError(f"{error}; {KERNEL}") from error
+        self._programs.bind("from_underlay", "resets")  # where the next agent looks for it
         self._state = self._programs.map("state")
-        self._generation = _PAIR.unpack(libbpf.lookup(self._state, _ONLY, _PAIR.size))[0]
+        self._generation = _STATE.unpack(libbpf.lookup(self._state, _ONLY, _STATE.size))[0]
         self.empty()
 
     def close(self) -> None:
@@ -139,7 +140,7 @@ class FastPath:
         """Send the next packets of every connection through the ordinary path. It takes one system call."""
         if self._programs is not None:
             self._generation = (self._generation + 1) & 0xFFFF_FFFF
-            libbpf.update(self._state, _ONLY, _PAIR.pack(self._generation, self._port))
+            libbpf.update(self._state, _ONLY, _STATE.pack(self._generation, self._port))
 
     @contextlib.contextmanager
     def _attempt(self, subject: str) -> Iterator[None]:
@@ -173,7 +174,7 @@ class FastPath:
                 raise HostError(f"{underlay.name} is not an Ethernet interface")
             if tc.qdiscs(netlink).get(underlay.index, "clsact") != "clsact":
                 raise HostError(
-                    f"{underlay.name} has an 'ingress' qdisc: replace it with 'clsact', which can be shared"
+                    f"{underlay.name} has an 'ingress' qdisc; replace it with 'clsact', which can be shared"
                 )
             if self._routers:
                 self._attached = underlay.index
@@ -226,12 +227,10 @@ class FastPath:
         vnis: Collection[int],
         ports: Collection[int],
     ) -> None:
-        with IpSysctls() as sysctls:
-            for path, value in _CONNTRACK.items():
-                if (found := sysctls.read(path)) is None:
-                    raise HostError(f"the kernel lacks {path}; {KERNEL}")
-                if found != value:
-                    sysctls.write(path, value)
+        try:
+            tracking.tolerate_gaps()
+        except HostError as error:
+            raise HostError(f"{error}; {KERNEL}") from error
         with in_netns(self._host):
             host = RouteSocket()
         with host:
@@ -246,7 +245,7 @@ class FastPath:
             uplink, router = (far.index, near.index), self._routers.get(name)
             if router is None or (router.uplink, router.programs) != (uplink, attached):
                 self._forget_vnis(name)
-                shared = {each: programs.map(each) for each in ("slots", "state")}
+                shared = {each: programs.map(each) for each in ("slots", "state", "resets")}
                 ids = _attach_router(netlink, host, uplink, shared, attached[0])
                 router = self._routers[name] = _Router(uplink, ids)
             if not far.up:
@@ -307,6 +306,16 @@ class FastPath:
             self._routers[name].vnis = ()
             self.empty()
 
+    def take_resets(self) -> dict[str, list[tracking.Reset]]:
+        """Return the connections that have been reset since the last call, by router."""
+        found: dict[str, list[tracking.Reset]] = {}
+        if self._programs is not None and (resets := tracking.take(self._programs.map("resets"))):
+            names = {router.uplink[0]: name for name, router in self._routers.items()}
+            for reset in resets:
+                if reset.router in names:
+                    found.setdefault(names[reset.router], []).append(reset)
+        return found
+
     def traffic(self, name: str) -> tuple[int, ...]:
         """Return what the fast path has carried for a router: rx packets, tx packets, rx bytes, tx bytes."""
         if name in self._routers:
@@ -331,7 +340,9 @@ def _attach_router(
         kept = {"traffic": maps["traffic"]} if "traffic" in maps else {}
         programs = libbpf.Programs(PROGRAMS / "router.o", {**shared, **kept})
     with programs:
-        libbpf.update(programs.map("uplink"), _ONLY, _PAIR.pack(*uplink))
+        libbpf.update(
+            programs.map("uplink"), _ONLY, _UPLINK.pack(*uplink, _counts_direct_packets())
+        )
         host.request(
             tc.add_qdisc(uplink[0]),
             tc.put_filter(tc.ingress(uplink[0]), programs.program("into_host")),
@@ -341,6 +352,11 @@ def _attach_router(
             tc.put_filter(tc.SHARED_EGRESS, programs.program("to_container")),
         )
         return tuple(map(programs.program_id, ("into_router", "to_container", "into_host")))
+
+
+def _counts_direct_packets() -> bool:
+    """Tell whether a veth counts what ``bpf_redirect_peer`` delivers, which ``docker stats`` relies on."""
+    return [int(each) for each in re.findall(r"\d+", platform.release())[:2]] >= [6, 7]
 
 
 def _attachment(netlink: RouteSocket) -> tuple[int, int | None]:

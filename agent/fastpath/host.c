@@ -104,7 +104,7 @@ SEC("tc")
 int from_underlay(struct __sk_buff *skb)
 {
 	const struct state *current = only_entry(&state);
-	__u32 generation, device = skb->ifindex, router = 0, port = 0, ticket = 0;
+	__u32 generation, device = skb->ifindex, router = 0, port = 0, ticket = 0, how = QUEUED;
 	union tunnel tunnel;
 	struct packet packet;
 	union address peer;
@@ -142,6 +142,7 @@ int from_underlay(struct __sk_buff *skb)
 			port = slot->port;
 			peer = slot->peer;
 			frame = slot->frame;
+			how = slot->settled ? DIRECT : QUEUED;
 		} else {
 			slot->queued += packet.payload;
 			ticket = slot->ticket;
@@ -156,5 +157,5 @@ int from_underlay(struct __sk_buff *skb)
 	if (decapsulate(skb, &packet) || bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
 	    forward(skb, ETH_HLEN, true, &packet, &peer))
 		return TC_ACT_SHOT;
-	return hand_over(skb, router, port);
+	return hand_over(skb, router, port, how);
 }

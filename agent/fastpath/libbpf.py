@@ -38,6 +38,8 @@ _SIGNATURES: Final = {
     "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),
     "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
     "bpf_map_delete_elem": (c_int, c_int, c_char_p),
+    "bpf_map_get_next_key": (c_int, c_int, c_char_p, c_void_p),
+    "bpf_prog_bind_map": (c_int, c_int, c_int, c_void_p),
     "bpf_prog_get_fd_by_id": (c_int, c_uint32),
     "bpf_map_get_fd_by_id": (c_int, c_uint32),
     "bpf_obj_get_info_by_fd": (c_int, c_int, c_void_p, c_void_p),
@@ -85,6 +87,11 @@ class Programs:
         """Return the number by which the kernel lists a program."""
         return _program_info(self.program(name))[0]
 
+    def bind(self, program: str, name: str) -> None:
+        """List a map among those of a program that does not use it."""
+        result = self._library.bpf_prog_bind_map(self.program(program), self.map(name), None)
+        _check(result, f"bind the map {name}")
+
     def map(self, name: str) -> int:
         """Return a map's descriptor."""
         found = self._library.bpf_object__find_map_by_name(self._object, name.encode())
@@ -110,9 +117,21 @@ def update(descriptor: int, key: bytes, value: bytes) -> None:
     _check(_load().bpf_map_update_elem(descriptor, key, value, 0), "change a BPF map")
 
 
-def delete(descriptor: int, key: bytes) -> None:
-    """Delete an entry, if it exists."""
-    _load().bpf_map_delete_elem(descriptor, key)
+def delete(descriptor: int, key: bytes) -> bool:
+    """Delete an entry; return whether it existed."""
+    return not _load().bpf_map_delete_elem(descriptor, key)
+
+
+def take_keys(descriptor: int, size: int, limit: int) -> list[bytes]:
+    """Delete up to ``limit`` entries, and return their keys."""
+    keys: list[bytes] = []
+    key = ctypes.create_string_buffer(size)
+    while len(keys) < limit:
+        # Continuing after the previous key saves searching the map from its start.
+        if _load().bpf_map_get_next_key(descriptor, keys[-1] if keys else None, key):
+            break
+        keys.append(key.raw)
+    return [each for each in dict.fromkeys(keys) if delete(descriptor, each)]
 
 
 def lookup(descriptor: int, key: bytes, size: int) -> bytes:
@@ -155,7 +174,7 @@ def _load() -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(LIBRARY, use_errno=True)
     except OSError as error:
-        raise HostError(f"{LIBRARY} is missing: install the Debian package libbpf1") from error
+        raise HostError(f"{LIBRARY} is missing; install the Debian package libbpf1") from error
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(library, name)
         function.restype, function.argtypes = result, arguments

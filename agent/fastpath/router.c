@@ -2,9 +2,9 @@
 
 #include "cache.h"
 
-/* Interface indexes of the uplink's ends. */
 struct uplink {
-	__u32 in_host, in_router;
+	__u32 in_host, in_router; /* interface indexes of its ends */
+	__u32 direct;             /* a container's interface also counts packets that skip its queue (Linux 6.7) */
 };
 
 struct {
@@ -26,26 +26,39 @@ struct {
 	__type(value, struct traffic);
 } traffic SEC(".maps");
 
-/* Send on a packet that has crossed the uplink, and drop all others.
- *
- * bpf_redirect_peer() would save the queue in front of a container, but packets would overtake those in it, and before
- * Linux 6.7 be missing from the container's interface counters.
- */
-static __always_inline long relay(struct __sk_buff *skb, bool inbound)
+/* Send on a packet that has crossed the uplink, and drop all others. */
+static __always_inline long relay(struct __sk_buff *skb, const struct uplink *inbound)
 {
 	struct traffic *counted = only_entry(&traffic);
+	__u32 how = skb->cb[0], interface = skb->cb[1];
 
-	if (skb->cb[0] != RELAYED || !counted)
+	if ((how != QUEUED && how != DIRECT) || !counted)
 		return TC_ACT_SHOT;
 	skb->cb[0] = 0;
-	if (inbound) {
-		counted->rx_packets++;
-		counted->rx_bytes += skb->len - ETH_HLEN;
-	} else {
+	if (!inbound) {
 		counted->tx_packets++;
 		counted->tx_bytes += skb->len - TUNNEL_SIZE;
+		return bpf_redirect(interface, 0);
 	}
-	return bpf_redirect(skb->cb[1], 0);
+	counted->rx_packets++;
+	counted->rx_bytes += skb->len - ETH_HLEN;
+	if (how == DIRECT && inbound->direct) {
+		skb->mark = skb->priority = 0; /* as a veth would */
+		return bpf_redirect_peer(interface, 0);
+	}
+	skb->tc_index = CACHED;
+	return bpf_redirect(interface, 0);
+}
+
+static __always_inline void track_reset(const struct packet *packet, __u32 router, __u32 port)
+{
+	struct reset key = { .ends = packet->ends, .peer = packet->remote, .router = router, .port = port };
+	__u8 nothing = 0;
+
+	if (packet->reset)
+		bpf_map_update_elem(&resets, &key, &nothing, BPF_NOEXIST);
+	else if (packet->ends.protocol == IPPROTO_TCP && bpf_map_lookup_elem(&resets, &key))
+		bpf_map_delete_elem(&resets, &key);
 }
 
 static __always_inline long encapsulate(struct __sk_buff *skb, struct packet *packet, union tunnel *tunnel, __u16 id)
@@ -102,6 +115,7 @@ static __always_inline long from_container(struct __sk_buff *skb, const struct u
 		if (ours)
 			slot->until = 0;
 	} else if (ours && packet.simple && slot->in_size && packet.size <= slot->out_size) {
+		slot->settled = true;
 		device = slot->device;
 		remote = slot->remote;
 		tunnel = slot->tunnel;
@@ -110,7 +124,7 @@ static __always_inline long from_container(struct __sk_buff *skb, const struct u
 	} else if (!live || !slot->out_size) {
 		slot->generation = generation;
 		slot->until = now + LIFETIME;
-		slot->ticket = ticket = random >> 16 ?: 1;
+		slot->ticket = ticket = 1 + (random >> 16) % (CACHED - 1);
 		slot->router = link->in_host;
 		slot->port = port;
 		slot->ends = packet.ends;
@@ -121,6 +135,7 @@ static __always_inline long from_container(struct __sk_buff *skb, const struct u
 
 	if (!device) {
 		skb->tc_index = ticket;
+		track_reset(&packet, link->in_host, port);
 		return ORDINARY;
 	}
 	verdict = encapsulate(skb, &packet, &tunnel, random);
@@ -128,7 +143,7 @@ static __always_inline long from_container(struct __sk_buff *skb, const struct u
 		return verdict;
 	if (forward(skb, TUNNEL_SIZE, false, &packet, &remote))
 		return TC_ACT_SHOT;
-	return hand_over(skb, link->in_router, device);
+	return hand_over(skb, link->in_router, device, QUEUED);
 }
 
 /* Ingress of the ports, and of the uplink's end in the router. */
@@ -139,14 +154,14 @@ int into_router(struct __sk_buff *skb)
 
 	if (!link)
 		return ORDINARY;
-	return skb->ifindex == link->in_router ? relay(skb, true) : from_container(skb, link);
+	return skb->ifindex == link->in_router ? relay(skb, link) : from_container(skb, link);
 }
 
 /* Ingress of the uplink's end in the host. */
 SEC("tc")
 int into_host(struct __sk_buff *skb)
 {
-	return relay(skb, false);
+	return relay(skb, NULL);
 }
 
 /* Egress of the ports: the ordinary path has accepted an inbound packet. */
@@ -159,14 +174,15 @@ int to_container(struct __sk_buff *skb)
 	struct packet packet;
 	struct slot *slot;
 
-	if (!ticket)
-		return ORDINARY;
 	skb->tc_index = 0;
+	if (ticket == CACHED)
+		return ORDINARY;
 	link = only_entry(&uplink);
 	if (!link || bpf_skb_load_bytes(skb, 0, &frame.eth, ETH_HLEN) || frame.eth.h_dest[0] & 1 ||
 	    !parse(skb, ETH_HLEN, frame.eth.h_proto, true, &packet))
 		return ORDINARY;
-	slot = slot_of(&packet.ends);
+	track_reset(&packet, link->in_host, port);
+	slot = ticket ? slot_of(&packet.ends) : NULL;
 	if (!slot)
 		return ORDINARY;
 
@@ -174,6 +190,7 @@ int to_container(struct __sk_buff *skb)
 	if (slot->ticket == ticket && slot->label[0] && slot->router == link->in_host && slot->port == port &&
 	    same_ends(&slot->ends, &packet.ends) && same_address(&slot->peer, &packet.remote)) {
 		slot->queued -= packet.payload;
+		slot->settled = false;
 		slot->frame = frame;
 		if (packet.size > slot->in_size)
 			slot->in_size = packet.size;

@@ -25,7 +25,7 @@ from agent.linux.netlink import (
 from swarm.errors import WireError
 from swarm.ip import IPAddress
 
-_GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
+_NEW, _GET, _DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
 _TUPLE_ORIG, _TUPLE_REPLY, _STATUS, _PROTOINFO, _MARK, _ID, _ZONE = 1, 2, 3, 4, 8, 12, 18
 _TUPLE_IP, _TUPLE_PROTO, _PROTO_NUM, _IP_V4_SRC, _IP_V6_SRC = 1, 2, 1, 1, 3
 _IP_V4_DST, _IP_V6_DST, _SRC_PORT, _DST_PORT = 2, 4, 2, 3
@@ -34,7 +34,11 @@ _MAX_HINTS: Final = 32
 _PROTOINFO_TCP, _TCP_STATE = 1, 1
 _NFGENMSG = struct.Struct("=BBH")
 _FAMILIES: Final = {4: 2, 6: 10}
+_TIMEOUT: Final = 7
 _TCP: Final = 6
+_TCP_ESTABLISHED, _TCP_CLOSE = 3, 8
+_RESET_TIMEOUT: Final = 10
+"""Seconds; ``nf_conntrack_tcp_timeout_close``."""
 _TCP_CLOSED: Final = frozenset({0, 7, 8})
 """TCP_CONNTRACK_NONE, _TIME_WAIT and _CLOSE."""
 
@@ -112,6 +116,27 @@ def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) 
         return _delete(netlink, filter(is_stale, filter(None, map(parse, bodies))))
 
 
+def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int]]) -> None:
+    """Let entries expire as after a reset, unless another packet arrives.
+
+    Each is given by the source and the destination, with their ports, of its packets in either direction.
+    """
+    timeout, messages = attribute(_TIMEOUT, _RESET_TIMEOUT.to_bytes(4, "big")), []
+    for source, source_port, target, port in connections:
+        kinds = (_IP_V4_SRC, _IP_V4_DST) if source.version == 4 else (_IP_V6_SRC, _IP_V6_DST)
+        ports = (
+            attribute(_PROTO_NUM, bytes([_TCP])),
+            attribute(_SRC_PORT, source_port.to_bytes(2, "big")),
+            attribute(_DST_PORT, port.to_bytes(2, "big")),
+        )
+        addresses = nested(_TUPLE_IP, *map(attribute, kinds, (source, target)))
+        body = nested(_TUPLE_ORIG, addresses, nested(_TUPLE_PROTO, *ports)) + timeout
+        header = _NFGENMSG.pack(_FAMILIES[source.version], 0, 0)
+        messages.append(Message(_NEW, 0, header + body, accepted=NOT_FOUND))
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        netlink.request(*messages)
+
+
 def _to(netlink: NetlinkSocket, backends: Collection[IPAddress]) -> Iterator[Connection]:
     wanted = {ip.packed for ip in backends}
     for version in {ip.version for ip in backends}:
@@ -161,6 +186,14 @@ def parse(body: bytes, backends: Collection[bytes] | None = None) -> Connection 
     ends = attributes(original.get(_TUPLE_IP, b""))
     port = attributes(original.get(_TUPLE_PROTO, b"")).get(_DST_PORT, b"")
     tcp = attributes(attributes(found.get(_PROTOINFO, b"")).get(_PROTOINFO_TCP, b""))
+    state = int.from_bytes(tcp.get(_TCP_STATE, b""), "big") if protocol == _TCP else 0
+    # A reset that the kernel cannot verify, because it has missed packets, only shortens the entry's life;
+    # see expire_tcp.
+    if (
+        state == _TCP_ESTABLISHED
+        and int.from_bytes(found.get(_TIMEOUT, b"\xff"), "big") <= _RESET_TIMEOUT
+    ):
+        state = _TCP_CLOSE
     identity = nested(_TUPLE_ORIG, found.get(_TUPLE_ORIG, b""))
     identity += b"".join(attribute(kind, found[kind]) for kind in (_ID, _ZONE) if kind in found)
     return Connection(
@@ -171,7 +204,7 @@ def parse(body: bytes, backends: Collection[bytes] | None = None) -> Connection 
         backend_port=int.from_bytes(ports.get(_SRC_PORT, b""), "big"),
         status=int.from_bytes(found.get(_STATUS, b""), "big"),
         protocol=protocol,
-        tcp_state=int.from_bytes(tcp.get(_TCP_STATE, b""), "big") if protocol == _TCP else 0,
+        tcp_state=state,
         mark=int.from_bytes(found.get(_MARK, b""), "big"),
         identity=identity,
     )
