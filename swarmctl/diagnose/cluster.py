@@ -100,6 +100,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
         if facts.answers or facts.errors:
             is_tested = facts.probes or name not in {"ports", "tunnels"}
             yield from _or_passed(problems, name, text if is_tested else "no other node was tested")
+    yield from _judge_fast_path(facts)
     yield from _judge_warnings(facts)
     yield from _judge_clients(facts)
     yield from _judge_exposure(facts)
@@ -328,6 +329,24 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
             f"VXLAN packets between {node} and {others} get lost",
             f"open UDP port 4789 between {node} and {others}, in both directions",
         )
+
+
+def _judge_fast_path(facts: ClusterFacts) -> Iterator[Check]:
+    """Yield which path each node uses, once for all nodes with the same reason. Release 0.1.0 does not say."""
+    nodes: dict[str, list[str]] = {}
+    for name, answer in facts.answers.items():
+        if answer.fast_path:
+            nodes.setdefault(answer.fast_path, []).append(name)
+    for status, names in nodes.items():
+        reason = status.removeprefix("off: ")
+        problem, _, fix = reason.partition("; ")
+        text = f"the fast path is off on {', '.join(names)}: {problem}"
+        if status == "on":
+            yield passed("fastpath", f"{_count(names)} on the fast path")
+        elif not fix:  # it is turned off, or cannot work with this underlay
+            yield passed("fastpath", text)
+        else:
+            yield warning("fastpath", text, fix)
 
 
 def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:

@@ -120,7 +120,12 @@ LOST = ProbeFacts(device_mtu=1500)
         (with_answer(certificate_expiry=NOW - 1), "certificates", "failed", "has expired"),
         (with_answer(disk_free=GIB // 2), "disk", "warning", "0.5 of 100 GiB"),
         (with_answer(disk_free=0), "disk", "failed", "w1"),
-        (with_answer(gossip_missing=("192.0.2.1", "192.0.2.9")), "gossip", "failed", "hear m1"),
+        (
+            with_answer(gossip_missing=("192.0.2.1", "192.0.2.9")),
+            "gossip",
+            "failed",
+            "no gossip from m1",
+        ),
         (with_answer(gossip_health=5), "gossip", "warning", "health score 5"),
         (with_answer(gossip_keys=("x", "y", "z")), "gossip", "failed", "no common encryption key"),
         (
@@ -188,3 +193,15 @@ def test_each_problem_is_reported_once(
     (check,) = problems(replace(HEALTHY, **change))
     assert (check.name, check.status) == (name, status)
     assert words in check.text
+
+
+def test_each_reason_for_the_ordinary_path_is_named_once() -> None:
+    """Only one with a remedy is a warning. Nodes of release 0.1.0 say nothing."""
+    states = ("on", "on", "off: it is IPv6", "off: no library; install it", "off: it is IPv6", "")
+    answers = {f"w{i}": answer(i, fast_path=each) for i, each in enumerate(states, 1)}
+    checks = judge_cluster(ClusterFacts(answers=answers, now=NOW))
+    assert [(each.status, each.text, each.fix) for each in checks if each.name == "fastpath"] == [
+        (Status.OK, "2 nodes on the fast path", ""),
+        (Status.OK, "the fast path is off on w3, w5: it is IPv6", ""),
+        (Status.WARNING, "the fast path is off on w4: no library", "install it"),
+    ]
