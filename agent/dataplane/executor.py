@@ -91,10 +91,10 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
     if isinstance(item, objects.VxlanDevice | objects.VethPort):
         if not isinstance(operation, Put):
             delete_links(
-                rtnetlink.delete_link(item.ifname), lambda: netlink.link(item.ifname) is None
+                rtnetlink.delete_link(item.ifname), lambda: not netlink.find_index(item.ifname)
             )
             return
-        if netlink.link(item.ifname) is None:
+        if not netlink.find_index(item.ifname):
             if isinstance(item, objects.VxlanDevice):
                 create_vxlan(item, host)
             else:
@@ -219,12 +219,12 @@ def _request(netlink: RouteSocket, operations: Sequence[Operation]) -> None:
     for operation in operations:
         ifname, put = operation.object.ifname, isinstance(operation, Put)
         if ifname not in indexes:
-            link = netlink.link(ifname or "")
-            if link is None:
+            index = netlink.find_index(ifname or "")
+            if not index:
                 if put:
                     raise NetlinkError(f"there is no interface {ifname}", errno.ENODEV)
                 continue  # it is gone with everything on it
-            indexes[ifname] = link.index
+            indexes[ifname] = index
         sent.append(operation)
         messages.append(_message(operation, indexes[ifname]))
     try:

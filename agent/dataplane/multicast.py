@@ -140,8 +140,10 @@ def require_unused(network: OverlayNetwork) -> None:
 
 def _number(endpoint: LocalEndpoint) -> int:
     """Return the number of a receiver, which is the same after a restart."""
-    ip = min((address.ip for address in endpoint.addresses), key=lambda each: each.version)
-    return int(ip) if ip.version == 4 else zlib.crc32(ip.packed)
+    for address in endpoint.addresses:
+        if address.version == 4:
+            return int(address)
+    return zlib.crc32(endpoint.addresses[0].packed)
 
 
 def link_local(mac: str) -> IPv6Address:

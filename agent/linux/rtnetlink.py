@@ -437,8 +437,16 @@ class RouteSocket(NetlinkSocket):
 
     def link(self, name: str) -> Link | None:
         """Return a link, None if it does not exist."""
-        body = self.get(Message(_GETLINK, 0, _ifinfo() + attribute(_IFLA_IFNAME, name)))
+        body = self._link(name)
         return None if body is None else parse_link(body)
+
+    def find_index(self, name: str) -> int:
+        """Return the index of a link, 0 if it does not exist. That is much faster than decoding the whole link."""
+        body = self._link(name)
+        return 0 if body is None else int(_IFINFO.unpack_from(body)[2])
+
+    def _link(self, name: str) -> bytes | None:
+        return self.get(Message(_GETLINK, 0, _ifinfo() + attribute(_IFLA_IFNAME, name)))
 
     def index(self, name: str) -> int:
         """Return the index of a link.
@@ -446,10 +454,10 @@ class RouteSocket(NetlinkSocket):
         Raises:
             NetlinkError: it does not exist.
         """
-        link = self.link(name)
-        if link is None:
+        index = self.find_index(name)
+        if not index:
             raise NetlinkError(f"there is no interface {name}", errno.ENODEV)
-        return link.index
+        return index
 
     def links(self) -> list[Link]:
         body = _ifinfo() + attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
