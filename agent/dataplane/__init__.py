@@ -38,6 +38,7 @@ container. There is no bridge: each container has a host route, so there is no p
 - :mod:`~agent.dataplane.firewall`: the nftables tables. ``iptables`` and ``firewalld`` open the host's firewall.
 - :mod:`~agent.dataplane.path_probe`: probes the paths to other nodes; ``underlay`` and ``mtu`` derive the MTU and the
   checksum settings.
+- ``fast_kernel``: keeps the fast path (:mod:`agent.fastpath`) in step with all of this.
 - ``examination``, ``delivery``, ``drops``: find out where packets are lost.
 
 More in ``docs/dataplane.md``.
