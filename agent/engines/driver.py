@@ -277,13 +277,15 @@ class Driver:
             )
         else:
             wanted = task.request
+        # Docker's resolver asks other servers from inside the container, which outbound rules would refuse.
+        is_limited = policy.OUTBOUND in (wanted.labels or ())
         wanted = replace(
             wanted,
             netns=netns,
             interface=interface,
             mac=lease.mac,
             foreign=True,
-            upstreams=(ENGINE_RESOLVER,),
+            upstreams=wanted.upstreams if is_limited else (ENGINE_RESOLVER,),
             endpoint_id=endpoint_id,
         )
         if task is None:

@@ -60,6 +60,7 @@ class Directory:
         self._path = path
         self._messages: dict[str, pb.NetworkPolicy] = {}
         self._removed: dict[str, set[str]] = {}  # services that still have tasks, by network
+        self._followed: frozenset[str] = frozenset()
 
     def load(self) -> None:
         """Read the file, if there is a usable one."""
@@ -79,8 +80,9 @@ class Directory:
         """
         for network in message.networks:
             self._merge(network, in_use.get(network.network_id, ()))
-        for network_id in self.networks.keys() - message.network_ids - in_use.keys():
-            del self.networks[network_id], self._messages[network_id], self._removed[network_id]
+        self._followed = frozenset(message.network_ids)
+        for network_id in self.networks.keys() - in_use.keys():
+            self.release(network_id)
         try:
             saved = pb.WatchPoliciesResponse(networks=self._messages.values())
             replace_file(self._path, saved.SerializeToString())
@@ -88,6 +90,11 @@ class Directory:
             log.warning("policies.unsaved", reason=str(error))
             with contextlib.suppress(OSError):  # the next agent must not restore older rules
                 self._path.unlink()
+
+    def release(self, network_id: str) -> None:
+        """Forget a network that is not on this node, unless the managers keep its description up to date."""
+        if network_id in self.networks and network_id not in self._followed:
+            del self.networks[network_id], self._messages[network_id], self._removed[network_id]
 
     def _merge(self, message: pb.NetworkPolicy, running: Container[str]) -> None:
         network_id = message.network_id

@@ -168,6 +168,7 @@ class Policies:
         if self.mode(network_id) is not Mode.OPEN:
             await self._announce(network_id)
         self._networks.pop(network_id, None)
+        self._directory.release(network_id)
 
     def restored(self) -> None:
         """Start to write: all networks of an earlier agent have been added."""

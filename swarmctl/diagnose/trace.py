@@ -23,7 +23,6 @@ from swarm.facts import (
     Question,
     Target,
 )
-from swarm.policy import Mode
 from swarmctl.diagnose import delivery
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import Check, first_failure, passed
@@ -177,12 +176,10 @@ def _is_outside(names: Names) -> bool:
 def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
     source = names.sources[0]
     address = next(iter(names.resolved.addresses if names.resolved else ()), names.target)
-    if (policy := _ask_policy(nodes, source, address, port)) is not None:
-        if policy.outbound:
-            yield judge_outbound(policy, address, port)
-        else:
-            yield judge_policy(policy, source.endpoint.network, port)
-        if not policy.rule and policy.mode == Mode.ENFORCE:
+    policy = _ask_policy(nodes, source, address, port)
+    if policy is not None and policy.outbound:
+        yield judge_outbound(policy, address, port)
+        if not policy.rule:
             return
     target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
     (result,) = _ask_source(nodes, source, target)
