@@ -224,6 +224,8 @@ def outbound_table(port: int) -> Table:
         f'oifname "{MESH_DEVICE}" accept',
         f"{to_container} ct status dnat accept",  # to a published port
         f"{from_container} {to_container} drop",
+        # Nor may they reach Docker's containers by their outbound addresses, past the policy of their networks.
+        f'{from_container} oifname "docker_gwbridge" ct direction original ct status & dnat == 0 drop',
         f"{from_container} accept",
         f"{to_container} ct state established,related accept",
         f"{to_container} drop",

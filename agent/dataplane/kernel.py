@@ -300,7 +300,8 @@ class Kernel:
         """Remove all outbound interfaces with their rules."""
         with self._inside(HOST), RouteSocket() as netlink:
             netlink.request(delete_link_group(DEVICE_GROUP))
-            self._nft(HOST).run(f"add table inet {TABLE}\ndelete table inet {TABLE}")
+            for table in (TABLE, f"{TABLE}-outbound"):  # the second has the outbound rules
+                self._nft(HOST).run(f"add table inet {table}\ndelete table inet {table}")
 
     def remove_mesh(self) -> None:
         """Remove the host's rules of the routing mesh, which outlive the ingress network's router."""
