@@ -80,8 +80,12 @@ def inflate(compressed: bytes) -> bytes:
 
 
 def _normalize(passphrase: str) -> str:
-    """Remove what its user cannot see: a byte order mark, spaces around it, and how accents are encoded."""
-    return unicodedata.normalize("NFC", passphrase.lstrip(BOM).strip())
+    """Remove what its user cannot see: a byte order mark, spaces around it, and how spaces and accents are encoded.
+
+    Source: RFC 8265, section 4.2.
+    """
+    plain = (" " if unicodedata.category(each) == "Zs" else each for each in passphrase)
+    return unicodedata.normalize("NFC", "".join(plain).lstrip(BOM).strip())
 
 
 def _key(passphrase: str, salt: bytes) -> bytes:

@@ -35,7 +35,7 @@ def test_a_state_that_expands_too_much_is_rejected(monkeypatch: pytest.MonkeyPat
 
 
 def test_what_cannot_be_seen_is_not_part_of_the_passphrase() -> None:
-    sealed = backup.seal(STATE, "\ufeffcafe\u0301 au lait ")
+    sealed = backup.seal(STATE, "\ufeffcafe\u0301 au\u00a0lait ")
     assert backup.unseal(sealed, "caf\u00e9 au lait") == STATE
 
 
