@@ -2,11 +2,13 @@
 
 ``dockerd``, ``ufw`` and others set the policy of iptables' FORWARD chain to DROP, which drops our packets, too. Our
 rules are at the end of that chain, so that everybody else's rules come first. Our own tables filter what they accept.
+Some distributions and cloud images end the chain with a rule that rejects everything instead; ours precede that one.
 """
 
 from __future__ import annotations
 
 import ctypes
+import re
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -27,6 +29,10 @@ MATCHES: Final = tuple(
 
 _PREFIX: Final = {4: "ip", 6: "ip6"}
 _CHAIN: Final = "FORWARD"
+_OURS: Final = {f"-A {_CHAIN} {match} -j ACCEPT": match for match in MATCHES}
+_CATCH_ALL: Final = re.compile(
+    rf"""-A {_CHAIN}( -m comment --comment (".*"|\S+))? -j (DROP|REJECT( --reject-with \S+)?)"""
+)
 _TIMEOUT: Final = 10.0
 _LOCK_SECONDS: Final = "5"
 _SO_GET_INFO, _INFO_SIZE = 64, 84  # linux/netfilter_ipv4/ip_tables.h: struct ipt_getinfo
@@ -44,20 +50,39 @@ def is_used(version: int, nft: Nftables) -> bool:
 
 
 def observe(version: int) -> Iterator[AcceptRule]:
-    """Yield our rules of an IP version."""
-    lines = _run(version, "-S", _CHAIN).splitlines()
-    for match in MATCHES:
-        if f"-A {_CHAIN} {match} -j ACCEPT" in lines:
-            yield AcceptRule(version=version, match=match)
+    """Yield our rules of an IP version that packets reach."""
+    rules = _rules(version)
+    for rule in dict.fromkeys(rules[: _end(rules)]):
+        if rule in _OURS:
+            yield AcceptRule(version=version, match=_OURS[rule])
 
 
 def change(rule: AcceptRule, *, put: bool) -> None:
-    """Append or delete a rule.
+    """Add or delete a rule.
 
     Raises:
         HostError: iptables refused.
     """
-    _run(rule.version, "-A" if put else "-D", _CHAIN, *rule.match.split(), "-j", "ACCEPT")
+    words, rules = (*rule.match.split(), "-j", "ACCEPT"), _rules(rule.version)
+    matches = [_OURS.get(each) for each in rules]
+    if put and rule.match in matches[: _end(rules)]:
+        return
+    for _ in range(matches.count(rule.match)):
+        _run(rule.version, "-D", _CHAIN, *words)
+    if put and (end := _end(rules)) < len(rules):
+        _run(rule.version, "-I", _CHAIN, str(end + 1), *words)
+    elif put:
+        _run(rule.version, "-A", _CHAIN, *words)
+
+
+def _rules(version: int) -> list[str]:
+    return [line for line in _run(version, "-S", _CHAIN).splitlines() if line.startswith("-A ")]
+
+
+def _end(rules: list[str]) -> int:
+    """Return how many rules precede the one that acts as the chain's policy; all, if there is none."""
+    others = [index for index, rule in enumerate(rules) if rule not in _OURS]
+    return others[-1] if others and _CATCH_ALL.fullmatch(rules[others[-1]]) else len(rules)
 
 
 def legacy_sizes() -> tuple[bytes, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 import shutil
 from typing import Any
 
@@ -235,13 +236,26 @@ def test_rules_in_iptables_return(nodes: Any, program: str) -> None:
         f"{program} -P FORWARD DROP && echo ok || true"
     ):
         pytest.skip(f"needs {program}")
-    nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
+    box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
 
     def rules() -> str:
         return one.sh(f"{program} -w -S FORWARD")
 
     wait_until(lambda: rules().count("ACCEPT") == 4, seconds=20, what=rules)
     restores(rules, one.sh, f"{program} -w -F")
+
+    # As iptables-services and some cloud images load it.
+    table = "*filter\n-A FORWARD -s 192.0.2.99 -j DROP\n-A FORWARD -j REJECT\nCOMMIT\n"
+    for change in (f"printf '{table}' | {program}-restore", f"{program} -w -D FORWARD -j REJECT; {program} -w -I FORWARD 2 -j DROP -m comment --comment 'the rest'"):  # fmt: skip
+        one.sh(change)
+        wait_until(
+            lambda: (
+                re.findall("-j ([A-Z])", rules())[:5] == list("DAAAA") and rules().count("-j") == 6
+            ),
+            seconds=20,
+            what=rules,
+        )
+        assert box.ping("192.0.2.2", timeout=5) == 1
 
 
 def test_the_hosts_own_configuration_is_followed(nodes: Any) -> None:
