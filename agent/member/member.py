@@ -27,6 +27,7 @@ from agent.member.manager import (
     restore_config,
 )
 from agent.member.manager_client import ClusterStatus, ManagerClient
+from agent.member.name_servers import follow_name_servers
 from agent.member.running import RunningMember
 from agent.member.settings import (
     AddressOptions,
@@ -65,6 +66,7 @@ ACCEPT_TIMEOUT: Final = 20.0
 
 LEAVE_TIMEOUT: Final = 20.0
 FORCED_LEAVE_TIMEOUT: Final = 5.0
+CUT_OFF_LEAVE_TIMEOUT: Final = 1.0
 """Seconds the other managers have to remove this one from the Raft group."""
 
 REJOIN_PAUSE: Final = 2.0
@@ -170,6 +172,7 @@ class Member:
         async with asyncio.TaskGroup() as group:
             self._group = group
             group.create_task(self._plugins.run())
+            group.create_task(follow_name_servers(lambda: self.running and self.running.networks))
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:
@@ -449,10 +452,11 @@ class Member:
                 except SwarmError as error:
                     log.warning("member.leave.incomplete", reason=str(error))
             if info.manager:
+                # Without a session even at its own manager, there is hardly a leader to remove it.
+                is_cut_off = self.running is not None and self.running.session_error
+                forced = CUT_OFF_LEAVE_TIMEOUT if is_cut_off else FORCED_LEAVE_TIMEOUT
                 try:
-                    await self._manager_client.leave(
-                        FORCED_LEAVE_TIMEOUT if force else LEAVE_TIMEOUT
-                    )
+                    await self._manager_client.leave(forced if force else LEAVE_TIMEOUT)
                 except SwarmError as error:
                     if not force:
                         await _cancel(self._running_task)

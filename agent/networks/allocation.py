@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import math
 import time
 from typing import Final
 
@@ -34,6 +35,9 @@ SESSION_TIMEOUT: Final = 5.0
 
 RETRY: Final = 1.0
 """Seconds between two attempts to release an attachment."""
+
+RELEASE_POLL: Final = 0.5
+"""Seconds between two looks at the session while a node that leaves waits for its releases."""
 
 log = structlog.get_logger(component="networks")
 
@@ -126,12 +130,15 @@ class Allocations:
         self._session.forget(task_id)
 
     async def wait_released(self, within: float) -> None:
-        """Wait until managers have confirmed all releases, at most ``within`` seconds."""
-        try:
-            async with asyncio.timeout(within):
-                await self._releases.join()
-        except TimeoutError:
-            log.warning("attachments.unreleased")
+        """Wait until managers have confirmed all releases, at most ``within`` seconds, and only briefly without a session."""
+        for _ in range(math.ceil(within / RELEASE_POLL)):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RELEASE_POLL):
+                    return await self._releases.join()
+            if self._session.last_error:
+                break
+        log.warning("attachments.unreleased")
+        return None
 
     async def run(self) -> None:
         """Release attachments until cancelled."""

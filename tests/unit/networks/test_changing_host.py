@@ -1,0 +1,36 @@
+"""What a node's networks do when the managers or the host's name servers go away."""
+
+from __future__ import annotations
+
+import asyncio
+
+from support.networks import World, request, until
+
+from agent.member import name_servers
+from agent.networks import allocation
+
+
+async def test_leaving_does_not_wait_for_managers_that_are_gone(tmp_path, monkeypatch):
+    monkeypatch.setattr(allocation, "RELEASE_POLL", 0.01)
+    world = World(tmp_path)
+    async with world.start() as networks:
+        await networks.attach(request())
+        world.session.up.clear()
+        world.session.last_error = "connection refused"
+        await networks.leave(3600)
+        assert networks.attachments() == []
+
+
+async def test_running_containers_follow_the_hosts_name_servers(tmp_path, monkeypatch):
+    servers = ["192.0.2.1"]
+    for module in ("agent.member.name_servers", "agent.networks.networks"):
+        monkeypatch.setattr(f"{module}.name_servers", lambda: tuple(servers))
+    monkeypatch.setattr(name_servers, "POLL_SECONDS", 0.001)
+    world = World(tmp_path)
+    async with world.start() as networks:
+        following = asyncio.create_task(name_servers.follow_name_servers(lambda: networks))
+        await networks.attach(request())
+        assert "192.0.2.1" in str(world.dns.upstreams)
+        servers[0] = "192.0.2.2"
+        await until(lambda: "192.0.2.2" in str(world.dns.upstreams))
+        following.cancel()
