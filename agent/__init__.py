@@ -5,6 +5,7 @@
 - ``member``: this node's cluster membership; ``session``: its connection to a manager;
 - ``networks``: attaches containers to networks, with ``dataplane`` (the kernel), ``gossip`` (endpoints of other
   nodes), ``dns`` and ``balancer`` (services);
+- ``policy`` enforces network policies, ``flows`` records connections, and ``fastpath`` caches forwarding decisions;
 - ``runtime`` runs containers, and ``tasks`` runs service tasks in them;
 - ``engines``: network plugins for Docker, Podman and other container engines;
 - ``linux``: netlink, sysctls and other interfaces of the kernel;

@@ -1,8 +1,8 @@
 """The library shared by the manager, the agent and the ``swarm`` command.
 
 - ``model``: the cluster's objects (nodes, networks, tasks, ...) as dataclasses; ``errors``; ``contract``: shared constants.
-- ``specs``: typed accessors for specs; ``balancing``: the load balancing labels; ``release``: version checks;
-  ``features``: what a node supports.
+- ``specs``: typed accessors for specs; ``release``: version checks; ``features``: what a node supports.
+- ``balancing``, ``addressing``, ``network_options``, ``policy``: our own labels and driver options; ``flows``: recorded connections.
 - ``api``: code generated from ``proto/``, and the conversion between it and the model.
 - ``client``: a gRPC client for the local daemon; ``daemon_socket``: the path of its socket.
 - ``scheduler``: the library for external schedulers.
