@@ -136,6 +136,11 @@ def check_network_spec(spec: NetworkSpec) -> None:
     check_name(name)
     _check_size("labels", labels)
     check_labels(labels)
+    for key in labels:
+        if key.startswith(OPTIONS):
+            raise InvalidArgumentError(
+                f"{key[:128]} is a driver option, not a label: use --opt, or driver_opts in a stack file"
+            )
     policy.check_network_labels(labels)
     if policy.mode_of(labels) is not policy.Mode.OPEN and (spec.ingress or is_local(spec)):
         raise InvalidArgumentError(
