@@ -13,6 +13,9 @@ from swarm.linux import libc
 
 NewNetns = Callable[[], str]
 
+ONLY_FAST = frozenset({"test_fast_path", "test_crash", "test_repair", "test_scale"})
+"""Files that run only with the fast path: they are about it, or take long and send hardly any packets."""
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here = os.path.dirname(__file__)  # noqa: PTH120  # items of other folders pass here too
@@ -20,6 +23,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if str(item.path).startswith(here):
             item.add_marker(pytest.mark.netns)
             item.add_marker(pytest.mark.skipif(os.geteuid() != 0, reason="needs root"))
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Run the tests of the data plane and the balancer with the fast path, and in ``make test-all`` also without."""
+    if "fast_path" in metafunc.fixturenames and metafunc.definition.path.stem not in ONLY_FAST:
+        ordinary = pytest.param(False, id="ordinary", marks=pytest.mark.long)
+        metafunc.parametrize("fast_path", [pytest.param(True, id="fast"), ordinary])
+
+
+@pytest.fixture
+def fast_path() -> bool:
+    return True
 
 
 @pytest.fixture

@@ -113,13 +113,13 @@ class Nodes:
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
+def nodes(tmp_path: Path, fast_path: bool) -> Iterator[Nodes]:
     """Two nodes, one network with 10.0.1.0/24 and fd00:1::/64."""
     if os.geteuid() != 0:
         pytest.skip("network namespaces need root")
     directory = tmp_path / "w"
     directory.mkdir()
-    world = dataplane_world.World(directory)
+    world = dataplane_world.World(directory, fast_path=fast_path)
     try:
         yield Nodes(world, dataplane_world.network_of(1, "10.0.1.0/24", "fd00:1::/64"))
     finally:

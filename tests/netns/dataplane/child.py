@@ -482,6 +482,22 @@ def plane_problem() -> str:
     return _planes[-1].plane.problem
 
 
+def plane_fast_path() -> str:
+    return _planes[-1].plane.fast_path
+
+
+def plane_nft(network_id: str, commands: str) -> None:
+    """Run nft commands in a router or on the host, as other parts of the agent do."""
+    plane("run_in_router", network_id, lambda nft: nft.run(commands))
+
+
+def forget_programs() -> None:
+    """Be an installation that was built without a compiler."""
+    from agent.fastpath import fastpath
+
+    fastpath.PROGRAMS = Path("/nonexistent")
+
+
 def plane_changes() -> Any:
     """Return what the notifications since the last call are about."""
     from agent.dataplane.reconciler import Reconciler

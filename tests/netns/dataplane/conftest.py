@@ -7,6 +7,7 @@ import ipaddress
 import itertools
 import os
 import pickle
+import re
 import shlex
 import shutil
 import struct
@@ -101,7 +102,7 @@ class Node(Child):
     repair_delay = 3600.0
     """Most tests ask for a check themselves, and count what it repairs."""
 
-    def __init__(self, number: int, run_dir: Path, *, v6: bool) -> None:
+    def __init__(self, number: int, run_dir: Path, *, v6: bool, fast_path: bool = True) -> None:
         super().__init__("node")
         self.running = False
         text = f"2001:db8::{number}" if v6 else f"192.0.2.{number}"
@@ -112,6 +113,7 @@ class Node(Child):
             check_interval=3600,
             repair_delay=self.repair_delay,
             raise_limits=False,
+            fast_path=fast_path,
         )
 
     def start(self) -> None:
@@ -135,23 +137,30 @@ class Node(Child):
 
     def inventory(self) -> str:
         """Return what the node's network namespaces hold, without names and numbers that change."""
-        return self.sh(
+        text = self.sh(
             f"for n in {self.settings.run_dir}/netns/*; do for c in 'ip -d link' 'ip addr' 'ip route' "
             "'ip -6 route' 'ip neigh show nud permanent' 'bridge fdb' 'nft -s list ruleset'; do "
             "nsenter --net=$n $c | sed 's/valid_lft.*//; s/^[0-9]*: //; s/ep[0-9a-f]*@if[0-9]*/port/; "
             "s/link-netns.*//; s/openvswitch.*//'; done; done; ip link; ip route; nft -s list ruleset"
         )
+        # An uplink's indexes and MACs vary, and its operational state follows up to a second late.
+        uplink = r"(?m)^(?:\d+: )?(fastpath|fp\w+)@if\d+:.*\n +link/ether .*"
+        return re.sub(uplink, r"\1", text)
+
+    def router(self, net: OverlayNetwork) -> str:
+        """Return the path of a router's network namespace."""
+        return str(self.settings.run_dir / "netns" / net.id[:12])
 
     def in_router(self, net: OverlayNetwork, command: str) -> str:
         """Run a shell command in the router of a network."""
-        path = self.settings.run_dir / "netns" / net.id[:12]
-        return self.sh(f"nsenter --net={path} sh -c {shlex.quote(command)}")
+        return self.sh(f"nsenter --net={self.router(net)} sh -c {shlex.quote(command)}")
 
 
 class World:
     """The nodes and containers of a test, and the records about them that gossip would deliver."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, fast_path: bool = True) -> None:
+        self.fast_path = fast_path
         directory.mkdir(exist_ok=True)
         self.directory = directory
         self.children: list[Child] = []
@@ -193,7 +202,7 @@ class World:
     def _node(self, number: int, *, v6: bool) -> Node:
         run_dir = self.directory / f"node{len(self.nodes) + 1}"
         run_dir.mkdir()
-        node = Node(number, run_dir, v6=v6)
+        node = Node(number, run_dir, v6=v6, fast_path=self.fast_path)
         self.nodes.append(node)
         self.children.append(node)
         return node
@@ -335,8 +344,8 @@ def network_of(number: int = 1, *cidrs: str, **kwargs: Any) -> OverlayNetwork:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    with contextlib.closing(World(tmp_path / "w")) as world:
+def world(tmp_path: Path, fast_path: bool) -> Iterator[World]:
+    with contextlib.closing(World(tmp_path / "w", fast_path=fast_path)) as world:
         yield world
 
 

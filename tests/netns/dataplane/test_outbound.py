@@ -187,7 +187,7 @@ def test_a_container_can_forge_neither_its_address_nor_vxlan_packets(site: Site)
         site.outside.call("udp_count_start", target, port)
         a.call("send_udp", source, target, port)
         assert bool(site.outside.call("finish", "count")) is arrives, (source, port)
-    device = site.host.sh("ip -o link show group 28534 | cut -d: -f2 | cut -d@ -f1").strip()
+    device = site.host.sh("ip -o link show group 28534 | grep -o gw[0-9a-f]*").strip()
     assert site.host.sh(f"cat /proc/sys/net/ipv6/conf/{device}/accept_ra").strip() == "0"
     assert "fe80" not in site.host.sh(f"ip -6 addr show dev {device}")
 
@@ -242,7 +242,7 @@ def test_outbound_access_survives_a_restart_and_is_repaired(site: Site, network:
     assert containers[2].call("finish", "stream") > 0
     for damage in (
         "nft delete table inet overswarm; sysctl -qw net.ipv6.conf.all.forwarding=0",
-        "ip link del $(ip -o link show group 28534 | cut -d: -f2 | cut -d@ -f1 | head -1)",
+        "ip link del $(ip -o link show group 28534 | grep -o gw[0-9a-f]* | head -1)",
     ):
         site.host.sh(damage)
         containers[1].sh("ip -6 route del default || true")

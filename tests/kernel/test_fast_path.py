@@ -1,0 +1,61 @@
+"""The fast path under a distribution's kernel. With ``OVERSWARM_KERNEL=bullseye`` that is Linux 5.10, which lacks it."""
+
+from __future__ import annotations
+
+import platform
+from typing import Any
+
+import pytest
+from kernel.test_encryption import PLAIN, SECRET, Site
+from netns.balancer import test_fast_path as balancer
+from netns.dataplane import test_fast_path as dataplane
+from support import wire
+from support.conversations import Conversation
+
+TOO_OLD = tuple(map(int, platform.release().split(".")[:2])) < (5, 14)
+
+
+@pytest.fixture
+def supported() -> None:
+    if TOO_OLD:
+        pytest.skip("the fast path needs Linux 5.14")
+
+
+def test_an_encrypted_network_never_takes_it(world: Any, network: Any) -> None:
+    """The plain network beside it does, unless the kernel is too old, which the node then says."""
+    site = Site(world, network)
+    world.gossip()
+    site.capture()
+    with Conversation(site.a.netns, site.b.netns, "10.0.1.3") as talk:
+        assert not talk.bypasses([site.one.router(site.secret)], attempts=5)
+    with Conversation(site.c.netns, site.d.netns, "10.0.2.3") as talk:
+        assert talk.bypasses([site.one.router(site.plain)], attempts=20) != TOO_OLD
+    kinds = wire.kinds(site.frames())
+    assert kinds[f"vxlan {SECRET}"] == 0 < min(kinds["esp"], kinds[f"vxlan {PLAIN}"])
+    assert ("Linux 5.14" if TOO_OLD else "on") in site.one.call("plane_fast_path")
+
+
+def test_connections(world: Any, network: Any, supported: None) -> None:
+    site = dataplane.Site(world, network)
+    dataplane.test_packets_look_like_those_of_the_ordinary_path(site)
+    site.a.call("set_checksum_offload", "eth0", on=True)
+    dataplane.test_the_counters_include_it_and_survive_a_restart(site)
+    dataplane.test_an_entry_admits_nothing_else(site, network)
+
+
+def test_offloads_and_changes(world: Any, network: Any, supported: None) -> None:
+    site = dataplane.Site(world, network)
+    dataplane.test_connections_take_it_with_and_without_offloads(site)
+    dataplane.test_every_change_takes_effect_at_once(site)
+
+
+def test_an_engine_as_the_peer(world: Any, network: Any, supported: None) -> None:
+    dataplane.test_an_engines_bridge_is_a_peer(world, network)
+
+
+def test_virtual_addresses(nodes: Any, supported: None) -> None:
+    balancer.test_virtual_addresses_are_translated_until_the_backend_is_removed(nodes)
+
+
+def test_connection_tracking(nodes: Any, supported: None) -> None:
+    balancer.test_connection_tracking_copes_with_the_packets_that_it_misses(nodes)

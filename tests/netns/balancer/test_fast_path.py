@@ -1,0 +1,116 @@
+"""Connections through a virtual address on the fast path. tests/kernel runs some of these tests, too."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from ipaddress import ip_address
+from typing import Any
+
+import pytest
+from support import wire
+from support.conversations import Conversation, forwarded, set_offloads, statistics
+
+from agent.linux import conntrack
+from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes
+from swarm.linux.netns import in_netns
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long]
+
+VIP, VIP6, BACKEND, BACKEND6 = "10.0.1.100", "fd00:1::100", "10.0.1.3", "fd00:1::3"
+
+
+def _service(nodes: Any) -> tuple[str, str, list[str]]:
+    """Return the namespaces of a client, of a service's backend on the other node, and of both routers."""
+    client = nodes.box(nodes.one, "10.0.1.2/24", "fd00:1::2/64")
+    server = nodes.box(nodes.two, f"{BACKEND}/24", f"{BACKEND6}/64")
+    nodes.service(VIP, BACKEND)
+    nodes.service(VIP6, BACKEND6)
+    return client.netns, server.netns, [nodes.router(nodes.one), nodes.router(nodes.two)]
+
+
+def test_virtual_addresses_are_translated_until_the_backend_is_removed(nodes: Any) -> None:
+    client, server, routers = _service(nodes)
+    for offloads in (True, False):  # without them, the receivers verify every checksum
+        for netns in (nodes.one.netns, nodes.two.netns):
+            set_offloads(netns, "eth0", on=offloads)
+        for vip in (VIP, VIP6):
+            for udp, size in ((False, 30_000), (True, 1001)):
+                with Conversation(client, server, vip, udp=udp) as talk:
+                    assert talk.bypasses(routers)
+                    assert talk.bypasses(routers, size)
+    for netns in (client, server):
+        errors = statistics(netns)
+        assert errors["TcpInErrs"] == errors["UdpInErrors"] == errors["Udp6InErrors"] == 0
+    with Conversation(client, server, VIP, udp=True) as talk:
+        assert talk.bypasses(routers)
+        nodes.gone(VIP, BACKEND)
+        assert not talk.arrives()
+
+
+def _timeouts(router: str) -> list[int]:
+    """Return the seconds for which a router keeps each open TCP connection."""
+    with in_netns(router), NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        bodies = netlink.dump(Message(conntrack._GET, 0, bytes(4)))
+    return [int.from_bytes(attributes(each, 4)[7], "big") for each in bodies if conntrack.parse(each).open]  # fmt: skip
+
+
+def test_connection_tracking_copes_with_the_packets_that_it_misses(nodes: Any) -> None:
+    """It keeps an idle connection, sees its end, and translates a reset whose sequence number it does not expect."""
+    client, server, routers = _service(nodes)
+    with Conversation(client, server, VIP) as talk:
+        assert talk.bypasses(routers, 30_000)
+        before = forwarded(routers[0])
+        talk.exchange(1)
+        nodes.one.plane("check")  # empties the cache
+        assert talk.arrives(seconds=20)
+        talk.exchange(1)
+        assert forwarded(routers[0]) > before
+        assert min(_timeouts(routers[0])) > 4 * 24 * 3600
+        assert talk.bypasses(routers)
+    nodes.await_no_connections(BACKEND)
+    for vip, backend, by_client in ((VIP, BACKEND, False), (VIP6, BACKEND6, True)):
+        with Conversation(client, server, vip) as talk:
+            assert talk.bypasses(routers)
+            _reset(*(talk.client, talk.server)[:: 1 if by_client else -1])
+        nodes.await_no_connections(backend)
+
+
+def _reset(sender: socket.socket, receiver: socket.socket) -> None:
+    sender.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sender.close()
+    with pytest.raises(ConnectionResetError):
+        receiver.recv(1)
+
+
+def test_only_a_reset_that_ends_a_connection_expires_its_entry(nodes: Any) -> None:
+    """Not one that another container forges, nor one after which the connection continues."""
+    client, server, routers = _service(nodes)
+    neighbour = nodes.box(nodes.one, "10.0.1.9/24")
+    with Conversation(client, server, VIP) as talk:
+        ends = (talk.client.getsockname(), talk.client.getpeername())
+        segment = struct.pack("!HHIIBBHI", ends[0][1], ends[1][1], 7, 0, 0x50, 0x04, 0, 0)
+        packet = wire._ipv4(*(ip_address(each[0]) for each in ends), socket.IPPROTO_TCP, segment)
+        for sender, continues in ((neighbour.netns, False), (client, True)):
+            assert talk.bypasses(routers)
+            with in_netns(sender), socket.socket(socket.AF_INET, socket.SOCK_RAW, 255) as raw:
+                raw.sendto(packet, (VIP, 0))
+            assert neighbour.ping("10.0.1.1", timeout=20) == 1  # behind the reset
+            if continues:
+                talk.exchange()
+            nodes.one.plane("check")
+            assert min(_timeouts(routers[0])) > 4 * 24 * 3600
+
+
+def test_a_reset_arrives_after_the_sequence_numbers_have_wrapped(nodes: Any) -> None:
+    """To connection tracking, which has missed 2 GiB, it seems to be from the past."""
+    client, server, routers = _service(nodes)
+    with Conversation(client, server, VIP) as talk:
+        assert talk.bypasses(routers)
+        buffer, left = bytearray(1 << 18), 9 << 28
+        while left > 0:
+            sent = talk.server.send(buffer)
+            left -= sent
+            while sent:
+                sent -= talk.client.recv_into(buffer)
+        _reset(talk.server, talk.client)

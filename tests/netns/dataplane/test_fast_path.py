@@ -1,0 +1,391 @@
+"""The fast path carries established connections, and only what the ordinary path would carry.
+
+A packet has taken it if it has arrived although no router has forwarded it. tests/kernel runs some of these tests, too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import json
+import socket
+import struct
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import astuple, replace
+from functools import partial
+from typing import Any
+
+import pytest
+from netns.dataplane.test_docker import introduce, with_engine
+from netns.dataplane.test_gateways import Site as GatewaySite
+from support import wire
+from support.conversations import Conversation, forwarded, set_offloads, statistics
+
+from agent.dataplane.names import router_mac
+from agent.fastpath import UPLINK, uplink_name
+from swarm.facts import FAST_PATH_DISABLED
+from swarm.linux.netns import in_netns
+from swarmctl.lab.processes import wait_until
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
+long = pytest.mark.long
+
+A, B, B6 = "10.0.1.2", "10.0.1.3", "fd00:1::3"
+ERRORS = ("TcpInErrs", "UdpInErrors", "Udp6InErrors", "IpInHdrErrors", "Ip6InHdrErrors")
+
+
+class Site:
+    """Container a on node one, and b on node two."""
+
+    def __init__(self, world: Any, network: Any, **more: Any) -> None:
+        self.world, self.net = world, network(1, "10.0.1.0/24", "fd00:1::/64")
+        self.one, self.two = world.pair(self.net, **more)
+        self.a = world.attach(self.one, self.net, f"{A}/24", "fd00:1::2/64")
+        self.b = world.attach(self.two, self.net, f"{B}/24", f"{B6}/64")
+        world.gossip()
+        self.routers = [node.router(self.net) for node in (self.one, self.two)]
+
+    def talk(self, address: str = B, *, udp: bool = False) -> Conversation:
+        return Conversation(self.a.netns, self.b.netns, address, udp=udp)
+
+    @contextlib.contextmanager
+    def cached(self, address: str = B, *, udp: bool = True) -> Any:
+        """Yield a connection that has just taken the fast path on both nodes."""
+        with self.talk(address, udp=udp) as talk:
+            assert talk.bypasses(self.routers), self.one.call("plane_fast_path")
+            yield talk
+
+    def restart(self, node: Any, **settings: Any) -> None:
+        node.settings = replace(node.settings, **settings)
+        node.restart()
+        node.plane("reconcile", self.world.wanted(node, self.net))
+
+
+@pytest.fixture
+def site(world: Any, network: Any) -> Site:
+    return Site(world, network)
+
+
+def test_connections_take_it_with_and_without_offloads(site: Site) -> None:
+    """Without offloads, the receivers verify every checksum."""
+    for offloads in (True, False):
+        for node in (site.one, site.two):
+            set_offloads(node.netns, "eth0", on=offloads)
+        for address in (B, B6):
+            with site.cached(address, udp=False) as talk:
+                assert talk.bypasses(site.routers, 30_000)
+            with site.cached(address) as talk:
+                assert talk.bypasses(site.routers, 1401)
+                talk.exchange(4000, 3)  # in fragments
+    for container in (site.a, site.b):
+        assert [statistics(container.netns)[name] for name in ERRORS] == [0] * len(ERRORS)
+    assert site.one.call("plane_fast_path") == "on"
+    assert site.one.plane("check").drift == 0
+
+
+def test_every_change_takes_effect_at_once(site: Site) -> None:
+    """The agent does not know that any of these concerns the cache."""
+    one, net = site.one, site.net
+
+    def refused(talk: Conversation, *directions: bool) -> None:
+        assert not any(talk.arrives(reply=reply, seconds=0.02) for reply in directions)
+
+    with site.cached() as talk:
+        one.plane("remove_remote_endpoint", net.id, ipaddress.ip_address(B))
+        refused(talk, False)
+    site.world.gossip()
+    for scope, hook in ((net.id, "forward"), ("", "input")):
+        with site.cached() as talk:
+            chain = f"chain c {{ type filter hook {hook} priority 0; policy drop; }}"
+            one.call("plane_nft", scope, f"table inet t {{ {chain}; }}")
+            refused(talk, True)
+        one.call("plane_nft", scope, "delete table inet t")
+    one.plane("remove_remote_endpoint", net.id, ipaddress.ip_address(B6))
+    with site.cached() as talk:  # node two is no member any more
+        one.plane("remove_remote_endpoint", net.id, ipaddress.ip_address(B))
+        one.plane("set_members", [], complete=True)
+        one.plane("check")
+        refused(talk, True)
+
+
+@long
+def test_a_firewall_takes_effect_while_the_agent_is_down(site: Site) -> None:
+    """New connections are cached without the agent, and a busy one does not keep its entry."""
+    for node in (site.one, site.two):
+        site.world.kill(node)
+    one = site.world.nodes[0]
+    for hook, reply in (("input", True), ("output", False)):
+        with Conversation(site.a.netns, site.b.netns, B, udp=True) as talk:
+            assert talk.bypasses(site.routers)
+            one.sh(
+                f"nft 'table ip t {{ chain c {{ type filter hook {hook} priority 0; drop; }}; }}'"
+            )
+
+            def is_cut(talk: Conversation = talk, reply: bool = reply) -> bool:
+                talk.arrives(reply=not reply)
+                return not talk.arrives(reply=reply)
+
+            wait_until(is_cut, seconds=20, what="the entry does not expire")
+            assert not any(talk.arrives(reply=reply, seconds=0.02) for _ in range(20))
+        one.sh("nft delete table ip t")
+    site.world.nodes[0].start()
+
+
+@long
+def test_one_direction_is_not_enough(site: Site) -> None:
+    with site.talk(udp=True) as talk:
+        before = [forwarded(router) for router in site.routers]
+        assert all(talk.arrives(seconds=20) for _ in range(50))
+        assert [forwarded(router) - 50 for router in site.routers] == before
+
+
+def _frames(site: Site, talk: Conversation, sender: Any) -> list[bytes]:
+    """Return the datagrams of a connection that a node sends until it is cached, as they cross the underlay."""
+    site.one.call("capture_start", "eth0")
+    site.one.plane("peers")  # empties the cache
+    assert talk.bypasses(site.routers)
+    ports = {struct.pack("!H", end.getsockname()[1]) for end in (talk.client, talk.server)}
+    return [
+        each
+        for each in site.one.call("finish", "capture")
+        if each[26:30] == sender.vtep.packed and {each[84:86], each[86:88]} == ports
+    ]
+
+
+def _inject(netns: str, frame: bytes) -> None:
+    with in_netns(netns), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sender:
+        sender.bind(("eth0", 0))
+        sender.send(frame)
+
+
+def _changed(frame: bytes, offset: int, value: bytes) -> bytes:
+    """Return a frame with other bytes, and a correct outer IP checksum."""
+    frame = frame[:offset] + value + frame[offset + len(value) :]
+    header = frame[14:24] + b"\0\0" + frame[26:34]
+    return frame[:24] + struct.pack("!H", wire._sum(header)) + frame[26:]
+
+
+@long
+def test_an_entry_admits_nothing_else(site: Site, network: Any) -> None:
+    """Packets that differ from a cached connection's only in who sends them, or through which network."""
+    for container in (site.a, site.b):
+        container.call("set_checksum_offload", "eth0", on=False)  # so captured frames are complete
+    other = network(2, "10.0.1.0/24")
+    site.one.plane("put_network", other)
+    neighbour = site.world.attach(site.one, site.net, "10.0.1.9/24")
+    twin = site.world.attach(site.one, other, f"{A}/24")
+    with site.cached() as talk:
+        inbound, outbound = (_frames(site, talk, each)[-1] for each in (site.two, site.one))
+
+        def arrives(sender: Any, frame: bytes, receiver: socket.socket) -> bool:
+            assert talk.bypasses(site.routers)
+            _inject(sender.netns, frame)
+            assert (talk.server if receiver is talk.client else talk.client).send(b"end")
+            first = receiver.recv(100)
+            assert first == b"end" or receiver.recv(100) == b"end"
+            return first != b"end"
+
+        assert arrives(site.two, inbound, talk.client)
+        for name, frame in {
+            "no member": _changed(inbound, 26, bytes([192, 0, 2, 77])),
+            "to another host": _changed(inbound, 30, bytes([192, 0, 2, 77])),
+            "to another MAC": _changed(inbound, 0, b"\x02\0\0\0\0\x07"),
+            "another VNI": _changed(inbound, 46, min(other.vnis).to_bytes(3, "big")),
+            "another port": _changed(inbound, 36, b"\x12\xb6"),
+            "another VLAN": inbound[:12] + b"\x81\0\0\x07" + inbound[12:],
+            "damaged": inbound[:-1] + bytes([inbound[-1] ^ 1]),
+        }.items():
+            assert not arrives(site.two, frame, talk.client), name
+        for container, net, expected in (
+            (site.a, site.net, True),
+            (neighbour, site.net, False),
+            (twin, other, False),
+        ):
+            frame = bytes.fromhex(router_mac(net.id).replace(":", "")) + outbound[56:]
+            assert arrives(container, frame, talk.server) == expected
+
+
+@long
+def test_packets_look_like_those_of_the_ordinary_path(site: Site) -> None:
+    """Only the outer IP id and the outer checksums may differ. The TTL is lowered, and ECN is copied."""
+    site.a.call("set_checksum_offload", "eth0", on=False)
+    with site.talk(udp=True) as talk:
+        talk.client.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, 0xB9)
+        first, *_, last = _frames(site, talk, site.one)
+        for part in (slice(18), slice(20, 24), slice(26, 40), slice(42, 68), slice(70, 74)):
+            assert first[part] == last[part]
+        assert wire._sum(last[14:34]) == wire._sum(last[64:84]) == 0
+        talk.client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 2)
+        assert not talk.arrives()
+
+
+@long
+def test_a_packet_that_is_too_large_for_the_path_is_fragmented(site: Site) -> None:
+    site.one.sh("ip route replace 192.0.2.2 dev eth0 mtu 1300")
+    site.two.sh("ip route replace 192.0.2.1 dev eth0 mtu 1300")
+    site.one.call("capture_start", "eth0")
+    with site.cached() as talk:
+        talk.client.setsockopt(socket.IPPROTO_IP, 10, 0)  # IP_PMTUDISC_DONT
+        talk.server.setsockopt(socket.IPPROTO_IP, 10, 0)
+        talk.exchange(1400, 10)
+    assert max(map(len, site.one.call("finish", "capture"))) <= 1314
+
+
+@long
+def test_what_a_container_forwards_is_not_cached(site: Site) -> None:
+    """On its own node: the packets would stay marked as tunnelled."""
+    behind = site.world.container()
+    site.b.sh(
+        f"ip link add in0 type veth peer name eth0 netns {behind.process.pid}; "
+        "ip addr add 172.16.0.1/24 dev in0; ip link set in0 up; sysctl -qw net.ipv4.ip_forward=1; "
+        "nft 'table ip t { chain c { type nat hook prerouting priority 0; dnat to 172.16.0.2; }; }'"
+    )
+    behind.sh("ip addr add 172.16.0.2/24 dev eth0; ip link set eth0 up; ip route add default via 172.16.0.1")  # fmt: skip
+    with Conversation(site.a.netns, behind.netns, B) as talk:
+        assert talk.bypasses(site.routers[:1])
+        assert not talk.bypasses(site.routers[1:], attempts=10)
+
+
+@long
+def test_subnets_with_different_vnis(world: Any, network: Any) -> None:
+    net = network(1, "10.0.1.0/24", "10.0.2.0/24")
+    one, two = world.pair(net)
+    a, b = world.attach(one, net, f"{A}/24"), world.attach(two, net, "10.0.2.2/24")
+    world.gossip()
+    with Conversation(a.netns, b.netns, "10.0.2.2") as talk:
+        assert talk.bypasses([one.router(net), two.router(net)])
+
+
+@long
+def test_the_counters_include_it_and_survive_a_restart(site: Site) -> None:
+    def counted() -> tuple[int, ...]:
+        traffic, (peer,) = site.one.plane("counters", site.net.id), site.one.plane("peers")
+        (link,) = json.loads(site.a.sh("ip -j -s link show eth0"))
+        return (*astuple(traffic)[:4], peer.received_bytes, link["stats64"]["rx"]["packets"])
+
+    with site.cached() as talk:
+        before = counted()
+        talk.exchange(100, 500)
+        site.restart(site.one)
+        talk.exchange(100, 500)
+        growth = [after - each for after, each in zip(counted(), before, strict=True)]
+    expected = [1000, 128_000, 1000, 128_000, 178_000, 1000]
+    assert growth == pytest.approx(expected, rel=0.03)  # with ARP and path probes
+
+
+@long
+def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
+    """Also when the fast path is turned off and on, which leaves the other program's filter alone."""
+    site.one.sh("tc filter add dev eth0 ingress prio 1 u32 match ip dport 1 0xffff classid 1:1")
+    with site.cached() as talk, ThreadPoolExecutor(1) as pool:
+        stop = threading.Event()
+
+        def chatter() -> int:
+            for rounds in range(10_000_000):
+                if stop.is_set():
+                    break
+                numbers = [b"%d" % (8 * rounds + i) for i in range(8)]
+                for sender, receiver in ((talk.client, talk.server), (talk.server, talk.client)):
+                    for number in numbers:
+                        sender.send(number)
+                    assert sorted(receiver.recv(20) for _ in numbers) == sorted(numbers)
+            return rounds
+
+        rounds = pool.submit(chatter)
+        try:
+            site.restart(site.one)
+            site.restart(site.one, fast_path=False)
+            assert site.one.call("plane_fast_path") == f"off: {FAST_PATH_DISABLED}"
+            assert "overswarm" not in site.one.sh("tc filter show dev eth0 ingress")
+            assert UPLINK not in site.one.in_router(site.net, "ip link")
+            site.restart(site.one, fast_path=True)
+        finally:
+            stop.set()
+        assert rounds.result() > 0
+        assert talk.bypasses(site.routers)
+    site.one.plane("destroy")
+    assert "u32" in site.one.sh("tc filter show dev eth0 ingress")
+    assert "bpf" not in site.one.sh("for way in ingress egress; do tc filter show dev eth0 $way; done")  # fmt: skip
+
+
+@long
+def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any, watching: None) -> None:
+    site = Site(world, network)
+    one, far = site.one, uplink_name(site.net.id[:12])
+    for command in (f"ip link del {far}", f"ip link set {far} down"):
+        one.sh(command)
+        wait_until(
+            lambda: f"{far}@" in one.sh("ip link show up"), seconds=20, what="nobody notices"
+        )
+        one.plane("default_mtu")  # behind the repair
+        with site.cached():
+            pass
+    for run, command in (
+        (one.sh, "tc qdisc del dev eth0 clsact"),
+        (one.sh, f"tc qdisc del dev {far} clsact"),
+        (partial(one.in_router, site.net), "tc filter del block 1"),
+        (partial(one.in_router, site.net), "tc qdisc del dev ep000000000001 clsact"),
+    ):
+        run(command)
+        one.plane("check")
+        with site.cached():
+            pass
+    one.plane("destroy")
+    assert "clsact" not in one.sh("tc qdisc")
+    assert far not in one.sh("ip link")
+
+
+@long
+def test_a_node_says_why_it_uses_the_ordinary_path(world: Any, network: Any) -> None:
+    def reason(site: Site) -> str:
+        with site.talk() as talk:
+            assert not talk.bypasses(site.routers[:1], attempts=5)
+        return site.one.call("plane_fast_path")
+
+    assert "IPv6" in reason(Site(world, network, v6=True))
+    world.endpoints.clear()
+    for node in world.nodes:
+        node.plane("destroy")
+        node.stop()
+    site = Site(world, network)
+    site.one.sh("tc qdisc del dev eth0 clsact; tc qdisc add dev eth0 ingress")
+    site.one.plane("check")
+    assert "eth0 has an 'ingress' qdisc" in reason(site)
+    site.one.sh("tc qdisc del dev eth0 ingress")
+    site.one.plane("check")
+    with site.cached():
+        assert site.one.call("plane_fast_path") == "on"
+    site.one.call("forget_programs")
+    site.restart(site.one)
+    assert "built without it; install clang" in reason(site)
+
+
+@long
+def test_a_floating_address_leaves_its_holder_at_once(world: Any, network: Any) -> None:
+    """Whichever node hears of the move first, the former holder neither receives nor sends."""
+    site = GatewaySite(world, network)
+    client, holder = site.clients[1], site.gateways[0]
+    routers = [node.router(site.net) for node in site.nodes]
+    holder.sh("ip addr add 10.0.1.100/24 dev eth0")
+    moved = {ipaddress.ip_network("10.0.1.100"): ipaddress.ip_address("10.0.1.5")}
+    for node in site.nodes:
+        site.route(4, "10.0.1.100")
+        with Conversation(client.netns, holder.netns, "10.0.1.100") as talk:
+            assert talk.bypasses(routers)
+            node.plane("set_routes", site.net.id, moved)
+            assert not talk.arrives(seconds=0.05)
+            assert not talk.arrives(reply=True, seconds=0.05)
+
+
+@long
+def test_an_engines_bridge_is_a_peer(world: Any, network: Any) -> None:
+    net = network(1)
+    ours, engine = with_engine(world, net)
+    a, b = world.attach(ours, net, f"{A}/24"), engine.container(f"{B}/24")
+    introduce(world, ours, engine)
+    for offloads in (True, False):
+        for node in (ours, engine.node):
+            set_offloads(node.netns, "eth0", on=offloads)
+        with Conversation(b.netns, a.netns, A) as talk:
+            assert talk.bypasses([ours.router(net)], 30_000)

@@ -1,0 +1,166 @@
+"""Connections with both ends in this thread, and whether their packets take the fast path."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Self
+
+from agent.dataplane.names import router_name
+from agent.linux import ethtool
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.linux.netns import in_netns
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import DockerEngine
+
+TIMEOUT = 20.0
+"""Seconds for a packet that must arrive."""
+ROUNDS = 8
+"""Round trips in a row that a router must not see."""
+ATTEMPTS = 200
+CHUNK = 1 << 16
+_ETHTOOL_SGRO = 0x2C
+
+
+class Conversation:
+    """A TCP or UDP connection between two network namespaces.
+
+    Args:
+        client, server: paths of the namespaces.
+        address: that the client connects to; it may be a virtual one.
+        udp: instead of TCP.
+    """
+
+    def __init__(self, client: str, server: str, address: str, *, udp: bool = False) -> None:
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        kind = socket.SOCK_DGRAM if udp else socket.SOCK_STREAM
+        with contextlib.ExitStack() as sockets:
+            with in_netns(client):
+                self.client = sockets.enter_context(socket.socket(family, kind))
+            with in_netns(server):
+                self.server = sockets.enter_context(socket.socket(family, kind))
+            for end in (self.client, self.server):
+                end.settimeout(TIMEOUT)
+            self.server.bind(("", 0))
+            if not udp:
+                self.server.listen()
+            self.client.connect((address, self.server.getsockname()[1]))
+            if udp:
+                self.client.send(b"hello")
+                self.server.connect(self.server.recvfrom(5)[1])
+            else:
+                self.server = sockets.enter_context(self.server.accept()[0])
+                self.server.settimeout(TIMEOUT)
+            self.close = sockets.pop_all().close
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.close()
+
+    def exchange(self, size: int = 64, rounds: int = 1) -> None:
+        """Send random bytes there and back, and require that they arrive unchanged."""
+        for _ in range(rounds):
+            data = os.urandom(size)
+            for sender, receiver in ((self.client, self.server), (self.server, self.client)):
+                for start in range(0, size, CHUNK):
+                    chunk = data[start : start + CHUNK]
+                    sender.sendall(chunk)
+                    received = b""
+                    while len(received) < len(chunk):
+                        more = receiver.recv(CHUNK)
+                        assert more, "the connection has ended"
+                        received += more
+                    assert received == chunk
+
+    def bypasses(self, routers: Iterable[str], size: int = 64, attempts: int = ATTEMPTS) -> bool:
+        """Talk until several round trips in a row pass none of these routers; return whether that happens.
+
+        Entries expire, so any single attempt may fail.
+        """
+        paths = tuple(routers)
+        for _ in range(attempts):
+            before = [forwarded(path) for path in paths]
+            self.exchange(size, ROUNDS)
+            if before == [forwarded(path) for path in paths]:
+                return True
+        return False
+
+    def arrives(self, *, reply: bool = False, seconds: float = 0.2) -> bool:
+        """Send one byte; return whether it arrives."""
+        sender, receiver = (self.server, self.client) if reply else (self.client, self.server)
+        with _timeout(receiver, seconds):
+            try:
+                sender.send(b"?")
+                return receiver.recv(CHUNK) == b"?"
+            except OSError:
+                return False
+
+
+@contextlib.contextmanager
+def _timeout(sock: socket.socket, seconds: float) -> Iterator[None]:
+    sock.settimeout(seconds)
+    try:
+        yield
+    finally:
+        sock.settimeout(TIMEOUT)
+
+
+def statistics(netns: str) -> dict[str, int]:
+    """Return the protocol counters of a namespace, named as by nstat(8)."""
+    with in_netns(netns):
+        lines, ipv6 = (
+            Path("/proc/thread-self/net", name).read_text(encoding="ascii").splitlines()
+            for name in ("snmp", "snmp6")
+        )
+    found = {name: int(value) for name, value in map(str.split, ipv6)}
+    for header, row in zip(lines[::2], lines[1::2], strict=True):
+        (prefix, *names), (_, *values) = header.split(), row.split()
+        found |= {prefix[:-1] + n: int(v) for n, v in zip(names, values, strict=True)}
+    return found
+
+
+def forwarded(router: str) -> int:
+    """Return the number of packets that a router has forwarded on the ordinary path."""
+    found = statistics(router)
+    return found["IpForwDatagrams"] + found["Ip6OutForwDatagrams"]
+
+
+def set_offloads(netns: str, device: str, *, on: bool) -> None:
+    """Make a veth behave like a network card with or without checksum and segmentation offload.
+
+    Without them, packets have their size on the wire, and the receiver merges them again in software (GRO).
+    """
+    with in_netns(netns):
+        ethtool.set_checksum_offload(device, on=on)
+        ethtool._request(device, _ETHTOOL_SGRO, int(not on))
+
+
+def container_netns(lab: Lab, host: str, prefix: str) -> str:
+    """Return the network namespace of a host's only container whose name begins like this."""
+    with lab.client(host) as client:
+        listed = client.local.ListContainers(local_pb2.ListContainersRequest())
+    (pid,) = (each.pid for each in listed.containers if each.name.startswith(prefix))
+    return f"/proc/{pid}/ns/net"
+
+
+def engine_netns(engine: DockerEngine, container: str) -> str:
+    """Return the network namespace of a container on a Docker engine."""
+    pid = engine.docker("inspect", "--format", "{{.State.Pid}}", container).strip()
+    return f"/proc/{engine._init_pid()}/root/proc/{pid}/ns/net"
+
+
+def router_netns(lab: Lab, host: str, network_id: str) -> str:
+    return str(lab.state.run_dir(host) / "netns" / router_name(network_id))
+
+
+def restart_with(lab: Lab, host: str, *, fast_path: bool) -> None:
+    """Restart a host's daemon with the fast path on or off."""
+    setting = f"fast-path = {str(fast_path).lower()}\n"
+    lab.state.config(host).write_text(setting, encoding="ascii")
+    lab.kill(host)
+    lab.start(host)
