@@ -111,7 +111,7 @@ class FlowRecorder:
                 network_id=network_id,
                 network=name,
                 lost=losses.get(network_id, Loss()).connections,
-                last_lost=losses.get(network_id, Loss()).last,
+                last_lost=max(losses.get(network_id, Loss()).last, self._state.damaged),
                 error=self._errors.get(network_id, ""),
             )
             for network_id, name in (self._state.names | self._recorded()).items()

@@ -6,6 +6,7 @@ Flows and cursors are saved together. After a crash both are equally old, so the
 from __future__ import annotations
 
 import json
+import time
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,11 +37,16 @@ class Table:
 
 @dataclass(slots=True)
 class State:
-    """The flows, and by network id its name and its table. The empty id stands for outbound connections."""
+    """The flows, and by network id its name and its table. The empty id stands for outbound connections.
+
+    Attributes:
+        damaged: when an earlier state was found damaged, in nanoseconds since the epoch; 0 if never.
+    """
 
     ledger: Ledger = field(default_factory=Ledger)
     names: dict[str, str] = field(default_factory=dict)
     tables: dict[str, Table] = field(default_factory=dict)
+    damaged: int = 0
 
 
 def save(state: State, directory: Path) -> None:
@@ -49,6 +55,7 @@ def save(state: State, directory: Path) -> None:
         "flows": b64encode(codec.dumps(Facts(flows=tuple(state.ledger)))).decode(),
         "losses": state.ledger.losses,
         "names": state.names,
+        "damaged": state.damaged,
         "tables": {
             network_id: {
                 "marker": table.marker,
@@ -74,6 +81,7 @@ def load(directory: Path) -> State:
             state.ledger.add(flow)
         for network_id, (connections, last) in content["losses"].items():
             state.ledger.lose(network_id, int(connections), int(last))
+        state.damaged = int(content["damaged"])
         state.names = {network_id: str(name) for network_id, name in content["names"].items()}
         for network_id, saved in content["tables"].items():
             table = state.tables[network_id] = Table(str(saved["marker"]))
@@ -87,5 +95,5 @@ def load(directory: Path) -> State:
                 )
     except (SwarmError, AttributeError, KeyError, TypeError, ValueError) as error:
         log.warning("state.flows.damaged", detail=str(error))
-        return State()
+        return State(damaged=time.time_ns())
     return state

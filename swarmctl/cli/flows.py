@@ -151,6 +151,8 @@ def suggest(
     observed = Collector().poll(client).only(since=first)
     found = _network(observed.networks or client.networks(), network)
     name = found.spec.annotations.name
+    if found.spec.ingress:
+        raise PreconditionError(f"{name} carries published ports, and cannot have a policy")
     if not observed.only([found.id]).flows:
         if mode_of(found.spec.annotations.labels) is Mode.OPEN:
             raise PreconditionError(
@@ -241,7 +243,9 @@ def _why_nothing(observed: Observed, network_ids: Sequence[str] | None) -> str:
     from swarm.policy import Mode, mode_of
 
     networks = [
-        each for each in observed.networks or () if not network_ids or each.id in network_ids
+        each
+        for each in observed.networks or ()
+        if not each.spec.ingress and (not network_ids or each.id in network_ids)
     ]
     if not networks or any(mode_of(each.spec.annotations.labels) != Mode.OPEN for each in networks):
         return ""

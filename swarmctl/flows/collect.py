@@ -188,10 +188,15 @@ def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Itera
     if recording.error:
         text = f"{node} cannot read its connections {where}: {printable(recording.error)}"
         yield Gap(text=text, network_id=recording.network_id)
-    if recording.lost:
-        count = f"{recording.lost} connection{'' if recording.lost == 1 else 's'}"
+    if recording.last_lost:
         when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(recording.last_lost // 10**9 + 1))
-        text = f"{node} reached a limit, and has no record of {count} {where} before {when}"
+        count = f"{recording.lost} connection{'' if recording.lost == 1 else 's'}"
+        what = (
+            f"reached a limit, and has no record of {count}"
+            if recording.lost
+            else "has lost its record of connections"
+        )
+        text = f"{node} {what} {where} before {when}"
         yield Gap(text=text, network_id=recording.network_id, until=recording.last_lost)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -12,6 +13,8 @@ from swarmctl.text import printable
 
 MAX_COMMENTS: Final = 20
 """Lines of a list in a comment."""
+
+_YAML_WORDS: Final = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null"})
 
 
 def lines(suggestion: Suggestion, version: str = "") -> Iterator[str]:
@@ -55,11 +58,12 @@ def _service(service: ServiceLabels) -> Iterator[str]:
     yield "      labels:"
     for label, text in service.labels.items():
         if label in service.replaces:
-            yield f"        # was: {printable(' '.join(service.replaces[label].split()))}"
+            yield f"        # was: {_one_line(service.replaces[label])}"
         yield f"        {label}: {json.dumps(text)}"
 
 
-_YAML_WORDS: Final = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "null"})
+def _one_line(rules: str) -> str:
+    return printable("; ".join(filter(None, map(str.strip, re.split(r"[;\n]", rules)))))
 
 
 def _comments(title: str, items: Iterable[str]) -> Iterator[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from support.cluster import Cluster
 from support.docker_clients import DockerLab, docker_lab
 
+from swarmctl.lab import processes
 from swarmctl.lab.processes import METRICS_PORT, wait_until
 from swarmctl.ui.source import Source
 
@@ -53,6 +55,16 @@ class Shop:
         self.hosts.docker("m1", "stack", "deploy", "--resolve-image", "never", *words, "shop")
         replicas = ["stack", "services", "shop", "--format", "{{.Name}} {{.Replicas}}"]
         self.hosts.until("m1", replicas, "shop_api 1/1\nshop_db 1/1\nshop_web 2/2")
+
+    def stop(self, host: str, number: int) -> None:
+        daemon = self.lab.state.require(host)
+        self.lab.kill(host, number=number)
+
+        def has_ended() -> bool:
+            processes.reap_children()
+            return not processes.is_running(daemon.pid, daemon.started)
+
+        wait_until(has_ended, seconds=30, what=f"the daemon of {host} does not end")
 
     def container(self, host: str, service: str) -> str:
         return self.hosts.docker(host, "ps", "-q", "--filter", f"name=shop_{service}")
@@ -126,10 +138,14 @@ def audit(shop: Shop) -> dict[str, int]:
 
 
 def restart_and_reuse(shop: Shop, expected: dict[str, int]) -> dict[str, int]:
-    """Counts survive an agent's crash and new tasks, and stay with the owner that an address had then."""
-    shop.lab.kill("w1")
-    shop.lab.start("w1")
-    wait_until(lambda: shop.flows() == expected, seconds=30, what=lambda: str(shop.flows()))
+    """Counts survive an agent's restart, its crash and new tasks, and stay with the owner that an address had then."""
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        shop.stop("w1", number)
+        shop.lab.start("w1")
+        wait_until(lambda: shop.flows() == expected, seconds=30, what=lambda: str(shop.flows()))
+        assert shop.connects("w1", "api", "db:5432")
+        expected["shop_api shop_db 5432/tcp audited"] += 1
+        assert shop.flows() == expected
     old = shop.container("w1", "api")
     shop.hosts.docker("m1", "service", "update", "--force", "--detach", "shop_api")
     wait_until(lambda: shop.container("w1", "api") not in {"", old}, seconds=60, what="no new task")

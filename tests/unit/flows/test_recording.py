@@ -85,6 +85,9 @@ def test_flows_and_cursors_survive_a_restart(tmp_path):
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"flows": "?"}', '{"flows": "", "losses": 1}'])
-def test_a_damaged_file_does_not_stop_the_agent(tmp_path, content):
+def test_a_damaged_file_is_reported_as_a_loss(tmp_path, content):
     (tmp_path / state.FILE).write_text(content)
-    assert len(state.load(tmp_path).ledger) == 0
+    loaded = state.load(tmp_path)
+    assert (len(loaded.ledger), loaded.damaged > 0) == (0, True)
+    state.save(loaded, tmp_path)
+    assert state.load(tmp_path).damaged == loaded.damaged

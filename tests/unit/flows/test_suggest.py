@@ -63,7 +63,7 @@ def test_the_rules_allow_what_was_observed_and_nothing_else(seen):
 def test_the_output_is_a_stack_file_with_commands_for_the_rest():
     services = [
         *SHOP[:2],
-        service("shop_db", {ALLOW: "all from\nany"}),
+        service("shop_db", {ALLOW: "all from any\n80 from web\n"}),
         service("shop_no"),
         service("cache"),
     ]
@@ -97,7 +97,7 @@ services:
   db:
     deploy:
       labels:
-        # was: all from any
+        # was: all from any; 80 from web
         overswarm.allow: "5432 from api, container:backup"
   "no":
     deploy:
