@@ -41,7 +41,7 @@ class Options:
     replace_docker_socket: bool = False
     outbound_pool: IPv4Network | None = None
     outbound_pool6: IPv6Network | None = None
-    fast_path: bool = False
+    fast_path: bool = True
     log_level: str = "info"
 
 

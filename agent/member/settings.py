@@ -34,7 +34,7 @@ class MemberSettings:
     engine: Path | None = None
     outbound_pool: ipaddress.IPv4Network | None = None
     outbound_pool6: ipaddress.IPv6Network | None = None
-    fast_path: bool = False
+    fast_path: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -50,7 +50,7 @@ _UNIT: Final = "swarm.service"
     metavar="CIDR",
 )
 @option("--outbound-pool6", "IPv6 addresses for containers' outbound interfaces", metavar="CIDR")
-@flag("--fast-path/--no-fast-path", "Carry established connections on a shorter path")
+@flag("--fast-path/--no-fast-path", "Carry established connections on the fast path (default: on)")
 @option("--log-level", "Log level", type=click.Choice(LEVELS), default="info")
 @click.pass_context
 def daemon(ctx: click.Context, /, **flags: Any) -> None:
