@@ -37,6 +37,7 @@ KERNEL: Final = (
 _U32: Final = struct.Struct("=I")
 _STATE: Final = struct.Struct("=II")
 _UPLINK: Final = struct.Struct("=III")
+_KEPT: Final = ("state", "received", "resets")
 _ONLY: Final = _U32.pack(0)
 _IFLA_GROUP: Final = 27
 
@@ -120,7 +121,7 @@ class FastPath:
             )
         with libbpf.maps_of(earlier) as maps:
             # The generation also governs the earlier programs, as long as routers have them.
-            kept = {name: maps[name] for name in ("state", "received", "resets") if name in maps}
+            kept = {name: each for name, each in maps.items() if name in _KEPT}
             try:
                 self._programs = libbpf.Programs(PROGRAMS / "host.o", kept)
             except HostError as error:

@@ -41,7 +41,7 @@ _TCMSG: Final = struct.Struct("=4xIIII")  # interface, handle, parent, info
 class Hook(NamedTuple):
     """A list of filters."""
 
-    index: int
+    ifindex: int
     parent: int
 
 
@@ -99,12 +99,12 @@ def delete_filter(hook: Hook) -> Message:
 
 
 def _filter(hook: Hook) -> bytes:
-    return _TCMSG.pack(hook.index, _HANDLE, hook.parent, _INFO) + attribute(_KIND, "bpf")
+    return _TCMSG.pack(hook.ifindex, _HANDLE, hook.parent, _INFO) + attribute(_KIND, "bpf")
 
 
 def filters(netlink: NetlinkSocket, hook: Hook) -> list[bytes]:
     """Return the filters of all programs, encoded."""
-    return netlink.dump(Message(_GETFILTER, 0, _TCMSG.pack(hook.index, 0, hook.parent, 0)))
+    return netlink.dump(Message(_GETFILTER, 0, _TCMSG.pack(hook.ifindex, 0, hook.parent, 0)))
 
 
 def program_id(netlink: NetlinkSocket, hook: Hook) -> int | None:
