@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -9,7 +10,7 @@ from typing import NamedTuple
 from agent.gossip.records import Owner
 from agent.policy import rules
 from agent.policy.directory import Description, lenient
-from agent.policy.rules import DIRECTIONS, GENERATIONS, Profile
+from agent.policy.rules import GENERATIONS, Profile
 from agent.policy.tables import Element, Layout
 from swarm.ip import IPAddress
 from swarm.policy import Identity, Mode, Rule, parse_allow
@@ -62,7 +63,8 @@ class NetworkTable:
         self._description = Description(mode=Mode.OPEN)
         self._elements: dict[IPAddress, frozenset[Element]] = {}
         self._resolved: dict[Owner | None, Resolved | None] = {}
-        self._profiles: set[Profile] = set()
+        self._classes: dict[Profile, str] = {}
+        self._numbers = itertools.count(1)
         self._sets: dict[str, set[str]] = {}  # by the tag that leads into them
 
     @property
@@ -103,7 +105,7 @@ class NetworkTable:
         if is_new or len(self._resolved) > 2 * len(self.members):
             self._description, self._resolved = description, {}
         arrived = (member.owner for member in changes.values() if member is not None)
-        restructured = is_new or not self._profiles.issuperset(self._profiles_of(arrived))
+        restructured = is_new or not self._classes.keys() >= set(self._profiles_of(arrived))
         if restructured:
             self._index()
         change = Change([], [])
@@ -126,17 +128,20 @@ class NetworkTable:
             for target, allowed in description.targets.items()
             if not isinstance(target, str)
         }
-        return rules.layout(description.mode, self._generation, self._profiles, prefixes)
+        return rules.layout(description.mode, self._generation, self._classes, prefixes)
 
     def _index(self) -> None:
         """Find the profiles in use. Those of services count even without tasks, so that a task only adds elements."""
         description = self._description
         owners = {member.owner for member in self.members.values()}
         owners.update(Owner(service_id=service_id) for service_id in description.services)
-        self._profiles = set(self._profiles_of(owners))
+        self._classes = {
+            profile: self._classes.get(profile) or rules.class_id(next(self._numbers))
+            for profile in set(self._profiles_of(owners))
+        }
         self._sets = {}
         targets = (v for key, v in description.targets.items() if not isinstance(key, str))
-        for profile in (*self._profiles, *map(Profile, targets)):
+        for profile in (*self._classes, *map(Profile, targets)):
             for name, tags in profile.selectors.items():
                 for tag in tags:
                     self._sets.setdefault(tag, set()).add(name)
@@ -167,8 +172,7 @@ class NetworkTable:
         for tag in resolved.identity.tags:
             yield from ((f"{name}-{version}", key, "") for name in self._sets.get(tag, ()))
         if resolved.profile.rules:
-            for way in DIRECTIONS:
-                yield f"{way.name}{version}", key, f"goto {way.name}-{resolved.profile.name}"
+            yield f"servers{version}", key, self._classes[resolved.profile]
 
 
 def resolve(description: Description, owner: Owner | None) -> Resolved | None:

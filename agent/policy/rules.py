@@ -1,8 +1,10 @@
 """The table ``inet overswarm-policy`` in the router of a network that audits or enforces. Pure.
 
-Its forward hook comes after the balancer's translation, so it sees the real client and server. The map ``request4`` leads
-from a server's address to the chain with its rules, which look the client up in one set per rule. ``reply4`` does the same
-for packets in the other direction. A new container only adds elements.
+Its forward hook comes after the balancer's translation, so it sees the real client and server. The map ``servers4`` leads
+from a server's address to the class of its rules, and the chain ``request`` from there to the chain with these rules,
+which look the client up in one set per rule. ``reply`` does the same for packets in the other direction. So a new
+container only adds elements, and none with a verdict: older kernels would follow the jump of every such element again at
+each change.
 
 A connection that has been judged gets the table's *generation* in its mark, and its further packets pass in the first rule.
 Whenever a right may have ended, the generation changes, and every connection is judged again at its next packet.
@@ -13,12 +15,12 @@ and port. Only the client's node records one, unless that node cannot, or only t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from agent.dataplane.names import PORT_PREFIX, VXLAN_PREFIX
+from agent.dataplane.names import PORT_PREFIX, ROUTER_LINK_LOCAL, VXLAN_PREFIX
 from agent.policy.matches import (
     IP,
     UNRECORDED,
@@ -40,15 +42,20 @@ REFUSED: Final = "refused"
 AUDITED: Final = "audited"
 OUTCOMES: Final = (ALLOWED, REFUSED, AUDITED)
 
-GENERATIONS: Final = 1 << 30
-"""The lower two bits of a connection's mark are its verdict; the lowest says that a rule allows it."""
-_ALLOWED, _TOLERATED, _REVERSED = 1, 2, 3
+_ALLOWED, _REVERSED, _TOLERATED = 1, 2, 4
+_FLAG_BITS: Final = 3
+"""The lowest bits of a connection's mark: a rule allows it; it is tracked in the wrong direction; it passes only in audit."""
+GENERATIONS: Final = 1 << (32 - _FLAG_BITS)
 
 _LOCAL: Final = f'"{PORT_PREFIX}*"'
 _FROM_OUR_ROUTER: Final = f'iifname "{VXLAN_PREFIX}*" @ll,48,8 0x6e'
 """Our routers send with the MAC of their VXLAN device, engines with that of the container."""
 _REPLY_TO_OTHER_NODE: Final = f'oifname "{VXLAN_PREFIX}*" ct direction reply'
+_OWN_REPORT: Final = f"ip6 saddr {{ ::, {ROUTER_LINK_LOCAL.ip} }} icmpv6 type mld2-listener-report"
+"""The kernel leaves a value in the mark of the router's own reports, so they look like copies."""
 _NO_SYN: Final = "tcp flags & syn == 0"
+_EPHEMERAL: Final = 32768
+"""The first port that Linux gives to clients."""
 
 
 class Direction(NamedTuple):
@@ -104,8 +111,20 @@ def _set_name(tags: Collection[str]) -> str:
     return f"clients-{digest(sorted(tags))}"
 
 
+def class_id(number: int) -> str:
+    """Return the name of a class of servers, which a packet carries in its priority while it is judged.
+
+    Queueing disciplines ignore it: its lowest four bits are 0, and it is not the class of a usual handle.
+    """
+    major, minor = divmod(number % (1 << 24), 1 << 12)
+    return f"{0x6000 + major:x}:{minor << 4:x}"
+
+
 def layout(
-    mode: Mode, generation: int, profiles: Iterable[Profile], prefixes: Mapping[IPNetwork, Profile]
+    mode: Mode,
+    generation: int,
+    classes: Mapping[Profile, str],
+    prefixes: Mapping[IPNetwork, Profile],
 ) -> Layout:
     """Return a router's table.
 
@@ -116,17 +135,20 @@ def layout(
     Args:
         mode: ``audit`` or ``enforce``.
         generation: below :data:`GENERATIONS`.
-        profiles: of all servers.
+        classes: the :func:`class_id` for the profile of each server.
         prefixes: the rules for addresses that are not those of containers.
     """
     sets: dict[str, str] = {}
-    chains = _fixed_chains(mode, generation << 2, prefixes)
+    chains = _fixed_chains(mode, generation << _FLAG_BITS, prefixes)
     for version in IP:
         address = f"ipv{version}_addr"
         sets |= {f"{name}{version}": address for name in ("known", "pending", "anonymous")}
-        sets |= {f"{way.name}{version}": f"{address} : verdict" for way in DIRECTIONS}
+        sets[f"servers{version}"] = f"{address} : classid"
         sets[f"self{version}"] = f"{address} . {address}"
-    for profile in (*profiles, *prefixes.values()):
+    for way in DIRECTIONS:
+        jumps = sorted(f"{key} : goto {way.name}-{each.name}" for each, key in classes.items())
+        chains[way.name] = (f"meta priority vmap {{ {', '.join(jumps)} }}",) if jumps else ()
+    for profile in (*classes, *prefixes.values()):
         chains |= profile.chains
         sets |= {f"{name}-{v}": f"ipv{v}_addr" for name in profile.selectors for v in IP}
     return Layout(
@@ -146,9 +168,14 @@ def _fixed_chains(
     otherwise, outcome = ("drop", REFUSED) if enforcing else ("accept", AUDITED)
     chains = {
         "forward": (
-            f"ct mark {mark | _ALLOWED} accept",
-            f"ct mark {mark | _REVERSED} {_NO_SYN} accept",
-            *([] if enforcing else [f"ct mark {mark | _TOLERATED} accept"]),
+            *(
+                rule
+                for passed in (_ALLOWED, *([] if enforcing else [_TOLERATED]))
+                for rule in (
+                    f"ct mark {mark | passed} accept",
+                    f"ct mark {mark | passed | _REVERSED} {_NO_SYN} accept",
+                )
+            ),
             "goto judge",
         ),
         "judge": (
@@ -156,22 +183,27 @@ def _fixed_chains(
             *_for_both("{ip} saddr . {ip} daddr @self{v} accept"),
             *_for_both(_FROM_OUR_ROUTER + " {ip} saddr != @known{v} accept"),
             *_for_both(_REPLY_TO_OTHER_NODE + " {ip} daddr != @known{v} accept"),
-            "ct direction original jump requests",
-            "ct direction reply jump replies",
-            # A connection that is older than its tracking entry may be tracked in the wrong direction.
-            f"{_NO_SYN} jump requests",
-            f"{_NO_SYN} jump replies",
-            *_for_both("{ip} saddr @pending{v} " + otherwise),
-            *_for_both("{ip} daddr @pending{v} " + otherwise),
-            f"ct state invalid,untracked {otherwise}",
-            f"{_NO_SYN} ct mark 0 tcp sport < 32768 tcp dport >= 32768 goto refuse-reply",
-            "ct direction reply goto refuse-reply",
-            "goto refuse-request",
+            "ct state invalid,untracked goto judge-untracked",
+            f"{_NO_SYN} ct mark & {_REVERSED} != 0 goto judge-reversed",
+            f"{_NO_SYN} ct status & confirmed == 0 jump judge-old",
+            "ct direction reply goto judge-reply",
+            "goto judge-request",
+        ),
+        "judge-untracked": (f"{_NO_SYN} jump requests", f"{_NO_SYN} jump replies", otherwise),
+        "judge-reversed": ("ct direction reply goto judge-request", "goto judge-reply"),
+        # The connection is older than its tracking entry, so this packet may be the server's.
+        "judge-old": (
+            "jump requests",
+            f"tcp sport >= {_EPHEMERAL} tcp dport < {_EPHEMERAL} return",
+            "jump replies",
+            f"tcp sport < {_EPHEMERAL} tcp dport >= {_EPHEMERAL} goto judge-reply",
         ),
         # The router copies multicast and broadcast packets for each receiver, which is the copy's next hop.
         "output": (f"ct state untracked meta mark != 0 oifname {_LOCAL} goto judge-copy",),
-        "judge-copy": ("jump copies", "jump record-copy", otherwise),
-        "copies": _for_both("meta nfproto ipv{v} rt {ip} nexthop vmap @request{v}"),
+        "judge-copy": (f"{_OWN_REPORT} accept", "jump copies", "jump record-copy", otherwise),
+        "copies": _for_both(
+            "meta nfproto ipv{v} meta priority set rt {ip} nexthop map @servers{v} goto request"
+        ),
         "record-copy": record_rules(outcome, "{ip} saddr . rt {ip} nexthop", "dport"),
     }
     for way, name in zip(DIRECTIONS, ("requests", "replies"), strict=True):
@@ -182,25 +214,14 @@ def _fixed_chains(
                 for prefix, profile in prefixes.items()
                 for match in prefix_matches([prefix], way.server)
             ),
-            *_for_both(f"{{ip}} {way.server} vmap @{way.name}{{v}}"),
+            *_for_both(f"meta priority set {{ip}} {way.server} map @servers{{v}} goto {way.name}"),
         )
-        chains[f"allow-{way.name}"] = (
-            f"ct mark & {_ALLOWED} == 0 jump own-{ALLOWED}-{way.name}",
-            f"ct direction {way.tracked} ct mark set {mark | _ALLOWED} accept",
-            f"ct mark set {mark | _REVERSED} accept",
-        )
-        chains[f"refuse-{way.name}"] = (
-            (
-                f"jump {REFUSED}-{way.name}",
-                f"iifname {_LOCAL} meta l4proto tcp reject with tcp reset",
-                f"iifname {_LOCAL} reject with icmpx admin-prohibited",
-                "drop",
-            )
-            if enforcing
-            else (
-                f"ct mark & 3 != {_TOLERATED} jump own-{AUDITED}-{way.name}",
-                f"ct mark set {mark | _TOLERATED} accept",
-            )
+        chains[f"allow-{way.name}"] = _passing(way, ALLOWED, mark, _ALLOWED)
+        chains[f"judge-{way.name}"] = (
+            f"jump {name}",
+            *_for_both("{ip} saddr @pending{v} " + otherwise),
+            *_for_both("{ip} daddr @pending{v} " + otherwise),
+            *(_refusing(way) if enforcing else _passing(way, AUDITED, mark, _TOLERATED)),
         )
         ends = f"{{ip}} {way.client} . {{ip}} {way.server}"
         for each in (ALLOWED, outcome):
@@ -212,6 +233,25 @@ def _fixed_chains(
                     *_for_both(f"{{ip}} {way.client} @anonymous{{v}} goto {record}"),
                 )
     return chains
+
+
+def _passing(way: Direction, outcome: str, mark: int, flag: int) -> tuple[str, ...]:
+    """Return the rules that mark and accept a connection, and record it unless it had this outcome before."""
+    return (
+        f"ct mark & {flag} == 0 jump own-{outcome}-{way.name}",
+        f"ct direction {way.tracked} ct mark set {mark | flag} accept",
+        f"ct mark set {mark | flag | _REVERSED} accept",
+    )
+
+
+def _refusing(way: Direction) -> tuple[str, ...]:
+    """Return the rules that refuse a packet. What this node knows about a remote sender may be outdated."""
+    return (
+        f"jump {REFUSED}-{way.name}",
+        f"iifname {_LOCAL} meta l4proto tcp reject with tcp reset",
+        f"iifname {_LOCAL} reject with icmpx admin-prohibited",
+        "drop",
+    )
 
 
 def _for_both(rule: str) -> tuple[str, ...]:

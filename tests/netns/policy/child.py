@@ -192,6 +192,8 @@ def connect(targets, expected, *, reuse=False, silent=()):
                     selector.modify(sock, selectors.EVENT_READ, target)
                     continue
                 data = sock.recv(999)
+                if not data:  # an earlier call has taken the error
+                    raise ConnectionResetError
                 if target[1] == "icmp" and data[20 if "." in target[0] else 0] not in {0, 129}:
                     continue
                 answered.add(target)

@@ -92,6 +92,19 @@ def test_a_connection_from_before_tracking_survives_if_the_server_speaks_first(r
     assert not db.reaches(api.v4, 5432)
 
 
+def test_such_a_connection_also_survives_audit_and_ends_with_its_rule(routers):
+    api, db = routers.box(routers.one, task("api")), routers.box(routers.two, task("db"))
+    assert api.reaches(db.v4, 5432)
+    routers.describe("audit", {"api": {}, "db": {}})
+    db.process.call("speak_first")
+    assert api.process.call("hear", (db.v4, "tcp", 5432)) == b"first"
+    assert routers.recorded("audited4") == {(api.v4, db.v4, "tcp", 5432): 1}
+    routers.describe("enforce", SHOP)
+    assert api.reaches(db.v4, 5432, reuse=True)
+    routers.describe("enforce", {"api": {ALLOW: "all from db"}, "db": {}})
+    assert not api.reaches(db.v4, 5432, reuse=True)
+
+
 def test_allowed_traffic_loses_nothing_while_policies_change(routers, shop):
     api, web, db = shop
     rules = {**SHOP, "db": {ALLOW: "icmp from api"}}
