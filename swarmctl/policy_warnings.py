@@ -38,7 +38,7 @@ def published(service: str, ports: Sequence[int], modes: Iterable[Mode]) -> list
     numbers = sorted(set(ports))
     listed = ", ".join(map(str, numbers[:MAX_LISTED])) + (", ..." if numbers[MAX_LISTED:] else "")
     text = (
-        f"{service} publishes port {listed}, which the network's policy does not cover: every"
-        " container without outbound rules can connect to it through a node's address"
+        f"{service} publishes port {listed}, which the network's policy does not cover: a"
+        " container that reaches the published address can connect without a rule"
     )
     return [text]

@@ -18,6 +18,7 @@ from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
 from swarm.docker.predefined import PREDEFINED
 from swarm.lookup import lookup
+from swarm.policy import is_policy_label
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
@@ -117,6 +118,9 @@ async def create(call: Call) -> web.Response:
     values = fields(body)
     is_ours = values.get("driver") == "overlay" or values.get("scope") == "swarm"
     if values.get("configonly") or not is_ours:
+        labels = values.get("labels")
+        if isinstance(labels, dict) and any(map(is_policy_label, labels)):
+            raise RefusedError(400, "only overlay networks can have a policy: use --driver overlay")
         return await _ask_engine(call, body)
     if values.get("scope") == "local":
         raise RefusedError(403, "cannot downgrade network scope for overlay networks")
