@@ -8,7 +8,8 @@ is the path of an attach; each step is one call in ``Networks._attach`` or ``Net
 2. ``network``: if this is the first endpoint of the network on this node, the data plane creates the
    network, and the node joins it in gossip.
 3. ``attachment``: the record of the endpoint. ``files`` saves it, so that a restarted agent can take it over.
-4. ``exchange`` publishes where the endpoint is, so that other nodes can already send packets to it.
+4. :mod:`agent.policy` writes the container's rights into the kernel, if the network has a policy. Then ``exchange``
+   publishes where the endpoint is, so that other nodes can already send packets to it.
 5. The data plane connects the container (:mod:`agent.dataplane`), and its ports are published.
 6. ``network`` and ``exchange`` announce the endpoint: DNS, load balancer and other nodes know its name.
 
@@ -17,10 +18,13 @@ A detach does the same in reverse. The last endpoint of a network removes the ne
 What other nodes publish arrives in ``exchange``, which passes it to ``network``; ``remote`` decides which
 remote endpoints the data plane gets. ``ingress`` keeps every node on the ingress network. ``records``
 converts an endpoint into gossip records, ``operations`` completes what a disconnected client has started.
+``routes`` chooses the holders of floating addresses and gateways' prefixes; ``route_keeper`` applies that, and follows
+containers' addresses through ``address_watch``.
 
 For container engines, ``gate`` provides the networks while they are running, ``leases`` holds addresses that have no
 endpoint yet, and ``expected`` holds the endpoints of tasks that are about to start. ``service_names`` adds services
-without tasks to the name table. ``members`` tells :mod:`agent.policy` who has which address. ``networks`` defines :class:`Networks`.
+without tasks to the name table. ``members`` tells :mod:`agent.policy` who has which address.
+``networks`` defines :class:`Networks`.
 """
 
 from agent.networks.attachment import Attachment, AttachRequest, ServiceConfig, Stage

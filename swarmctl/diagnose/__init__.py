@@ -4,7 +4,8 @@ Each node answers questions about its own part of the network (:mod:`~swarm.fact
 questions on, so only users of a manager get answers about other nodes. Pure functions evaluate the answers:
 
 - :mod:`~swarmctl.diagnose.trace`: the hops between two containers, and the first one that fails. ``names`` evaluates
-  the two ends, and ``path`` the hops.
+  the two ends, ``path`` the hops, and ``policy`` the rules. ``addressing`` and ``delivery`` explain addresses that are
+  no container's own.
 - :mod:`~swarmctl.diagnose.doctor`: what is wrong with a host and its cluster, and how to fix it. The checks are in
   ``host`` (with ``netstate``) and ``cluster``; ``bundle`` writes an archive for bug reports.
 - :mod:`~swarmctl.diagnose.connectivity`: which nodes can reach which. ``workload`` starts the test containers, which
