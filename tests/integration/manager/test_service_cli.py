@@ -174,7 +174,7 @@ async def test_tasks_are_listed_with_their_history(swarm: Any, cli: Cli) -> None
     [
         (("create", "--name", "x"), 1, "COMMAND or --image is required"),
         (("create", "--mode", "global", "--replicas", "2", "--", "true"), 1, "replicated-job mode"),
-        (("create", "-p", "1.2.3.4:80:80", "--", "true"), 125, "on a single address"),
+        (("create", "-p", "10.1.2.3/16:80:80", "--", "true"), 125, "has host bits set"),
         (("create", "--endpoint-mode", "dnsrr", "-p", "80", "--", "true"), 1, "dnsrr"),
         (("create", "--constraint", "nonsense", "--", "true"), 125, "key==value"),
         (("create", "-e", "=1", "--", "true"), 125, "KEY=VALUE"),

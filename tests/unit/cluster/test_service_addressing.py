@@ -137,7 +137,7 @@ def virtual_ips(service):
         ({"publish.80": "127.0.0.1"}, "does not publish port 80; name the published port"),
         ({"publish.8080/udp": "127.0.0.1"}, "does not publish port 8080/udp"),
         ({"published": "127.0.0.1"}, "unknown label"),
-        ({"pubish.8080": "127.0.0.1"}, "did you mean overswarm.publish"),
+        ({"publlish.8080": "127.0.0.1"}, "did you mean overswarm.publish"),
         ({"Publish": "127.0.0.1"}, "did you mean overswarm.publish"),
         ({"address.0": "10.1.0.5"}, "unknown label"),
         ({"address.1": "10.1.0.5/28"}, "is not an IP address"),
