@@ -157,7 +157,7 @@ def _parse(labels: tuple[tuple[str, str], ...]) -> Addressing:
 def _check_discovery(key: str, value: str) -> None:
     if key != DISCOVERY:
         raise InvalidArgumentError(
-            f"unknown label; use {PUBLISH}[.PORT[/PROTOCOL]], {VIP}, {ADDRESS}.SLOT, {DISCOVERY}"
+            f"unknown label; use {PUBLISH}[.PORT[/PROTOCOL]], {VIP}, {ADDRESS}.SLOT (from 1), {DISCOVERY}"
             f" or {SRV}.NAME[/PROTOCOL]"
         )
     if value not in {"early", "healthy"}:

@@ -199,8 +199,9 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
     if not pretty:
         print_objects(services, form=form)
         return
+    networks = {each["Id"]: each["Name"] for each in swarm_networks(api, {})}
     for each in services:
-        _print_pretty(each)
+        _print_pretty(each, lambda network_id: networks.get(network_id, network_id))
 
 
 def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[Row]:
@@ -254,24 +255,30 @@ def _image(service: Row) -> str:
     return image
 
 
-def _print_pretty(service: Row) -> None:
+def _print_pretty(service: Row, network_name: Callable[[str], str]) -> None:
     spec, endpoint = service["Spec"], service["Endpoint"]
     ports = endpoint.get("Ports", ())
     print_properties(
         [
             ("ID", service["ID"]),
             ("Name", spec["Name"]),
-            *(("Label", f"{key}={value}") for key, value in spec["Labels"].items()),
+            *(
+                ("Label", f"{key}={'; '.join(value.splitlines())}")
+                for key, value in sorted(spec["Labels"].items())
+            ),
             ("Service mode", _mode(service)),
             ("Replicas", str(spec["Mode"].get("Replicated", {}).get("Replicas", ""))),
             ("Runs", _image(service)),
             (
                 "Networks",
-                ", ".join(each["Target"] for each in spec["TaskTemplate"].get("Networks", ())),
+                ", ".join(
+                    network_name(each["Target"])
+                    for each in spec["TaskTemplate"].get("Networks", ())
+                ),
             ),
             ("Endpoint mode", spec.get("EndpointSpec", {}).get("Mode", "vip")),
             *(
-                ("Virtual address", f"{each['Addr']} on {each['NetworkID']}")
+                ("Virtual address", f"{each['Addr']} on {network_name(each['NetworkID'])}")
                 for each in endpoint.get("VirtualIPs", ())
             ),
             *_addressing(spec["Labels"]),

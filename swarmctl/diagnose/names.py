@@ -117,7 +117,10 @@ def _judge_end(name: str, text: str, found: Sequence[Located], names: Names) -> 
             "not-running",
         )
     containers = {
-        each.endpoint.container_id or (each.node, each.endpoint.container): each
+        # The tasks of a service share its aliases.
+        each.endpoint.service
+        or each.endpoint.container_id
+        or (each.node, each.endpoint.container): each
         for each in connected
         if text != each.endpoint.service and text not in each.endpoint.virtual_ips
     }

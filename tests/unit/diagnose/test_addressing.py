@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from swarm import model
+from swarm.facts import EndpointFacts
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import failed
-from swarmctl.diagnose.names import Names
+from swarmctl.diagnose.names import Located, Names, judge_target
 
 PORTS = (model.PortConfig(target_port=80, published_port=8080),)
 LABELS = {"overswarm.address.2": "10.0.1.12", "overswarm.publish": "10.1.0.0/16"}
@@ -35,3 +36,20 @@ SERVICE = model.Service(
 def test_explanations(target, port, text):
     check = failed("outside", "unexplained", "", "outside")
     assert text in explain(check, Names(source="c", target=target), port, [SERVICE]).text
+
+
+@pytest.mark.parametrize(("other", "fault"), [("shop_db", ""), ("", "duplicate-name")])
+def test_the_tasks_of_a_service_may_share_a_name(other, fault):
+    def located(number, service):
+        facts = EndpointFacts(
+            endpoint_id=number,
+            container_id=number,
+            network_id="n",
+            addresses=(f"10.0.0.{number}",),
+            service=service,
+        )
+        return Located(node="w1", endpoint=facts)
+
+    targets = [located("2", "shop_db"), located("3", other)]
+    names = Names(source="c", target="db", sources=[located("1", "")], targets=targets)
+    assert judge_target(names).fault == fault
