@@ -28,6 +28,7 @@ from swarmctl.cli.settings import (
     check_log_options,
     print_join_command,
     print_unlock_key,
+    warn_of_max_snapshots,
 )
 
 JOIN_TIMEOUT: Final = 90
@@ -84,6 +85,7 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
             f"{data_path_port} is not between 1024 and 49151", param_hint="--data-path-port"
         )
     check_log_options(flags["log"], flags["log_cert"])
+    warn_of_max_snapshots(flags["max_snapshots"])
     request = local_pb2.InitRequest(
         availability=availability_value(availability),
         data_path_port=data_path_port,
