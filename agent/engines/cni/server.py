@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import json
 from collections.abc import Callable, Mapping
@@ -34,9 +33,6 @@ MAX_CALLS: Final = 256
 """Requests that are answered at the same time; others wait."""
 
 READ_TIMEOUT: Final = 10.0
-
-CHECK_PAUSES: Final = (0.25, 0.25, 0.5, 1.0)
-"""Seconds that ``CHECK`` gives the data plane for a repair: a runtime may take a failure for permanent."""
 
 log = structlog.get_logger(component="cni")
 
@@ -158,11 +154,7 @@ class CniServer:
         attachment = _find(await self._gate.require(), request.container_id, request.interface)
         addresses = requests.expected_addresses(request, attachment)
         routes = requests.expected_routes(request, attachment)
-        for pause in CHECK_PAUSES:
-            with contextlib.suppress(HostError, NotFoundError):
-                return await asyncio.to_thread(check_interface, attachment, addresses, routes)
-            await asyncio.sleep(pause)
-        return await asyncio.to_thread(check_interface, attachment, addresses, routes)
+        await asyncio.to_thread(check_interface, attachment, addresses, routes)
 
     def _require_ready(self) -> None:
         """Raise the reason why ``ADD`` would fail now, if there is one."""
