@@ -13,7 +13,7 @@ from agent.dataplane.model import DataplaneSettings, VxlanCounters
 from agent.dataplane.monitor import HOST, Notifications, Topic
 from agent.dataplane.objects import ChecksumOffload, Operation, Put, VethPort, VxlanDevice
 from agent.dataplane.runner import CheckResult
-from agent.fastpath import UPLINK, FastPath, tracking, uplink_name
+from agent.fastpath import UPLINK, FastPath, tracking
 from agent.linux import ethtool
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import SwarmError
@@ -80,15 +80,13 @@ class FastKernel(Kernel):
     def notifications(self) -> dict[str, Notifications]:
         self._expire_resets()
         found = super().notifications()
-        subjects = found.get(HOST, Notifications()).subjects
-        for router in self._fast.routers:
-            if (
-                uplink_name(router) in subjects
-                or UPLINK in found.get(router, Notifications()).subjects
-            ):
-                self._equip(router)
-        if Topic.CONFIGURATION in subjects:
+        damaged = {router for router, notes in found.items() if UPLINK in notes.subjects} - {HOST}
+        if Topic.CONFIGURATION in found.get(HOST, Notifications()).subjects:
             self.check_fast_path()
+            with self._inside(HOST):
+                damaged.update(self._fast.disconnected())
+        for router in damaged:
+            self._equip(router)
         return found
 
     def create_router(self, name: str) -> bool:

@@ -18,7 +18,6 @@ import structlog
 
 from agent.fastpath import libbpf, tc, tracking
 from agent.linux import rtnetlink
-from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import Link, RouteSocket
 from swarm.errors import HostError
 from swarm.ip import IPAddress
@@ -39,7 +38,6 @@ _STATE: Final = struct.Struct("=II")
 _UPLINK: Final = struct.Struct("=III")
 _KEPT: Final = ("state", "received", "resets")
 _ONLY: Final = _U32.pack(0)
-_IFLA_GROUP: Final = 27
 
 log = structlog.get_logger(component="agent.fastpath")
 
@@ -72,7 +70,8 @@ class FastPath:
 
     Args:
         port: UDP port of VXLAN.
-        group: interface group of the uplinks.
+        group: interface group of the uplinks' ends in the routers. Those on the host have none, because its group is
+            deleted with the last outbound interface.
     """
 
     def __init__(self, *, port: int, group: int) -> None:
@@ -93,11 +92,6 @@ class FastPath:
         Any thread may read it.
         """
         return next(iter(self._reasons.copy().values()), "")
-
-    @property
-    def routers(self) -> tuple[str, ...]:
-        """The names of the routers that have the programs."""
-        return tuple(self._routers)
 
     def start(self, host: int, veto: str = "") -> None:
         """Load the programs, unless there is a ``veto``, which says why not.
@@ -188,6 +182,12 @@ class FastPath:
                     if tc.program_id(netlink, hook) != self._programs.program_id(name):
                         netlink.request(tc.put_filter(hook, self._programs.program(name)))
 
+    def disconnected(self) -> list[str]:
+        """Return the routers whose uplink is down or missing on the host."""
+        with RouteSocket() as netlink:
+            links = {name: netlink.link(uplink_name(name)) for name in self._routers}
+        return [name for name, link in links.items() if link is None or not link.up]
+
     def received_bytes(self, node: IPAddress) -> int:
         """Return how much the fast path has received from a node, with the outer IP headers."""
         if self._programs is None:
@@ -251,7 +251,7 @@ class FastPath:
                 router = self._routers[name] = _Router(uplink, ids)
             if not far.up:
                 host.request(
-                    self._join_group(rtnetlink.set_link(far.index, link_local=False)),
+                    rtnetlink.set_link(far.index, link_local=False),
                     rtnetlink.set_link(far.index, up=True),
                 )
             if not near.up:
@@ -270,7 +270,7 @@ class FastPath:
         peer = uplink_name(name)
         near, far = netlink.link(UPLINK), host.link(peer)
         if near is None or far is None or near.peer != far.index:
-            if far is not None and far.group == self._group:  # of an earlier router with this name
+            if far is not None and far.kind == "veth":  # of an earlier router with this name
                 host.request(rtnetlink.delete_link(peer))
             netlink.request(
                 rtnetlink.delete_link(UPLINK),
@@ -282,9 +282,6 @@ class FastPath:
         if near is None or far is None:
             raise HostError(f"another program has removed {peer}")
         return near, far
-
-    def _join_group(self, change: Message) -> Message:
-        return change._replace(body=change.body + attribute(_IFLA_GROUP, self._group))
 
     def add_ports(self, name: str, ports: Collection[str]) -> None:
         """Give new ports of a router its programs. If that fails, the next :meth:`put_router` says why."""

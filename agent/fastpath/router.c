@@ -57,7 +57,7 @@ static __always_inline void track_reset(const struct packet *packet, __u32 route
 
 	if (packet->reset)
 		bpf_map_update_elem(&resets, &key, &nothing, BPF_NOEXIST);
-	else if (packet->ends.protocol == IPPROTO_TCP && bpf_map_lookup_elem(&resets, &key))
+	else if (packet->ends.protocol == IPPROTO_TCP && !packet->control && bpf_map_lookup_elem(&resets, &key))
 		bpf_map_delete_elem(&resets, &key);
 }
 

@@ -389,3 +389,12 @@ def test_an_engines_bridge_is_a_peer(world: Any, network: Any) -> None:
             set_offloads(node.netns, "eth0", on=offloads)
         with Conversation(b.netns, a.netns, A) as talk:
             assert talk.bypasses([ours.router(net)], 30_000)
+
+
+@long
+def test_it_outlives_the_last_outbound_interface(site: Site) -> None:
+    """The host's interfaces are then deleted as a group."""
+    site.world.attach(site.one, site.net, "10.0.1.9/24", out=True)
+    with site.cached() as talk:
+        site.one.plane("detach", list(site.world.endpoints)[-1])
+        assert talk.bypasses(site.routers)
