@@ -2,8 +2,8 @@
 
 A table for each IP version takes these packets before they are reassembled or routed, checks their source, sends a copy
 to each other container, and drops the original. A copy is routed to the receiver's own address, which selects its port
-and MAC address, while the IP header keeps the group's. One more copy goes to all other nodes, which do the same for their
-containers.
+and MAC address, while the IP header keeps the group's. One more copy goes to all other nodes, which reassemble it and copy it
+for their containers.
 
 Nothing is attached to a port, and no rule names one: libnftables reads all chains before each command, and all links
 before it parses a device, so attaching would get slower with every container. The receivers are a linked list in the
@@ -217,7 +217,6 @@ def _table(network: OverlayNetwork, version: int) -> Table:
                 "meta mark != 0 drop",  # our own copy, for a group that the router is in
                 *ignored,
                 f"{_PORT} goto local",
-                *([f"{_VXLAN} meta pkttype broadcast goto copy"] if across else []),
             ),
         ),
         "prerouting": Chain(
@@ -228,6 +227,12 @@ def _table(network: OverlayNetwork, version: int) -> Table:
             ),
         ),
     }
+    if across:
+        # A packet out of the tunnel may carry a sum of its bytes (CHECKSUM_COMPLETE), which "dup" leaves stale, so
+        # receivers would discard it. Connection tracking verifies the checksum and drops that sum.
+        tracked = f"meta pkttype broadcast {_VXLAN} ct state != untracked goto remote"
+        chains["remote"] = Chain("", (*ignored, "goto copy"))
+        chains["tracked"] = Chain("prerouting priority -150", (tracked,))
     return build_table(ip, names.MULTICAST_TABLE, chains, sets=sets)
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import ipaddress
+import itertools
 
 import pytest
 from support.groups import listeners, send
 
-from agent.dataplane.multicast import link_local
+from agent.dataplane.multicast import MAX_RECEIVERS, link_local
 from swarm.network_options import parse_options
 from swarmctl.lab.processes import wait_until
 
@@ -40,12 +41,14 @@ def counts(found, *expected):
 def test_each_container_on_each_node_gets_one_unchanged_copy(world, network):
     """Both IP versions, fragments, and a TTL of 1 or 255. Programs need not choose an interface."""
     _, nodes, (a, *others) = site(world, network, multicast="swarm")
+    for node in nodes:  # the receiver then sums up each tunnel packet, as it does after decryption
+        node.call("set_checksum_offload", "eth0", on=False)
     spaces = [box.netns for box in others]
     with (
         listeners(spaces, GROUP, "224.0.0.251", interface="") as found,
         listeners([a.netns], GROUP) as (own,),
     ):
-        for target, ttl, data in ((GROUP, 1, b"x"), ("224.0.0.251", 255, b"y" * 4000)):
+        for target, ttl, data in ((GROUP, 1, b"x" * 500), ("224.0.0.251", 255, b"y" * 4000)):
             send(a.netns, target, data, ttl=ttl, interface="")
             assert [each.take(1) for each in found] == [[("10.0.1.2", ttl, data)]] * 3
         assert own.take() == []
@@ -58,7 +61,7 @@ def test_each_container_on_each_node_gets_one_unchanged_copy(world, network):
     with listeners(spaces, GROUP6, v6=True, interface="") as found:
         for target, source, ttl, data in (
             (GROUP6, "fd00:1::2", 1, b"y" * 4000),
-            ("ff02::1", local, 255, b"x"),
+            ("ff02::1", local, 255, b"x" * 500),
         ):
             send(a.netns, target, data, ttl=ttl, interface="")
             assert [each.take(1) for each in found] == [[(source, ttl, data)]] * 3
@@ -172,3 +175,18 @@ def test_the_first_of_two_networks_has_the_route_until_it_is_detached(world, net
     assert one.plane("check").drift == 0
     one.plane("detach", next(iter(world.endpoints)))
     assert "dev eth1" in box.sh(f"ip route get {GROUP}")
+
+
+@pytest.mark.long
+def test_a_packet_that_does_not_reach_all_receivers_is_counted(world, network):
+    """The list gets entries without a container, so that a real one is the last that is served, or the first that is not."""
+    net, (one, _), (a, b, *_) = site(world, network)
+    last = int(ipaddress.ip_address("10.0.1.3"))
+    with listeners([b.netns], GROUP) as found:
+        for length, reached in ((MAX_RECEIVERS, 1), (MAX_RECEIVERS + 1, 0)):
+            links = ", ".join(f"{x} : {y}" for x, y in itertools.pairwise([*range(length), last]))
+            where = "ip overswarm-multicast next"
+            one.in_router(net, f"nft 'flush map {where}; add element {where} {{ {links} }}'")
+            send(a.netns, GROUP)
+            assert counts(found, reached) == (reached,)
+            assert one.plane("counters", net.id).multicast_dropped == 1 - reached
