@@ -10,7 +10,7 @@ import pytest
 from support import discovery
 from support.cluster import Cluster
 from support.docker_clients import docker_lab
-from support.groups import listeners, send
+from support.groups import PORT, listeners, send
 from support.nodes import await_active
 from support.traces import trace
 
@@ -236,3 +236,39 @@ def test_a_service_is_the_gateway_of_a_prefix(hosts, cluster, tmp_path):
     move = ("--constraint-rm", "node.hostname == w1", "--constraint-add", "node.hostname == m1")
     hosts.docker("m1", "service", "update", "-d", *move, "--replicas", "1", "site_vpn")
     reaches()
+
+
+def test_none_of_them_is_a_way_around_a_policy(hosts, cluster):
+    """Only ``friend`` may send to ``server``, and through it to the prefix."""
+    options = ("--floating", "10.79.0.100", "--route", "192.168.60.0/24 via server")
+    cluster.network("strict", "--subnet", "10.79.0.0/24", "--policy", "enforce", *options)
+    rule = f"{PORT}/udp from container:friend"
+    allowed = (f"--allow=server={rule}", f"--allow=192.168.60.0/24={rule}")
+    cluster.swarm("m1", "network", "update", *allowed, "strict")
+    server, bystander, near, far, friend = (
+        client(cluster, host, name, "strict")
+        for host, name in (
+            ("w1", "server"),
+            ("w1", "bystander"),
+            ("w1", "near"),
+            ("m1", "far"),
+            ("m1", "friend"),
+        )
+    )
+    inside(server, "ip", "addr", "add", "10.79.0.100/24", "dev", "eth0")
+    inside(server, "ip", "addr", "add", "192.168.60.7/32", "dev", "lo")
+    with listeners([server, bystander], "239.1.1.1") as (served, other):
+        for target in ("239.1.1.1", "10.79.0.255", "10.79.0.100", "192.168.60.7"):
+
+            def arrives(target=target):
+                send(friend, target, b"allowed", ttl=9)
+                return served.take()
+
+            wait_until(arrives, seconds=30, what=f"the rule does not admit packets to {target}")
+            for netns in (near, far):
+                send(netns, target, b"refused", ttl=9)
+            send(friend, target, b"allowed", ttl=9)
+            assert {each.data for each in served.take(1, quiet=0.3)} == {b"allowed"}, target
+        send(server, cluster.address("w1", "bystander"), source="192.168.60.7")
+        send(server, cluster.address("w1", "bystander"), source="10.79.0.100")
+        assert other.take(quiet=0.3) == []
