@@ -13,6 +13,7 @@ import time
 import pytest
 from support.mixed import Mixed, Row
 
+from swarm.api.docker.swarmkit import types_pb2
 from swarmctl.lab.faults import Partition
 from swarmctl.lab.processes import wait_until
 
@@ -149,7 +150,11 @@ def test_an_engine_that_missed_rotations_can_follow(mixed: Mixed, network: str) 
                 what=lambda: "the keys cannot be rotated",
                 pause=1.0,
             )
+        # Otherwise its session may survive, and TCP deliver every rotation after all.
+        mixed.await_state("d2", types_pb2.NODE_STATE_DOWN)
     finally:
         lab.set_faults([])
+    # The engine's pause between attempts to reconnect counts against its 20 s for an attachment.
+    mixed.await_state("d2", types_pb2.NODE_STATE_READY)
     names = fill(mixed, network, "missed")
     mixed.await_equal_tables(identifier, ALL, names)
