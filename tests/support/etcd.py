@@ -20,6 +20,9 @@ from swarmctl.lab.cluster import Lab
 
 START_SECONDS = 30.0
 
+TEST_LEASE_SECONDS = 60
+"""For managers that run inside pytest, whose garbage collector and blocking calls can outlast the usual lease."""
+
 
 Wrap = Callable[[Sequence[str]], tuple[list[str], dict[str, str]]]
 """Returns the arguments and the environment that run a command somewhere else."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
 from manager.etcd import EtcdAccess, EtcdLog, EtcdState, create_log
-from manager.replication import LogIdentity, LogMember
+from manager.replication import LogIdentity, LogMember, NotLeaderError
 from support.etcd import Etcd
 from swarm.errors import SwarmError
 
@@ -75,8 +75,10 @@ class Group:
             first = LogMember(raft_id=raft_id, node_id=f"n{raft_id}", addr=f"host{raft_id}:1")
             await create_log(state, [first])
         elif all(raft_id not in each.log.status.members for each in self.managers):
-            await self.leader.log.add_member(
-                raft_id=raft_id, node_id=f"n{raft_id}", addr=f"host{raft_id}:1"
+            await self.through_leader(
+                lambda log: log.add_member(
+                    raft_id=raft_id, node_id=f"n{raft_id}", addr=f"host{raft_id}:1"
+                )
             )
         machine = Commands()
         log = EtcdLog(
@@ -92,6 +94,15 @@ class Group:
         async with asyncio.timeout(DEADLINE):
             await log.ready()
         return manager
+
+    async def through_leader(self, call: Callable[[EtcdLog], Awaitable[object]]) -> None:
+        """Make a call to whoever leads; a short lease may end at any time."""
+        async with asyncio.timeout(DEADLINE):
+            while True:
+                with contextlib.suppress(NotLeaderError, StopIteration):
+                    await call(self.leader.log)
+                    return
+                await asyncio.sleep(0.01)
 
     async def stop(self) -> None:
         """Stop all managers."""

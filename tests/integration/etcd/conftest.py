@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from support.etcd import Etcd, running_etcd
+from support.etcd import TEST_LEASE_SECONDS, Etcd, running_etcd
 from support.etcd_logs import Group
 
 
@@ -14,6 +14,13 @@ from support.etcd_logs import Group
 def etcd() -> Iterator[Etcd]:
     with running_etcd() as running:
         yield running
+
+
+@pytest.fixture(autouse=True)
+def lease(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leases do not end by themselves, unless a parameter gives their length."""
+    seconds = getattr(request, "param", TEST_LEASE_SECONDS)
+    monkeypatch.setattr("manager.etcd.group.LEASE_SECONDS", seconds)
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ import pytest
 from support.etcd import Etcd, running_etcd
 from support.etcd_logs import Group, Manager, until
 
+from manager.etcd.group import LEASE_SECONDS
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 from swarm.errors import PreconditionError, SwarmError
 
@@ -59,6 +60,7 @@ def check(outcomes: dict[bytes, str], managers: list[Manager]) -> None:
         )
 
 
+@pytest.mark.parametrize("lease", [LEASE_SECONDS], indirect=True)
 async def test_members_of_etcd_that_hang_or_die(group: Group) -> None:
     """One to three members at once are killed or stopped for up to two seconds, again and again."""
     managers = [await group.start(1), await group.start(2)]
@@ -137,7 +139,9 @@ async def test_a_full_etcd_refuses_changes_and_says_why(group: Group) -> None:
     await asyncio.to_thread(fill, group.etcd)
     with pytest.raises(PreconditionError, match="etcd refused the call: it has reached its quota"):
         await first.log.propose(b"a")
-    await asyncio.sleep(3)  # longer than a lease
+    lease = first.log._group._lease
+    assert await first.log._client.renew(lease, 10), "a full etcd still renews leases"
+    await asyncio.sleep(3)  # several renewals
     assert first.leads
     await first.log.read_barrier()
     group.etcd.ctl("del", "junk", "--prefix")

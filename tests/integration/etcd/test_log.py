@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc.aio
 import pytest
 from support.etcd_logs import Group, until
 
 from manager.etcd.client import end_of
+from manager.etcd.group import LEASE_SECONDS
 from manager.replication import NotLeaderError, RemovedError
 from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.api.overswarm.etcd import rpc_pb2_grpc
@@ -48,12 +50,14 @@ async def test_managers_share_a_log_that_etcd_cannot_read(group: Group) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("lease", [LEASE_SECONDS], indirect=True)
 async def test_a_new_leader_takes_over_when_the_lease_ends(group: Group) -> None:
     first, second = await group.start(1), await group.start(2)
-    await first.log.propose(b"a")
+    await group.through_leader(lambda log: log.propose(b"a"))
+    first.log._group.leave = AsyncMock()  # as in a crash, it does not give the lease back
     await first.stop()
     await until(lambda: second.leads)
-    await second.log.propose(b"b")
+    await group.through_leader(lambda log: log.propose(b"b"))
     assert second.machine.applied == [b"a", b"b"]
 
 

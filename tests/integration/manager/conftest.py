@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from support.etcd import Etcd, free_port, running_etcd
+from support.etcd import TEST_LEASE_SECONDS, Etcd, free_port, running_etcd
 
 from manager.clock import Clock
 from manager.process.manager import Manager
@@ -411,8 +411,9 @@ def etcd() -> Iterator[Etcd]:
 
 
 @pytest.fixture(params=["raft", pytest.param("etcd", marks=pytest.mark.long)])
-def log_settings(request: pytest.FixtureRequest) -> dict[str, str]:
+def log_settings(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """What ``manager.json`` says about the log; every test of a manager runs with both kinds."""
+    monkeypatch.setattr("manager.etcd.group.LEASE_SECONDS", TEST_LEASE_SECONDS)
     return {} if request.param == "raft" else {"log": request.getfixturevalue("etcd").url}
 
 
