@@ -172,7 +172,9 @@ class Member:
         async with asyncio.TaskGroup() as group:
             self._group = group
             group.create_task(self._plugins.run())
-            group.create_task(follow_name_servers(lambda: self.running and self.running.networks))
+            group.create_task(
+                follow_name_servers(lambda: self.running.networks if self.running else None)
+            )
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:

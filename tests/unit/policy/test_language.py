@@ -121,7 +121,7 @@ def test_invalid_outbound_rules(text):
 
 
 @pytest.mark.parametrize(
-    "key", ["overswarm.alow", "overswarm.allow.web", "overswarm.policy", "Overswarm.Outbound"]
+    "key", ["overswarm.allows", "overswarm.allow.web", "overswarm.policy", "Overswarm.Outbound"]
 )
 def test_misspelt_and_misplaced_keys_are_refused(key):
     with pytest.raises(InvalidArgumentError, match="a service has no label"):
