@@ -60,6 +60,9 @@ SILENT_AFTER: Final = 2
 POLL_INTERVAL: Final = 1.0
 """Seconds between two looks at what sends no notifications: sysctls, the routers' files and iptables-legacy."""
 
+CONTAINER_DELAY: Final = 0.5
+"""Seconds more before a repair inside a container, where a script often changes the network in several commands."""
+
 RETRY_PAUSE: Final = 0.5
 """Seconds until a failed repair is tried again; doubled each time, up to the check interval."""
 
@@ -491,6 +494,9 @@ class Dataplane:
             except SwarmError as error:
                 log.warning("notifications.unreadable", reason=str(error))
                 continue
+            if suspects.ports:
+                await asyncio.sleep(CONTAINER_DELAY)
+                start += CONTAINER_DELAY
             if await self._repair(suspects) or (retry := 2 * retry) > self._settings.check_interval:
                 suspects, retry = _Suspects(), RETRY_PAUSE
             # A program that keeps changing things must not occupy the worker.
