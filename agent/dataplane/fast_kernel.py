@@ -80,8 +80,15 @@ class FastKernel(Kernel):
     def notifications(self) -> dict[str, Notifications]:
         self._expire_resets()
         found = super().notifications()
-        damaged = {router for router, notes in found.items() if UPLINK in notes.subjects} - {HOST}
-        if Topic.CONFIGURATION in found.get(HOST, Notifications()).subjects:
+        host = found.get(HOST, Notifications())
+        damaged = {
+            scope
+            for scope, notes in found.items()
+            if scope != HOST and (notes.filters or UPLINK in notes.subjects)
+        }
+        if host.filters:  # perhaps on the host's end of an uplink
+            damaged.update(self.routers())
+        if host.filters or Topic.CONFIGURATION in host.subjects:
             self.check_fast_path()
             with self._inside(HOST):
                 damaged.update(self._fast.disconnected())

@@ -1,6 +1,6 @@
 """Notices when another program changes our objects, or the host's own configuration.
 
-The kernel sends notifications about links, addresses, routes, rules, neighbours, forwarding, nftables and IPsec.
+The kernel sends notifications about links, addresses, routes, rules, neighbours, forwarding, tc, nftables and IPsec.
 Most are about our own changes. An nftables transaction names the thread that made it, and some other notifications
 name the socket. The rest are reduced to their *subject*, an address or an interface name, and count only if that is
 still wanted. :mod:`~agent.dataplane.container_monitor` and :mod:`~agent.dataplane.sysctl_monitor` watch the inside
@@ -51,8 +51,10 @@ from agent.linux.subscription import (
     DELADDR,
     DELLINK,
     DELNEIGH,
+    DELQDISC,
     DELROUTE,
     DELRULE,
+    DELTFILTER,
     IGNORE_OWN,
     NETCONF_GROUPS,
     NEWADDR,
@@ -63,6 +65,7 @@ from agent.linux.subscription import (
     NFTABLES_GROUP,
     OVERWRITES,
     ROUTE_GROUPS,
+    TC_GROUP,
     accept,
     receive,
     subscribe,
@@ -82,13 +85,15 @@ _IFLA_EVENT, _IFLA_EVENT_FEATURES = 44, 2
 _XFRM_UPDSA: Final = 0x1A
 
 _GROUPS: Final = {
-    NETLINK_ROUTE: (*ROUTE_GROUPS, *NETCONF_GROUPS),
+    NETLINK_ROUTE: (*ROUTE_GROUPS, *NETCONF_GROUPS, TC_GROUP),
     NETLINK_NETFILTER: (NFTABLES_GROUP,),
     NETLINK_XFRM: (3, 4),  # XFRMNLGRP_SA, _POLICY
 }
 _CHANGES: Final = (
     IGNORE_OWN,
-    *accept(NEWLINK, DELLINK, DELADDR, DELROUTE, DELNEIGH, DELRULE, NEWNETCONF),
+    *accept(
+        NEWLINK, DELLINK, DELADDR, DELROUTE, DELNEIGH, DELRULE, NEWNETCONF, DELQDISC, DELTFILTER
+    ),
     *OVERWRITES,
 )
 _ROUTER_FILTERS: Final = {NETLINK_ROUTE: _CHANGES, NETLINK_NETFILTER: accept(_NEWGEN)}
@@ -126,11 +131,13 @@ class Notifications:
     Attributes:
         mtus: the latest MTU of our links that changed.
         sysctls: whether a sysctl changed.
+        filters: whether a qdisc or a tc filter was removed.
     """
 
     subjects: set[Subject] = field(default_factory=set)
     mtus: dict[str, int] = field(default_factory=dict)
     sysctls: bool = False
+    filters: bool = False
 
 
 @dataclass(slots=True)
@@ -260,6 +267,8 @@ def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> N
             notes.sysctls |= kind == NEWNETCONF
             if kind in {NEWLINK, DELLINK}:
                 _note_link(kind, body, notes, on_host=on_host)
+            elif kind in {DELQDISC, DELTFILTER}:
+                notes.filters = True
             else:
                 notes.subjects.update(_subjects(kind, flags, body, on_host=on_host))
     elif (message := next(split(data)))[0] == _NEWGEN:  # the end of a transaction

@@ -321,14 +321,20 @@ def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any, watchi
         one.plane("default_mtu")  # behind the repair
         with site.cached():
             pass
-    for run, command in (
-        (one.sh, "tc qdisc del dev eth0 clsact"),
-        (one.sh, f"tc qdisc del dev {far} clsact"),
-        (partial(one.in_router, site.net), "tc filter del block 1"),
-        (partial(one.in_router, site.net), "tc qdisc del dev ep000000000001 clsact"),
+    in_router, port = partial(one.in_router, site.net), "ep000000000001"
+    for run, damage, show, expected in (
+        (one.sh, "qdisc del dev eth0 clsact", "filter show dev eth0 ingress", "bpf"),
+        (one.sh, f"qdisc del dev {far} clsact", f"filter show dev {far} ingress", "bpf"),
+        (in_router, "filter del block 1", "filter show block 1", "bpf"),
+        (in_router, f"qdisc del dev {port} clsact", f"qdisc show dev {port}", "clsact"),
     ):
-        run(command)
-        one.plane("check")
+        run(f"tc {damage}")
+        wait_until(
+            lambda run=run, show=show, expected=expected: expected in run(f"tc {show}"),
+            seconds=20,
+            what=f"nobody notices 'tc {damage}'",
+        )
+        one.plane("default_mtu")
         with site.cached():
             pass
     one.plane("destroy")
