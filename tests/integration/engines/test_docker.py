@@ -16,7 +16,12 @@ ID = "c" * 64
 
 def container(**endpoint: Any) -> Any:
     networks = {"blue": {"EndpointID": "e1", **endpoint}}
-    return {"Id": ID, "Name": "/web", "NetworkSettings": {"Networks": networks}}
+    return {
+        "Id": ID,
+        "Name": "/web",
+        "Config": {"Labels": None},
+        "NetworkSettings": {"Networks": networks},
+    }
 
 
 @pytest.mark.parametrize(
