@@ -11,7 +11,7 @@ from hypothesis import settings
 from support.cluster import Cluster
 from support.labs import clean_lab
 
-EMULATED_SECONDS = 1800
+EMULATED_SECONDS = 2400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""
 
 # On a busy machine any example may be slow, which is not a failure.

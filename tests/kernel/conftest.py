@@ -21,9 +21,8 @@ from netns.dataplane import child
 from netns.dataplane.conftest import Child, Node, World, network_of
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
-TIMEOUT = 1750
-"""Seconds for the boot and all tests. Measured on two cores shared with other work: 330 to 470 without the engine,
-and with it 500 to 850 more."""
+TIMEOUT = 2350
+"""Seconds after which a guest counts as hung. On two cores shared with the other tests, it needs up to 1,450."""
 
 Results = dict[str, list[tuple[str, str]]]
 _RESULTS = pytest.StashKey[Results | BaseException]()
