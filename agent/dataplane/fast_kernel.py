@@ -25,6 +25,12 @@ T = TypeVar("T")
 
 _IPV6: Final = "the data path address is IPv6, and only IPv4 tunnels are supported"
 _CHECKSUMS: Final = "the network card computes wrong checksums for VXLAN packets"
+_UPGRADED: Final = (
+    "starting it could drop packets of the containers that ran before the upgrade; it starts with the next boot,"
+    " or when you restart the daemon once with --no-fast-path and once without"
+)
+_MARKER: Final = "fast-path"
+"""A file in the run directory. Without it, the routers are those of a release that had no fast path."""
 
 
 class FastKernel(Kernel):
@@ -38,11 +44,24 @@ class FastKernel(Kernel):
         self._fast = FastPath(port=settings.port, group=names.DEVICE_GROUP)
         super().__init__(settings)
         veto = _IPV6 if settings.vtep.version == 6 else ""
+        # The kernel stops an interface for a moment when it gets a qdisc, and an upgrade must lose no packet.
+        marker = settings.run_dir / _MARKER
+        if settings.fast_path and not marker.exists() and any(map(self._has_ports, self.routers())):
+            veto = veto or _UPGRADED
+        else:
+            with contextlib.suppress(OSError):  # the next agent then uses the ordinary path
+                marker.parent.mkdir(parents=True, exist_ok=True)
+                marker.touch()
         with self._inside(HOST):
             self._fast.start(self._host, veto if settings.fast_path else FAST_PATH_DISABLED)
         for router in self.routers():
             self._equip(router)
         self.check_fast_path()
+
+    def _has_ports(self, router: str) -> bool:
+        with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
+            return any(link.name.startswith(names.PORT_PREFIX) for link in netlink.links())
+        return False
 
     def close(self) -> None:
         self._fast.close()

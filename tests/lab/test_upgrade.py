@@ -40,6 +40,7 @@ def test_upgrade_one_node_at_a_time(tmp_path: Path) -> None:
             await_writes(ledger, 3)
             # A container on an upgraded node is known everywhere, and the reverse.
             assert cluster.eventually_fetches("w2", "blue", "http://web:8080/")
+        assert "that ran before the upgrade" in cluster.swarm("w2", "info")
         for host in MANAGERS:
             check(lab, host, ledger)
         assert ledger.longest_gap() < 10
