@@ -198,6 +198,7 @@ class LocalService:
     async def ListContainers(
         self, request: local_pb2.ListContainersRequest, _: Context
     ) -> local_pb2.ListContainersResponse:
+        await self._member.wait_for_restore()
         if request.container:
             found = [self._runtime.get(request.container)]
         else:
@@ -268,6 +269,7 @@ class LocalService:
     async def ListLocalNetworks(
         self, _: local_pb2.ListLocalNetworksRequest, __: Context
     ) -> local_pb2.ListLocalNetworksResponse:
+        await self._member.wait_for_restore()
         response = local_pb2.ListLocalNetworksResponse()
         running = self._member.running
         if running is None or running.networks is None or running.dataplane is None:
@@ -282,6 +284,7 @@ class LocalService:
     async def ListEndpoints(
         self, request: local_pb2.ListEndpointsRequest, _: Context
     ) -> local_pb2.ListEndpointsResponse:
+        await self._member.wait_for_restore()
         response = local_pb2.ListEndpointsResponse()
         try:
             networks = self._member.networks()

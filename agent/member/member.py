@@ -64,6 +64,9 @@ MANAGER_TIMEOUT: Final = 75.0
 ACCEPT_TIMEOUT: Final = 20.0
 """Seconds from the certificate to the first session, as in Docker engines."""
 
+START_TIMEOUT: Final = 60.0
+"""Further seconds for networks and gossip to start, once a manager has accepted the node."""
+
 LEAVE_TIMEOUT: Final = 20.0
 FORCED_LEAVE_TIMEOUT: Final = 5.0
 CUT_OFF_LEAVE_TIMEOUT: Final = 1.0
@@ -257,6 +260,15 @@ class Member:
 
     async def started_networks(self) -> Networks:
         """Return the networks of this node, after waiting if it is still starting. Raises as :meth:`networks`."""
+        await self._wait_for_networks()
+        return self.networks()
+
+    async def wait_for_restore(self) -> None:
+        """Wait while a restarted daemon takes over the networks of its last run, so that lists are complete."""
+        if self._run_dir.has_routers:
+            await self._wait_for_networks()
+
+    async def _wait_for_networks(self) -> None:
         starting = {Lifecycle.PENDING, Lifecycle.ACTIVE}
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(NETWORKS_TIMEOUT):
@@ -266,7 +278,6 @@ class Member:
                     and (self.running is None or self.running.networks is None)
                 ):
                     await asyncio.sleep(NETWORKS_POLL)
-        return self.networks()
 
     async def container_gone(self, container_id: str) -> None:
         """Detach a container that ended; if this node's networks are starting, wait for them."""
@@ -408,17 +419,23 @@ class Member:
             await self._start_manager().ready(MANAGER_TIMEOUT)
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._start_running(accepted)
-        try:
-            async with asyncio.timeout(ACCEPT_TIMEOUT):
-                await accepted
-        except TimeoutError as error:
-            detail = self.error
-            raise DeadlineError(
-                f"the manager did not accept this node within {ACCEPT_TIMEOUT:.0f} s"
-                + (f": {detail}" if detail else "")
-            ) from error
+        await self._wait_until_accepted(accepted)
         log.info("member.joined", node=info.node_id, cluster=info.cluster_id)
         return info
+
+    async def _wait_until_accepted(self, accepted: asyncio.Future[None]) -> None:
+        """Wait for a manager, and then for this node's own start, which is not the manager's fault."""
+        problem = f"the manager did not accept this node within {ACCEPT_TIMEOUT:.0f} s"
+        try:
+            await asyncio.wait({accepted}, timeout=ACCEPT_TIMEOUT)
+            if self.running is not None and self.running.sessions:
+                problem = f"this node's networks did not start within {START_TIMEOUT:.0f} s"
+                await asyncio.wait({accepted}, timeout=START_TIMEOUT)
+            if not accepted.done():
+                raise DeadlineError(": ".join(filter(None, (problem, self.error))))
+            accepted.result()
+        finally:
+            accepted.cancel()
 
     @contextlib.asynccontextmanager
     async def _all_or_nothing(self) -> AsyncIterator[None]:
@@ -479,7 +496,14 @@ class Member:
             await asyncio.to_thread(runtime_files(self.settings.run_dir).remove)
 
     async def _reset(self) -> None:
-        """Stop everything and delete its files and kernel objects."""
+        """Stop everything and delete its files and kernel objects, even if the caller gives up meanwhile."""
+        removal = asyncio.ensure_future(self._remove_everything())
+        try:
+            await asyncio.shield(removal)
+        finally:
+            await removal
+
+    async def _remove_everything(self) -> None:
         await self._stop()
         if self._run_dir.has_routers:
             try:

@@ -31,7 +31,7 @@ from swarmctl.cli.settings import (
     warn_of_max_snapshots,
 )
 
-JOIN_TIMEOUT: Final = 90
+JOIN_TIMEOUT: Final = 180
 UNLOCK_TIMEOUT: Final = 60
 
 _LIFECYCLES: Final = {

@@ -27,7 +27,7 @@ from swarmctl.engineapi.errors import (
 )
 
 CALL_TIMEOUT: Final = 30.0
-JOIN_TIMEOUT: Final = 120.0
+JOIN_TIMEOUT: Final = 180.0
 """For calls that start or stop a manager."""
 
 

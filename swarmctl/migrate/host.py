@@ -17,7 +17,7 @@ from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.journal import Journal, Record
 
 POLL_SECONDS: Final = 0.5
-ENTER_TIMEOUT: Final = 120.0
+ENTER_TIMEOUT: Final = 180.0
 """Seconds for our daemon to enter or leave the swarm."""
 
 

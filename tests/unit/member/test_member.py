@@ -26,7 +26,7 @@ from agent.member.running import RunningMember
 from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, StateDirectory
 from agent.session.events import SessionPhase
-from swarm.errors import HostError
+from swarm.errors import DeadlineError, HostError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Role
 from swarm.identity.ids import new_id
@@ -73,6 +73,7 @@ class FakeRunningMember:
     networks = None
     dataplane = None
     failure = problem = session_error = ""
+    sessions = 0
 
     def __init__(self, _: Any, info: MemberInfo, *__: Any, install: Any, **___: Any) -> None:
         self.info = info
@@ -172,6 +173,52 @@ async def test_a_new_container_waits_for_the_networks_of_a_starting_node(tmp_pat
         await asyncio.sleep(0)  # it has looked once
         networks = member.running.networks = SimpleNamespace()  # type: ignore[union-attr, assignment]
         assert await waiting is networks
+
+
+async def test_lists_wait_only_for_networks_of_an_earlier_run(tmp_path: Path) -> None:
+    async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
+        await until(lambda: member.running is not None)
+        await member.wait_for_restore()
+        (tmp_path / "run" / "netns").mkdir()
+        waiting = asyncio.create_task(member.wait_for_restore())
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        member.running.networks = SimpleNamespace()
+        await waiting
+
+
+@pytest.mark.parametrize(
+    ("sessions", "blamed"), [(0, "manager did not accept"), (1, "networks did not start")]
+)
+async def test_a_join_that_takes_too_long_says_which_side_is_slow(
+    tmp_path, monkeypatch, sessions, blamed
+):
+    monkeypatch.setattr(module, "ACCEPT_TIMEOUT", 0)
+    monkeypatch.setattr(module, "START_TIMEOUT", 0)
+    async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
+        await until(lambda: member.running is not None)
+        member.running.sessions = sessions
+        with pytest.raises(DeadlineError, match=blamed):
+            await member._wait_until_accepted(asyncio.get_running_loop().create_future())
+
+
+async def test_a_caller_that_gives_up_leaves_no_half_member(tmp_path, monkeypatch):
+    begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def withdraw():
+        begun.set()
+        await may_end.wait()
+
+    async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
+        monkeypatch.setattr(member._plugins, "withdraw", withdraw)
+        monkeypatch.setattr(FakeRunningMember, "leave", lambda _: asyncio.sleep(0), raising=False)
+        leaving = asyncio.create_task(member.leave())
+        await begun.wait()
+        leaving.cancel()
+        may_end.set()
+        await asyncio.wait({leaving})
+        assert member.lifecycle is Lifecycle.INACTIVE
+        assert StateDirectory(tmp_path / "state").load() is None
 
 
 async def test_lost_certificates_are_reported(tmp_path: Path) -> None:
