@@ -9,11 +9,12 @@ from typing import Any, Final
 
 GC_THRESHOLDS: Final = (50_000, 20, 50)
 """The store and gossip create many long-lived objects without cycles. With Python's defaults, searching them
-for cycles takes a quarter of the time of a write."""
+for cycles takes a quarter of the time of a write. The same is true of imports."""
 
 
 def prepare() -> None:
     """Call this before other modules are imported."""
+    gc.set_threshold(*GC_THRESHOLDS)
     modules: dict[str, Any] = sys.modules
     modules["rich"] = None  # structlog would import it to colour tracebacks, which takes 4 MiB
     # gRPC reads this when it is imported. Its fork handlers are not needed, because children only call exec.

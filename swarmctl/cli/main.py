@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from contextlib import suppress
 
 from swarm.errors import SwarmError
+from swarm.footprint import GC_THRESHOLDS
 from swarmctl.cli.api import Api
 from swarmctl.cli.output import print_error
 from swarmctl.cli.views import VIEWS, VIEWS_OF
 
 
 def main() -> None:
+    gc.set_threshold(*GC_THRESHOLDS)
     status = invoke(sys.argv[1:])
     for stream in filter(None, (sys.stdout, sys.stderr)):
         with suppress(OSError):

@@ -1,7 +1,4 @@
-"""Runs a command in the namespaces of a host: ``python -m swarmctl.lab.enter NETNS UTS -- COMMAND ...``.
-
-It imports little, because every daemon and every ``swarm lab exec`` starts with it.
-"""
+"""Runs a command in the namespaces of a host: ``python -m swarmctl.lab.enter NETNS UTS -- COMMAND ...``."""
 
 from __future__ import annotations
 

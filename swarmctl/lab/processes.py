@@ -52,16 +52,7 @@ def environment(lab: LabState, host: str) -> dict[str, str]:
 
 def command(lab: LabState, host: str, argv: Sequence[str]) -> list[str]:
     """Return the arguments that run a command in the namespaces of a host."""
-    # -P: modules in the current directory must not run, least of all as root.
-    enter = [
-        sys.executable,
-        "-P",
-        "-m",
-        "swarmctl.lab.enter",
-        str(lab.netns(host)),
-        str(lab.uts(host)),
-    ]
-    return [*enter, "--", *argv]
+    return ["nsenter", f"--net={lab.netns(host)}", f"--uts={lab.uts(host)}", "--", *argv]
 
 
 METRICS_PORT: Final = 9323
@@ -83,9 +74,10 @@ def start_daemon(lab: LabState, host: str) -> int:
         *("--api-addr", with_port(lab.require(host).local_address, API_PORT)),
         *(word for path in sorted(shared) for word in ("--share", path)),
     )
+    # -P: modules in the current directory must not run, least of all as root.
     argv = command(lab, host, [sys.executable, "-P", "-m", "agent", *options])
     with lab.log(host).open("ab") as log, Path(os.devnull).open("rb") as null:
-        return os.posix_spawn(
+        return os.posix_spawnp(
             argv[0],
             argv,
             environment(lab, host),
