@@ -5,20 +5,19 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import itertools
-import os
 import pickle
 import re
 import shlex
 import shutil
 import struct
 import subprocess
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.forks import Fork
 
 from agent.dataplane import (
     DataplaneSettings,
@@ -30,7 +29,6 @@ from agent.dataplane import (
 )
 from swarm.linux.netns import NetnsDirectory
 
-ROOT = Path(__file__).parents[3]
 CHILD = Path(__file__).with_name("child.py")
 
 
@@ -43,13 +41,8 @@ class Child:
 
     @staticmethod
     def spawn(role: str) -> Any:
-        """Start the process; an emulated machine forks instead, which is faster there."""
-        return subprocess.Popen(
-            [sys.executable, str(CHILD), role],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
-        )
+        """Start the process; in an emulated machine, pytest itself forks instead."""
+        return Fork(CHILD, role)
 
     @property
     def netns(self) -> str:
