@@ -122,12 +122,13 @@ def test_a_worker_boots_without_its_manager(machines):
 
 def test_all_hosts_reboot(machines):
     nodes = machines[0].run("swarm node ls -q")
+    since = machines[0].run("date +%s.%6N")  # earlier tests cause faults on purpose
     shut_down(*machines)
     boot(*machines)
     assert_working(*machines)
     assert machines[0].run("swarm node ls -q") == nodes
     for host in machines:
-        log = host.run("journalctl -b -1 -o cat -u docker -u swarm")
+        log = host.run(f"journalctl -b -1 --since @{since} -o cat -u docker -u swarm")
         assert log.rindex("Stopped docker.service") < log.rindex("Stopping swarm.service")
         assert "Unable to connect to plugin" not in log
         assert "Force shutdown daemon" not in log

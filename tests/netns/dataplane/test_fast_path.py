@@ -266,11 +266,12 @@ def test_the_counters_include_it_and_survive_a_restart(site: Site) -> None:
 
     with site.cached() as talk:
         before = counted()
-        talk.exchange(100, 500)
+        # Large enough to outweigh the path probes that follow a restart.
+        talk.exchange(1000, 500)
         site.restart(site.one)
-        talk.exchange(100, 500)
+        talk.exchange(1000, 500)
         growth = [after - each for after, each in zip(counted(), before, strict=True)]
-    expected = [1000, 128_000, 1000, 128_000, 178_000, 1000]
+    expected = [1000, 1_028_000, 1000, 1_028_000, 1_078_000, 1000]
     assert growth == pytest.approx(expected, rel=0.03)  # with ARP and path probes
 
 
