@@ -126,16 +126,17 @@ def test_keys_rotate_under_traffic(mixed: Mixed, network: str) -> None:
     path = lab.state.state_dir("m1") / "manager.json"
     before = path.read_text()
     logged = {host: len(mixed[host].log.read_text()) for host in ("d1", "d2")}
+    earlier = len(generations(mixed, "w1"))
     lab.kill("m1")
     path.write_text(json.dumps({**json.loads(before), "key_rotation_ns": 9_000_000_000}))
     lab.start("m1")
     try:
         lab.await_ready("m1", 4)
         for number in range(2):
-            held = fingerprints(mixed)
+            # Until its new session, w1 may miss a generation. Its first change is the starting point.
             wait_until(
-                lambda held=held: fingerprints(mixed) != held,  # type: ignore[misc]
-                seconds=20,
+                lambda count=earlier + number + 2: len(generations(mixed, "w1")) >= count,
+                seconds=60,
                 what=lambda: "the keys do not rotate",
                 pause=0.2,
             )
@@ -143,7 +144,7 @@ def test_keys_rotate_under_traffic(mixed: Mixed, network: str) -> None:
             mixed.idle("d1" if number % 2 else "w1", name, network)
             names.add(name)
             mixed.await_equal_tables(identifier, EVERY, names)
-        sets = generations(mixed, "w1")
+        sets = generations(mixed, "w1")[earlier:]
         assert len(sets) >= 3
         for older, newer in pairwise(sets):
             assert newer[:2] == older[1:], "each rotation replaces one key of three"
@@ -168,9 +169,3 @@ def generations(mixed: Mixed, host: str) -> list[list[str]]:
     last = max(i for i, each in enumerate(told) if each["event"] == "gossip.started")
     named = {"gossip.started", "gossip.keys.changed"}
     return [each["keys"] for each in told[last:] if each["event"] in named]
-
-
-def fingerprints(mixed: Mixed) -> list[str]:
-    """The keys in use on w1."""
-    status = json.loads(mixed.cluster.swarm("w1", "gossip", "--format", "json"))[0]
-    return list(status["Keys"])
