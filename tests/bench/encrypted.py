@@ -150,6 +150,7 @@ def _in_guest(folder: Path) -> list[Row]:
         },
         keep=(Path(sys.prefix),),
         timeout=TIMEOUT,
+        cores=2,
     )
     report = share / "rows.json"
     if not report.exists():

@@ -155,6 +155,7 @@ def run(
     environment: Mapping[str, str],
     keep: Sequence[Path] = (),
     timeout: float = 600,
+    cores: int = 1,
     say: Callable[[str], None] | None = None,
 ) -> Result:
     """Boot, run a command in the checkout, and power off.
@@ -166,6 +167,7 @@ def run(
         environment: exported before.
         keep: directories to show even if the guest's own /tmp or /run would hide them.
         timeout: seconds; then the emulator is killed.
+        cores: more than one only on an idle host. On a busy one, each waits for the others in a busy loop.
         say: called with what the command prints, while it does.
     """
     for package in PACKAGES:  # the guest cannot write them, and compiles slowly
@@ -179,8 +181,8 @@ def run(
         *("qemu-system-x86_64", "-nodefaults", "-no-reboot"),
         *("-display", "none", "-monitor", "none"),
         # Not KVM: where tests run, its device is often there and does not work.
-        *("-accel", "tcg,thread=multi", "-cpu", "Nehalem"),
-        *("-smp", str(min(2, os.cpu_count() or 1)), "-m", str(MEMORY)),
+        *("-accel", f"tcg,thread={'multi' if cores > 1 else 'single'}", "-cpu", "Nehalem"),
+        *("-smp", str(cores), "-m", str(MEMORY)),
         *("-serial", f"file:{console}", "-initrd", str(share / "initramfs")),
         *("-kernel", str(next((cache / "root/boot").glob("vmlinuz-*")))),
         *("-append", " ".join(KERNEL_OPTIONS)),
@@ -199,7 +201,7 @@ def run(
     ) as process:
         # An equal share would starve the machine beside a dozen daemons. Not every kernel has this file.
         with contextlib.suppress(OSError):
-            Path(f"/proc/{process.pid}/autogroup").write_text("-5", encoding="ascii")
+            Path(f"/proc/{process.pid}/autogroup").write_text("-12", encoding="ascii")
         ended = threading.Event()
         follower = threading.Thread(target=_follow, args=(share / "output", ended, say or _mute))
         follower.start()
