@@ -124,6 +124,10 @@ class FastKernel(Kernel):
         self._fast.forget_router(name)
         super().remove_router(name)
 
+    def remove_routers_directory(self) -> None:
+        super().remove_routers_directory()
+        (self._settings.run_dir / _MARKER).unlink(missing_ok=True)
+
     def _equip(self, router: str) -> None:
         """Give a router the fast path, repair it, or take it away, according to its VXLAN devices."""
         # Another program may have removed the router, which its check repairs.

@@ -306,6 +306,7 @@ def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
         assert rounds.result() > 0
         assert talk.bypasses(site.routers)
     site.one.plane("destroy")
+    assert not (site.one.settings.run_dir / "fast-path").exists()
     assert "u32" in site.one.sh("tc filter show dev eth0 ingress")
     assert "bpf" not in site.one.sh("for way in ingress egress; do tc filter show dev eth0 $way; done")  # fmt: skip
 
