@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import statistics
+import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -33,13 +34,15 @@ from swarmctl.lab.processes import wait_until
 GROUP, FLOATING = "239.1.2.3", "10.79.0.100"
 RECEIVERS = (10, 1000)
 FAILOVERS = 5
+ENDS = ((signal.SIGTERM, 1), (signal.SIGKILL, 0.3))
+"""How the master ends, and keepalived's ``advert_int``. After a crash, the backup waits for three of these."""
 
 
 def run() -> Sequence[Row]:
     if not os.access(discovery.KEEPALIVED, os.X_OK):
         raise SkippedError("needs keepalived")
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
-        return [*_copies(Path(folder)), _failover(Path(folder))]
+        return [*_copies(Path(folder)), *_failovers(Path(folder))]
 
 
 def _copies(folder: Path) -> Iterator[Row]:
@@ -80,7 +83,7 @@ def _send(netns: str, target: tuple[str, int]) -> float:
     return 1e6 * statistics.median(durations)
 
 
-def _failover(folder: Path) -> Row:
+def _failovers(folder: Path) -> Iterator[Row]:
     hosts = ("m1", "w1", "w2")
     with clean_lab("vrrp") as lab, contextlib.ExitStack() as stack:
         lab.build(hosts)
@@ -89,28 +92,31 @@ def _failover(folder: Path) -> Row:
         cluster.network("front", "--subnet", "10.79.0.0/24", "--floating", FLOATING)
         for host in hosts:
             cluster.swarm(host, "run", "-d", "--name", host, "--network", "front", "sleep", "600")
-        ours = _outages(folder, *(discovery.namespace_of(lab, host, host) for host in hosts))
+        containers = [discovery.namespace_of(lab, host, host) for host in hosts]
         world = stack.enter_context(contextlib.closing(World(folder / "bridge")))
         _, plain = world.switched(count=3, planes=0)
         for number, node in enumerate(plain, 2):
             node.sh(f"ip addr flush dev eth0; ip addr add 10.79.0.{number}/24 dev eth0")
-        floor = _outages(folder, *(node.netns for node in plain))
-    return Row(
-        what="a client on a third host gets no answer after keepalived is stopped",
-        value=statistics.median(ours),
-        best=min(ours),
-        worst=max(ours),
-        count=len(ours),
-        unit="ms",
-        floor=statistics.median(floor),
-        floor_name="on a bridge",
-        goal="<= 2000 ms",
-    )
+        for end, interval in ENDS:
+            conf = discovery.keepalived_conf(f"{FLOATING}/24", interval=interval)
+            (folder / "conf").write_text(conf)
+            ours = _outages(folder, end, *containers)
+            floor = _outages(folder, end, *(node.netns for node in plain))
+            yield Row(
+                what=f"a third host gets no answer after {end.name} to keepalived (advert_int {interval})",
+                value=statistics.median(ours),
+                best=min(ours),
+                worst=max(ours),
+                count=len(ours),
+                unit="ms",
+                floor=statistics.median(floor),
+                floor_name="on a bridge",
+                goal="<= 2000 ms",
+            )
 
 
-def _outages(folder: Path, client: str, *members: str) -> list[float]:
-    """Stop the master several times; return the longest time without an answer in each, in milliseconds."""
-    (folder / "conf").write_text(discovery.keepalived_conf(f"{FLOATING}/24"))
+def _outages(folder: Path, end: signal.Signals, client: str, *members: str) -> list[float]:
+    """End the master several times; return the longest time without an answer in each, in milliseconds."""
     with in_netns(client):
         pinger = Pinger(FLOATING)
     with pinger.socket, contextlib.ExitStack() as stack:
@@ -120,13 +126,17 @@ def _outages(folder: Path, client: str, *members: str) -> list[float]:
             command = f"{discovery.KEEPALIVED} -nlPG -f {folder}/conf"
             return stack.enter_context(discovery.running(members[index % 2], run_dir, command)).pid
 
+        for netns in members:  # the last master of an earlier series has left it
+            _release(netns)
         master, outages = start(0), []
         wait_until(lambda: pinger.ping(0.1), seconds=30, what="keepalived elects no master")
         for turn in range(1, FAILOVERS + 1):
             progress(f"failover {turn} of {FAILOVERS}")
             backup = start(turn)
             time.sleep(1.5)  # until it has heard the master
-            os.kill(int(Path(f"/proc/{master}/task/{master}/children").read_text()), signal.SIGTERM)
+            os.kill(int(Path(f"/proc/{master}/task/{master}/children").read_text()), end)
+            if end is signal.SIGKILL:  # the address ends with a container that crashes
+                _release(members[(turn - 1) % 2])
             answers = [time.monotonic()]
             while time.monotonic() < answers[0] + 2.5:
                 if pinger.ping(0.005):
@@ -136,3 +146,8 @@ def _outages(folder: Path, client: str, *members: str) -> list[float]:
             outages.append(1000 * max(b - a for a, b in itertools.pairwise(answers)))
             master = backup
     return outages
+
+
+def _release(netns: str) -> None:
+    command = ("ip", "address", "flush", "dev", "eth0", "to", FLOATING)
+    subprocess.run(["nsenter", f"--net={netns}", *command], check=True)
