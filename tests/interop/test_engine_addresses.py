@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from support.discovery import NETWORK_SETTINGS
 
 from swarmctl.lab.engine import IMAGE
 
@@ -23,3 +24,9 @@ def test_engines_take_fixed_addresses_and_no_restricted_ports(mixed):
         assert cluster.eventually_fetches("w1", "fixed", f"http://{host}:8080/")
     cluster.swarm("m1", "service", "rm", "db")
     cluster.remove_network("fixed")
+
+
+@pytest.mark.parametrize("flags", NETWORK_SETTINGS, ids=lambda flags: flags[0])
+def test_engines_rule_out_multicast_across_hosts_and_routes(mixed, flags):
+    create = ("network", "create", "--subnet", "10.72.0.0/24", *flags, "new")
+    assert "d1 runs a Docker engine" in mixed.cluster.refused("m1", *create)

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 from support.cluster import PROGRAM, Cluster
+from support.discovery import NETWORK_SETTINGS
 from support.docker_clients import docker_lab
 from support.labs import clean_lab
 from support.releases import LAST, Release, upgrade
@@ -70,6 +71,24 @@ while not rounds or not select.select([sys.stdin], [], [], 0.05)[0]:
     print(*filter(is_open, sys.argv[1:]), flush=True)
 """
 """Prints the targets that accept connections, again and again until its input ends."""
+ECHO = """
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("", 53))
+while True:
+    server.sendto(*server.recvfrom(99))
+"""
+ASK = """
+import contextlib, socket, sys
+for host in sys.argv[1:]:
+    client = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+    client.settimeout(1)
+    with contextlib.suppress(OSError):
+        client.connect((host, 5300))
+        client.send(host.encode())
+        print(client.recv(99).decode())
+"""
+"""Prints the addresses from which an echo comes."""
 SRV = """
 import dns.resolver, sys
 print(*sorted(f"{each.target}:{each.port}" for each in dns.resolver.resolve(sys.argv[1], "SRV")))
@@ -248,6 +267,25 @@ def test_flags(hosts):
     cluster.swarm("m1", "service", "rm", "web", "solo")
 
 
+@pytest.mark.interop
+@pytest.mark.parametrize("mode", ["ingress", "host"])
+def test_udp_on_some_addresses(hosts, mode):
+    lab, cluster = hosts.lab, Cluster(hosts.lab)
+    port = f"mode={mode},published=5300,target=53,protocol=udp,address=10.77.0.0/24"
+    cluster.swarm(
+        "m1", "service", "create", "-q", "--name", "echo", "-l", "overswarm.grace=0", "-p", port,
+        "--constraint", "node.hostname==m1", "--", sys.executable, "-c", ECHO,
+    )  # fmt: skip
+    addresses = ("10.77.0.1", PRIVATE["m1"][1], lab.state.require("m1").address)
+
+    def answering():
+        return lab.run("w1", sys.executable, "-c", ASK, *addresses).stdout.split()
+
+    until(answering, ["10.77.0.1"])
+    cluster.swarm("m1", "service", "rm", "echo")
+    until(answering, [])
+
+
 def running(hosts, service):
     return hosts.docker("m1", "service", "ps", "-q", "-f", "desired-state=running", service).split()
 
@@ -303,9 +341,23 @@ def test_the_previous_release(tmp_path):
             lambda: "m1 runs Overswarm 0.1.0" in cluster.attempt("m2", *create).stderr,
             True,
         )
+        policy = ("network", "create", "--policy", "enforce", "guarded")
+        assert "m1 runs Overswarm 0.1.0" in cluster.refused("m2", *policy)
         upgrade(lab, "m1")
         until(lambda: (nodes().count("Ready"), nodes().count("0.2.0")), (3, 2))
         assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *create)
+        cluster.swarm("m2", "network", "create", "--subnet", "10.71.0.0/24", "plain")
+        for flags in (
+            ("--vip", "10.71.0.9"),
+            ("--slot-address", "1=10.71.0.9"),
+            ("--discovery", "early"),
+            ("--srv", "pg=80"),
+        ):
+            service = ("service", "create", "-d", "--network", "plain", *flags, *WEB)
+            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *service), flags
+        for flags in NETWORK_SETTINGS:
+            network = ("network", "create", "--subnet", "10.72.0.0/24", *flags, "new")
+            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *network), flags
         upgrade(lab, "w1")
         until(lambda: nodes().count("0.2.0"), 3)
         cluster.swarm("m2", *create)

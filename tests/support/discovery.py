@@ -14,6 +14,13 @@ import pytest
 
 KEEPALIVED, AVAHI = "/usr/sbin/keepalived", "/usr/sbin/avahi-daemon"
 
+NETWORK_SETTINGS = (
+    ("--multicast", "swarm"),
+    ("--floating", "10.72.0.100"),
+    ("--route", "192.168.50.0/24 via vpn"),
+)
+"""Flags for a network with the subnet 10.72.0.0/24, which only the current release supports."""
+
 
 def require_programs() -> None:
     for program in (KEEPALIVED, AVAHI):
