@@ -21,8 +21,8 @@ from netns.dataplane import child
 from netns.dataplane.conftest import Child, Node, World, network_of
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
-TIMEOUT = 2350
-"""Seconds after which a guest counts as hung. On two cores shared with the other tests, it needs up to 1,450."""
+TIMEOUT = 2000
+"""Seconds after which a guest counts as hung. Beside the other tests, it needs about 800."""
 
 Results = dict[str, list[tuple[str, str]]]
 _RESULTS = pytest.StashKey[Results | BaseException]()

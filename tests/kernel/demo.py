@@ -12,13 +12,13 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from kernel import machine
 
-TIMEOUT = 1500
-"""Seconds for all of it; see docs/dataplane.md for what was measured."""
+TIMEOUT = 2000
+"""Seconds after which the guest counts as hung. With one core, beside other tests, it needs about 800."""
 PATIENCE = 15
 """How many times slower than usual things may be there."""
 
 
-def run(share: Path, say: Callable[[str], None] | None = None) -> machine.Result:
+def run(share: Path, say: Callable[[str], None] | None = None, cores: int = 1) -> machine.Result:
     """Run ``swarm lab demo --encrypted`` in the guest.
 
     Raises:
@@ -38,6 +38,7 @@ def run(share: Path, say: Callable[[str], None] | None = None) -> machine.Result
         },
         keep=(Path(sys.prefix),),
         timeout=TIMEOUT,
+        cores=cores,
         say=say,
     )
 
@@ -47,7 +48,7 @@ def main() -> int:
     _say("booting Debian's stock kernel under emulation; this takes some minutes\n")
     with tempfile.TemporaryDirectory(prefix="swarm-kernel-") as folder:
         try:
-            done = run(Path(folder), _say)
+            done = run(Path(folder), _say, cores=min(2, os.cpu_count() or 1))
         except machine.UnavailableError as error:
             sys.stderr.write(f"Error: {error}\n")
             return 1
