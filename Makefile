@@ -18,7 +18,7 @@ help:
 	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
 	@echo "  make test            the tests for every change (5 minutes); ARGS='-k name' is passed to pytest"
-	@echo "  make test-all        all other tests: failures, long partitions, Docker engines, stock kernel (55 minutes)"
+	@echo "  make test-all        all other tests: failures, long partitions, Docker engines, stock kernel (1 hour)"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
@@ -77,7 +77,7 @@ test: $(STAMP) $(PROGRAMS)
 # Most of these tests wait for daemons. The emulated machine runs beside them.
 test-all: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
-	@echo "==> this takes about 55 minutes on two cores"
+	@echo "==> this takes about an hour on two cores"
 	$(BIN)/pytest -m long --numprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
 
 record: $(STAMP)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -17,7 +18,7 @@ pytestmark = [pytest.mark.kernel, pytest.mark.long]
 def test_the_encrypted_demo_shows_esp_and_nothing_else(tmp_path: Path) -> None:
     """Real daemons, keys from the managers, a capture, forged frames, three rotations, a dead agent."""
     try:
-        done = demo.run(tmp_path)
+        done = demo.run(tmp_path, cores=1 if "PYTEST_XDIST_WORKER" in os.environ else 2)
     except machine.UnavailableError as error:
         pytest.skip(f"needs an emulated kernel with ESP: {error}")
     assert done.status == 0, done.output[-3000:] + done.console[-1000:]
