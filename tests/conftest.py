@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import zlib
 from collections.abc import Iterator
 
 import pytest
@@ -42,6 +43,8 @@ def _group(item: pytest.Item) -> str:
     for shared in ("cluster", "joined", "guests"):
         if shared in getattr(item, "fixturenames", ()):
             return shared
+    if item.nodeid.startswith("tests/sim/") and item.get_closest_marker("long"):
+        return f"simulation{zlib.crc32(item.nodeid.encode()) % 16}"  # they come last and share nothing
     return item.path.as_posix()
 
 
