@@ -194,6 +194,17 @@ static __always_inline bool is_current(const struct slot *slot, __u32 generation
 	return slot->generation == generation && now < slot->until;
 }
 
+/* Like bpf_skb_load_bytes, without the call if the bytes are in the packet's linear part, as headers nearly always are. */
+static __always_inline long load(struct __sk_buff *skb, __u32 offset, void *to, const __u32 size)
+{
+	void *from = (void *)(long)skb->data + offset;
+
+	if (from + size > (void *)(long)skb->data_end)
+		return bpf_skb_load_bytes(skb, offset, to, size);
+	__builtin_memcpy(__builtin_assume_aligned(to, 4), __builtin_assume_aligned(from, 4), size);
+	return 0;
+}
+
 /* Parse the packet behind an Ethernet header. Fragments, IP options and other protocols are refused. */
 static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 type, bool inbound, struct packet *packet)
 {
@@ -208,7 +219,7 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 	if (type == bpf_htons(ETH_P_IP)) {
 		struct iphdr ip;
 
-		if (bpf_skb_load_bytes(skb, offset, &ip, sizeof(ip)) || ip.version != 4 || ip.ihl != 5 ||
+		if (load(skb, offset, &ip, sizeof(ip)) || ip.version != 4 || ip.ihl != 5 ||
 		    ip.frag_off & bpf_htons(IP_FRAGMENT))
 			return false;
 		source.words[0] = ip.saddr;
@@ -222,7 +233,7 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 	} else if (type == bpf_htons(ETH_P_IPV6)) {
 		struct ipv6hdr ip;
 
-		if (bpf_skb_load_bytes(skb, offset, &ip, sizeof(ip)) || ip.version != 6)
+		if (load(skb, offset, &ip, sizeof(ip)) || ip.version != 6)
 			return false;
 		__builtin_memcpy(source.words, &ip.saddr, sizeof(source));
 		__builtin_memcpy(destination.words, &ip.daddr, sizeof(destination));
@@ -240,13 +251,13 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 
 	packet->simple = packet->ttl > 1 && length + OVERHEAD <= 0xffff;
 	if (packet->ends.protocol == IPPROTO_TCP) {
-		if (bpf_skb_load_bytes(skb, offset + headers, &l4, sizeof(l4.tcp)))
+		if (load(skb, offset + headers, &l4, sizeof(l4.tcp)))
 			return false;
 		packet->control = l4.tcp[13] & TCP_CONTROL;
 		packet->reset = l4.tcp[13] & TCP_RESET && l4.words[1]; /* a refusal has sequence number 0 */
 		headers += (l4.tcp[12] >> 4) * 4;
 	} else if (packet->ends.protocol == IPPROTO_UDP) {
-		if (bpf_skb_load_bytes(skb, offset + headers, &l4, sizeof(l4.udp)))
+		if (load(skb, offset + headers, &l4, sizeof(l4.udp)))
 			return false;
 		packet->control = packet->reset = false;
 		/* Only the outer checksum protects a datagram without its own. And a batch of datagrams stays marked
@@ -288,7 +299,7 @@ static __always_inline long forward(struct __sk_buff *skb, __u32 offset, bool in
 		struct iphdr ip;
 		__u64 sum;
 
-		if (bpf_skb_load_bytes(skb, offset, &ip, sizeof(ip)))
+		if (load(skb, offset, &ip, sizeof(ip)))
 			return -1;
 		/* RFC 1624: a checksum that was wrong stays wrong. */
 		sum = (__u64)(__u16)~ip.check + (__u16)~bpf_htons(0x0100) + ~packet->remote.words[0] + remote->words[0];
@@ -304,7 +315,7 @@ static __always_inline long forward(struct __sk_buff *skb, __u32 offset, bool in
 	} else {
 		struct ipv6hdr ip;
 
-		if (bpf_skb_load_bytes(skb, offset, &ip, sizeof(ip)))
+		if (load(skb, offset, &ip, sizeof(ip)))
 			return -1;
 		ip.hop_limit--;
 		__builtin_memcpy(inbound ? &ip.saddr : &ip.daddr, remote->words, sizeof(*remote));

@@ -22,12 +22,11 @@ struct {
 	__type(value, __u64);
 } received SEC(".maps");
 
-/* Parse a VXLAN packet with a unicast frame. */
+/* Parse a VXLAN packet with a unicast frame, from its outer IP header on. */
 static __always_inline bool parse_tunnel(struct __sk_buff *skb, const struct state *current, bool inbound,
 					 union tunnel *tunnel, struct packet *packet)
 {
-	if (skb->protocol != bpf_htons(ETH_P_IP) || skb->vlan_present ||
-	    bpf_skb_load_bytes(skb, 0, &tunnel->eth, TUNNEL_SIZE))
+	if (skb->protocol != bpf_htons(ETH_P_IP) || skb->vlan_present || load(skb, ETH_HLEN, &tunnel->ip, OVERHEAD))
 		return false;
 	return tunnel->ip.protocol == IPPROTO_UDP && tunnel->udp.dest == bpf_htons(current->vxlan_port) &&
 	       tunnel->ip.version == 4 && tunnel->ip.ihl == 5 && !(tunnel->ip.frag_off & bpf_htons(IP_FRAGMENT)) &&
@@ -55,7 +54,7 @@ int to_underlay(struct __sk_buff *skb)
 	vni = bpf_ntohl(tunnel.vni) >> 8;
 	found = bpf_map_lookup_elem(&routers, &vni);
 	slot = slot_of(&packet.ends);
-	if (!found || !slot)
+	if (!found || !slot || bpf_skb_load_bytes(skb, 0, &tunnel.eth, ETH_HLEN))
 		return ORDINARY;
 	router = *found;
 
@@ -118,6 +117,11 @@ int from_underlay(struct __sk_buff *skb)
 	slot = slot_of(&packet.ends);
 	if (!slot)
 		return ORDINARY;
+	/* Packets of other connections need no lock. */
+	if (slot->ends.rest != packet.ends.rest) {
+		skb->tc_index = 0;
+		return ORDINARY;
+	}
 	/* The VXLAN device passes a congestion mark on to the inner packet. */
 	packet.simple &= (tunnel.ip.tos & ECN_MASK) != ECN_CE;
 	generation = current->generation;

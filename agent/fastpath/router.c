@@ -103,6 +103,9 @@ static __always_inline long from_container(struct __sk_buff *skb, const struct u
 	/* The connection must end in the container. Decapsulated packets stay marked as tunnelled, which would mislead
 	 * a network card if the container forwarded them. */
 	own = skb->sk;
+	/* Most packets that begin or end a connection find nothing to end, and need no lock. */
+	if (packet.control && slot->ends.rest != packet.ends.rest)
+		goto ordinary;
 	generation = current->generation;
 	now = bpf_ktime_get_coarse_ns();
 	random = bpf_get_prandom_u32();
@@ -133,17 +136,19 @@ static __always_inline long from_container(struct __sk_buff *skb, const struct u
 	}
 	bpf_spin_unlock(&slot->lock);
 
-	if (!device) {
-		skb->tc_index = ticket;
-		track_reset(&packet, link->in_host, port);
-		return ORDINARY;
-	}
+	if (!device)
+		goto ordinary;
 	verdict = encapsulate(skb, &packet, &tunnel, random);
 	if (verdict != TC_ACT_OK)
 		return verdict;
 	if (forward(skb, TUNNEL_SIZE, false, &packet, &remote))
 		return TC_ACT_SHOT;
 	return hand_over(skb, link->in_router, device, QUEUED);
+
+ordinary:
+	skb->tc_index = ticket;
+	track_reset(&packet, link->in_host, port);
+	return ORDINARY;
 }
 
 /* Ingress of the ports, and of the uplink's end in the router. */
@@ -178,7 +183,7 @@ int to_container(struct __sk_buff *skb)
 	if (ticket == CACHED)
 		return ORDINARY;
 	link = only_entry(&uplink);
-	if (!link || bpf_skb_load_bytes(skb, 0, &frame.eth, ETH_HLEN) || frame.eth.h_dest[0] & 1 ||
+	if (!link || load(skb, 0, &frame.eth, ETH_HLEN) || frame.eth.h_dest[0] & 1 ||
 	    !parse(skb, ETH_HLEN, frame.eth.h_proto, true, &packet))
 		return ORDINARY;
 	track_reset(&packet, link->in_host, port);
