@@ -26,6 +26,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))  # for ``support`` and ``bench``
 
 from bench.table import Row, SkippedError, render
+from swarm.log import configure
 
 INTERRUPTED = 128 + signal.SIGINT
 
@@ -57,6 +58,7 @@ def main() -> int:
         parser.error(f"no such benchmark: {', '.join(unknown)}")
     # Measurements own processes, namespaces and files; they let go of them when this unwinds.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    configure(level="warning")  # to standard error
     results: dict[str, Any] = {}
     failed = False
     for name in chosen.name or known:
