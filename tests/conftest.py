@@ -44,7 +44,8 @@ def _group(item: pytest.Item) -> str:
         if shared in getattr(item, "fixturenames", ()):
             return shared
     if item.nodeid.startswith("tests/sim/") and item.get_closest_marker("long"):
-        return f"simulation{zlib.crc32(item.nodeid.encode()) % 16}"  # they come last and share nothing
+        # They come last and share nothing.
+        return f"simulation{zlib.crc32(item.nodeid.encode()) % 16}"
     return item.path.as_posix()
 
 
