@@ -231,6 +231,7 @@ class LocalService:
     async def ConnectNetwork(
         self, request: local_pb2.ConnectNetworkRequest, _: Context
     ) -> local_pb2.ConnectNetworkResponse:
+        await self._member.wait_for_restore()
         spec = self._runtime.get(request.container).spec
         attachment = await self._containers.connect(
             convert.attach_request(request.network, container_id=spec.id, container_name=spec.name)
@@ -240,12 +241,14 @@ class LocalService:
     async def DisconnectNetwork(
         self, request: local_pb2.DisconnectNetworkRequest, _: Context
     ) -> local_pb2.DisconnectNetworkResponse:
+        await self._member.wait_for_restore()
         await self._containers.disconnect(request.container, request.network, force=request.force)
         return local_pb2.DisconnectNetworkResponse()
 
     async def AttachNamespace(
         self, request: local_pb2.AttachNamespaceRequest, _: Context
     ) -> local_pb2.AttachNamespaceResponse:
+        await self._member.wait_for_restore()
         netns = convert.netns_path(request)
         container_id, name = await self._containers.identify(netns)
         attachment = await self._member.networks().attach(
@@ -263,6 +266,7 @@ class LocalService:
     async def DetachNamespace(
         self, request: local_pb2.DetachNamespaceRequest, _: Context
     ) -> local_pb2.DetachNamespaceResponse:
+        await self._member.wait_for_restore()
         await self._containers.detach_namespace(request.endpoint, request.network)
         return local_pb2.DetachNamespaceResponse()
 

@@ -264,7 +264,7 @@ class Member:
         return self.networks()
 
     async def wait_for_restore(self) -> None:
-        """Wait while a restarted daemon takes over the networks of its last run, so that lists are complete."""
+        """Wait while a restarted daemon takes over the networks of its last run; calls about endpoints need them."""
         if self._run_dir.has_routers:
             await self._wait_for_networks()
 
