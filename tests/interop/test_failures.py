@@ -104,6 +104,8 @@ def test_our_agent_restarted(mixed: Mixed, network: str) -> None:
         if "NodeActive --> NodeFailed" not in mixed["d1"].log.read_text()[logged:]:
             assert counts[0] == counts[1], f"{counts[0]} pings sent, {counts[1]} answered"
             break
+    else:
+        pytest.fail("the engine declared w1 dead in each restart, so packet loss was not checked")
     mixed.idle("d2", "later", network)
     mixed.eventually_pings("w1", "rock", "later")
 
