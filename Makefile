@@ -74,15 +74,19 @@ test: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test
 	$(BIN)/pytest -m "not long" --numprocesses 4 --dist loadgroup --no-loadscope-reorder $(ARGS)
 
+# Puts the current Docker, Compose and Podman first on PATH. ENGINES=distribution keeps the installed ones.
+ENGINES ?= current
+WITH_ENGINES = $(if $(filter distribution,$(ENGINES)),,engines=$$(bash deploy/prepare-programs.sh engines) && PATH=$$engines:$$PATH)
+
 # Most of these tests wait for daemons. The emulated machine runs beside them.
 test-all: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
 	@echo "==> this takes about an hour on two cores"
-	$(BIN)/pytest -m long --numprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
+	$(WITH_ENGINES) $(BIN)/pytest -m long --numprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
 
 record: $(STAMP)
 	@bash deploy/packages.sh engine test
-	RECORD=1 $(BIN)/pytest tests/conformance/test_scenarios.py $(ARGS)
+	$(WITH_ENGINES) RECORD=1 $(BIN)/pytest tests/conformance/test_scenarios.py $(ARGS)
 
 SEEDS ?= 1000
 FIRST ?= 0
@@ -95,7 +99,7 @@ ONLY ?=
 
 bench: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test bench
-	$(BIN)/python -m tests.bench $(ONLY)
+	$(WITH_ENGINES) $(BIN)/python -m tests.bench $(ONLY)
 
 package:
 	@bash deploy/package.sh

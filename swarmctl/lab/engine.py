@@ -7,6 +7,7 @@ engines can run on one machine, and killing the first process of the PID namespa
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -157,7 +158,7 @@ class DockerEngine:
             self._program, "--config-file", str(config),
             "--data-root", str(self.folder / "data"), "--exec-root", "/run/docker",
             "--pidfile", "/run/docker.pid", "-H", f"unix://{self.socket}",
-            "--storage-driver", "vfs", *flags,
+            *_storage_flags(self._program), *flags,
         ]  # fmt: skip
         self._dockerd = self._spawn(self.within(dockerd))
 
@@ -184,7 +185,6 @@ class DockerEngine:
             answers,
             seconds=START_TIMEOUT,
             what=f"the engine of {self.host} is not responding; its log is {self.log}",
-            pause=0.2,
         )
         if IMAGE not in self.docker("images", "--format", "{{.Repository}}").split():
             self._load_image()
@@ -302,6 +302,15 @@ class DockerEngine:
             stdout=subprocess.DEVNULL,
             timeout=60,
         )
+
+
+@functools.cache
+def _storage_flags(program: str) -> tuple[str, ...]:
+    """Use the containerd image store, Docker 29's default, from version 28 on; else vfs, which works on every file system."""
+    version = re.search(r"\d+", _run([program, "--version"], timeout=START_TIMEOUT).stdout)
+    if version and int(version[0]) >= 28:
+        return ("--feature", "containerd-snapshotter=true")
+    return ("--storage-driver", "vfs")
 
 
 def _resolv_conf(address: str) -> str:

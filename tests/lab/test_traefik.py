@@ -13,7 +13,7 @@ from swarmctl.lab import processes
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
 
-PREPARE = Path(__file__).resolve().parents[2] / "deploy" / "prepare-traefik.sh"
+PREPARE = Path(__file__).resolve().parents[2] / "deploy" / "prepare-programs.sh"
 STACK = """
 version: "3.8"
 services:
@@ -36,7 +36,7 @@ services:
 
 
 def test_traefik_finds_new_services_after_restarts_of_the_daemon():
-    traefik = subprocess.check_output(["bash", PREPARE], text=True).strip()
+    traefik = subprocess.check_output(["bash", PREPARE, "traefik"], text=True).strip() + "/traefik"
     with docker_lab("trae", "m1") as hosts:
         lab = hosts.lab
         hosts.form("m1")
