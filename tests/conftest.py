@@ -12,6 +12,8 @@ from hypothesis import settings
 from support.cluster import Cluster
 from support.labs import clean_lab
 
+pytest_plugins = ["support.costs"]
+
 EMULATED_SECONDS = 2400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""
 
