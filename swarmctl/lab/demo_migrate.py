@@ -129,7 +129,6 @@ class MigrateDemo(Demo):
             lambda: sum(name.startswith("web.") for _, name, _ in self.containers()) == count,
             seconds=STEP_TIMEOUT,
             what=f"web does not have {count} replicas",
-            pause=0.5,
         )
 
     def await_ping(self) -> None:
@@ -138,7 +137,6 @@ class MigrateDemo(Demo):
             lambda: self._engines["m2"].attempt(*ping).returncode == 0,
             seconds=STEP_TIMEOUT,
             what="on-m2 cannot reach on-m3",
-            pause=0.2,
         )
 
 

@@ -26,6 +26,8 @@ TIMEOUT_FACTOR: Final = float(os.environ.get("SWARM_LAB_TIMEOUT_FACTOR") or 1)
 """Multiplies all timeouts of the lab, for emulated machines, which are 10 to 20 times slower."""
 
 KILL_TIMEOUT: Final = 5.0
+MIN_PAUSE: Final = 0.02
+MAX_PAUSE: Final = 0.5
 
 
 def environment(lab: LabState, host: str) -> dict[str, str]:
@@ -222,18 +224,23 @@ def wait_until(
     *,
     seconds: float,
     what: str | Callable[[], str],
-    pause: float = 0.05,
+    pause: float | None = None,
 ) -> None:
     """Wait until a condition is true.
+
+    A check may start processes, which compete with what it waits for. So the pause between checks grows with the time
+    that has passed and with the cost of a check, up to ``MAX_PAUSE``. Measurements give a fixed ``pause`` instead.
 
     Raises:
         DeadlineError: it was not true in time; ``what`` is the message or returns it.
     """
     timeout = seconds * TIMEOUT_FACTOR
-    deadline = time.monotonic() + timeout
+    start = checked = time.monotonic()
     while not condition():
-        if time.monotonic() > deadline:
+        now = time.monotonic()
+        if now > start + timeout:
             message = what if isinstance(what, str) else what()
             raise DeadlineError(f"{message} (waited {timeout:g} s)")
-        # On a slow machine, frequent checks would delay what they wait for.
-        time.sleep(max(pause, (TIMEOUT_FACTOR - 1) / 10))
+        grown = max(MIN_PAUSE, (now - start) / 5, now - checked)
+        time.sleep(pause or min(grown, MAX_PAUSE * TIMEOUT_FACTOR**0.5))
+        checked = time.monotonic()

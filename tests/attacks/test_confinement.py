@@ -8,7 +8,7 @@ import sys
 import pytest
 from support.cluster import Cluster
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 
 @pytest.fixture(scope="module")

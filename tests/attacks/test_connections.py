@@ -6,7 +6,7 @@ import pytest
 from support.cluster import Cluster
 from support.stranger import attack
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 
 def test_others_can_join_during_the_attack(cluster: Cluster) -> None:

@@ -11,7 +11,7 @@ from support.labs import clean_lab
 
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 ATTACK = """
 import asyncio, pathlib, sys

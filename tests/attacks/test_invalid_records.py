@@ -9,7 +9,7 @@ from support.rogue import ingress_network, rogue
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 
 def test_valid_records_are_applied_beside_invalid_ones(cluster: Cluster) -> None:

@@ -11,7 +11,7 @@ from support.cluster import Cluster
 from agent.dataplane.names import TUNNEL_TABLE
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 
 def keys(cluster: Cluster, host: str) -> list[str]:

@@ -10,7 +10,7 @@ from support.cluster import Cluster
 
 from swarmctl.lab.state import LabState
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 ATTACK = """
 import asyncio, pathlib, sys

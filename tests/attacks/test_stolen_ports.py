@@ -13,7 +13,7 @@ from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, Pee
 from swarm.model import PortConfig, PortProtocol
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 SSH, FREE = 22, 30022
 SERVE = f"""

@@ -14,7 +14,7 @@ from support.cluster import Cluster
 from agent.dataplane.names import vxlan_mac
 from swarm.contract import VNI_OPTION
 
-pytestmark = [pytest.mark.lab]
+pytestmark = pytest.mark.lab
 
 PORT = 9999
 LISTEN = f"""

@@ -109,7 +109,12 @@ def _ours(lab: Lab) -> dict[str, Route]:
         )
         routers = [conversations.router_netns(lab, host, network_id) for host in (near, far)]
         for name in (direct, virtual):
-            wait_until(partial(_connects, routes[name]), seconds=30, what=f"{name} does not work")
+            wait_until(
+                partial(_connects, routes[name]),
+                seconds=30,
+                what=f"{name} does not work",
+                pause=0.05,
+            )
             with Conversation(*routes[name]) as conversation:
                 if conversation.bypasses(routers, attempts=20) != (direct == FAST):
                     raise RuntimeError(f"{name}: {cluster.swarm(near, 'info')}")
@@ -158,7 +163,9 @@ def _docker(lab: Lab, folder: Path) -> Iterator[Route]:
         )
         ends = (conversations.engine_netns(each, "idle") for each in (one, two))
         route = Route(*ends, address.strip())
-        wait_until(partial(_connects, route), seconds=30, what="Docker's network does not work")
+        wait_until(
+            partial(_connects, route), seconds=30, what="Docker's network does not work", pause=0.05
+        )
         yield route
     finally:
         engine.destroy_engines((one, two))

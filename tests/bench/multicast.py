@@ -129,7 +129,9 @@ def _outages(folder: Path, end: signal.Signals, client: str, *members: str) -> l
         for netns in members:  # the last master of an earlier series has left it
             _release(netns)
         master, outages = start(0), []
-        wait_until(lambda: pinger.ping(0.1), seconds=30, what="keepalived elects no master")
+        wait_until(
+            lambda: pinger.ping(0.1), seconds=30, what="keepalived elects no master", pause=0.05
+        )
         for turn in range(1, FAILOVERS + 1):
             progress(f"failover {turn} of {FAILOVERS}")
             backup = start(turn)

@@ -180,7 +180,7 @@ def _outage(manager: Manager) -> float:
     """Return the longest time without an answer, while a client holds an idle connection."""
     ports = ("-p", f"mode=host,published={PORT},target=80")
     manager.create(1, *ports, "--stop-grace-period", "45s", *WEB)
-    wait_until(manager.serves, seconds=30, what="the service does not answer")
+    wait_until(manager.serves, seconds=30, what="the service does not answer", pause=0.05)
     before = manager.running()
     with in_netns(manager.netns):
         idle = socket.create_connection((manager.address, PORT))

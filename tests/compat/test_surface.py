@@ -19,7 +19,6 @@ REMOVED = re.compile(
 """What differs between the two releases of 0.1.0, so that a list cannot show both forms. Never add to this."""
 
 
-@pytest.mark.slow
 def test_commands_routes_protos_metrics_labels_and_modules():
     listed = subprocess.run(
         [sys.executable, surface.__file__], capture_output=True, text=True, check=False
@@ -28,7 +27,6 @@ def test_commands_routes_protos_metrics_labels_and_modules():
     assert [item for item in listed.stdout.splitlines() if not REMOVED.match(item)] == []
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_loss_of_each_kind_is_noticed():
     lost = [

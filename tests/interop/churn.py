@@ -113,7 +113,7 @@ class Churn:
     def _within(self, holds: Callable[[], bool], what: str) -> None:
         began = time.monotonic()
         try:
-            wait_until(holds, seconds=SETTLE_SECONDS, what=lambda: what, pause=0.2)
+            wait_until(holds, seconds=SETTLE_SECONDS, what=lambda: what)
         except Exception as error:  # noqa: BLE001  # a failure is a finding, the churn goes on
             self.failures.append(what)
             say("FAILED:", error)
@@ -165,7 +165,6 @@ class Churn:
             what=lambda: (
                 f"after '{what}': {name} not reached from {host}\n{self._picture(host, name)}"
             ),
-            pause=0.2,
         )
 
     def _picture(self, host: str, name: str) -> str:

@@ -260,7 +260,6 @@ def test_a_drained_engine_is_left_and_another_takes_over(
             lambda wanted=wanted: spread() == wanted,  # type: ignore[misc]
             seconds=40,
             what=lambda: cluster.swarm("m1", "service", "ps", "--no-trunc", "mover"),
-            pause=0.3,
         )
         cluster.swarm("m1", "node", "update", "--availability", order, "d1")
     wait_until(

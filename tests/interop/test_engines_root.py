@@ -35,7 +35,6 @@ def await_end(mixed: Mixed, old: str) -> str:
         ),
         seconds=60,
         what=lambda: f"the rotation does not end: {rows(mixed)}",
-        pause=0.3,
     )
     return mixed.cluster.swarm("m1", "ca")
 

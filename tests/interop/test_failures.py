@@ -126,7 +126,6 @@ def test_certificate_renewal_and_what_comes_after(
         lambda: path.read_bytes() != ending,
         seconds=30,
         what=lambda: f"the engine does not renew: {engine.log.read_text()[-2000:]}",
-        pause=0.2,
     )
     mixed.await_state("d1", types_pb2.NODE_STATE_READY)
     renewed = mixed.nodes()["d1"]

@@ -49,7 +49,7 @@ class Fleet:
             seen[:] = self.tasks(service, "--filter", "desired-state=running")
             return sorted(each[:2] for each in seen) == sorted(expected)
 
-        wait_until(reached, seconds=seconds, what=lambda: f"{service}: {seen}", pause=0.2)
+        wait_until(reached, seconds=seconds, what=lambda: f"{service}: {seen}")
 
     def containers(self, host: str, service: str) -> list[str]:
         """The names of a service's containers on a host."""

@@ -123,7 +123,7 @@ def deploy(swarm: DockerSwarm, folder: Path) -> None:
         names = [name for _, name, _, _ in swarm.containers().values()]
         return states.count("Complete") == 6 and sum("shop_web" in each for each in names) == 2
 
-    wait_until(settled, seconds=SECONDS, what="the jobs do not complete", pause=0.5)
+    wait_until(settled, seconds=SECONDS, what="the jobs do not complete")
     swarm.await_ready_to_migrate()
 
 
@@ -184,7 +184,6 @@ def test_a_swarm_is_taken_over_without_a_restart_or_a_lost_packet(tmp_path: Path
             lambda: '"reachable"' in swarm.ours(*status),
             seconds=SECONDS,
             what="m3 does not manage",
-            pause=0.5,
         )
         assert "swarm node demote m3" in swarm.migrate("m1", "undo", "--yes", "--force", status=1)
 

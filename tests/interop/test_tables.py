@@ -66,7 +66,7 @@ def test_everybody_knows_every_member(mixed: Mixed) -> None:
             seen[host] = {each["Address"].rpartition(":")[0] for each in members}
         return all(known == expected for known in seen.values())
 
-    wait_until(all_known, seconds=30, what=lambda: f"not everybody is known: {seen}", pause=0.5)
+    wait_until(all_known, seconds=30, what=lambda: f"not everybody is known: {seen}")
 
 
 def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
@@ -83,7 +83,6 @@ def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
             ),
             seconds=30,
             what=lambda: "the dead engine's name is still answered",
-            pause=0.3,
         )
         assert mixed.pings("w1", "row-w1", "row-d1"), "the others are not disturbed"
     finally:
@@ -105,7 +104,6 @@ def test_rows_of_our_killed_agent_go_and_come_back(mixed: Mixed, network: str) -
             lambda: "row-w1" not in {row.name for row in mixed.engine_table("d1", identifier)},
             seconds=30,
             what=lambda: "the dead agent's rows stay on the engine",
-            pause=0.3,
         )
     finally:
         mixed.cluster.lab.start("w1")
@@ -138,7 +136,6 @@ def test_keys_rotate_under_traffic(mixed: Mixed, network: str) -> None:
                 lambda count=earlier + number + 2: len(generations(mixed, "w1")) >= count,
                 seconds=60,
                 what=lambda: "the keys do not rotate",
-                pause=0.2,
             )
             name = f"key-{number}"
             mixed.idle("d1" if number % 2 else "w1", name, network)

@@ -77,7 +77,6 @@ def test_our_worker_follows_the_keys_of_an_engines_swarm(restless: Mixed) -> Non
             lambda held=held: fingerprints(restless) != held,  # type: ignore[misc]
             seconds=30,
             what=lambda: "the keys do not change",
-            pause=0.2,
         )
         host = EVERY[number % 3]
         restless.idle(host, f"new-{number}", "moving")

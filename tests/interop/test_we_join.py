@@ -36,7 +36,6 @@ def overlay(theirs: Mixed, request: pytest.FixtureRequest) -> Iterator[str]:
         lambda: boss.attempt("network", "rm", name).returncode == 0,
         seconds=20,
         what=lambda: f"{name} stays: {boss.attempt('network', 'rm', name).stderr}",
-        pause=0.3,
     )
 
 
@@ -52,7 +51,6 @@ def await_ready(theirs: Mixed) -> None:
         lambda: [row["Status"] for row in node_rows(theirs).values()] == ["Ready"] * 3,
         seconds=40,
         what=lambda: f"not every node is Ready: {node_rows(theirs)}",
-        pause=0.3,
     )
 
 
@@ -181,7 +179,6 @@ def test_the_root_is_replaced_and_we_follow(theirs: Mixed, overlay: str) -> None
         what=lambda: (
             f"the rotation does not end: {node_rows(theirs)}\n{_log(theirs, 'w1')}\n{_log(theirs, 'w2')}"
         ),
-        pause=0.3,
     )
     root = theirs["d1"].docker("swarm", "ca")
     wait_until(

@@ -152,4 +152,4 @@ def test_other_certificates_and_none(hosts: DockerLab, certificates: Path) -> No
     def is_refused() -> bool:  # the server looks every few seconds
         return "was revoked" in remote(hosts, certificates / "revoked", "node", "ls").stderr
 
-    wait_until(is_refused, seconds=20, what="a revoked certificate is still accepted", pause=0.5)
+    wait_until(is_refused, seconds=20, what="a revoked certificate is still accepted")

@@ -13,7 +13,7 @@ from support.cluster import Cluster
 
 from agent.member.state import RunDirectory
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
+pytestmark = pytest.mark.lab
 
 
 def examine(cluster: Cluster, host: str, *flags: str) -> dict[str, Any]:

@@ -38,9 +38,7 @@ def test_task_gets_the_gpu_of_a_labelled_engine():
             )
             assert made.returncode == 0, made.stderr
             engine = engines["m1"]
-            wait_until(
-                lambda: bool(engine.docker("ps", "-q")), seconds=60, what="no task runs", pause=0.5
-            )
+            wait_until(lambda: bool(engine.docker("ps", "-q")), seconds=60, what="no task runs")
             task = engine.docker("ps", "-q").strip()
             assert "DOCKER_RESOURCE_GPU=first" in engine.docker(
                 "inspect", "-f", "{{.Config.Env}}", task

@@ -227,6 +227,6 @@ def test_an_engine_starts_without_a_manager_and_its_containers_follow(
     refused = engine.attempt("run", "--rm", "--network", "blue", IMAGE, "ls")
     assert "the swarm's networks are not available" in refused.stderr
     lab.start("m1")
-    wait_until(lambda: "web" in running(), seconds=60, what=lambda: str(running()), pause=0.3)
+    wait_until(lambda: "web" in running(), seconds=60, what=lambda: str(running()))
     assert running() == {"unrelated", "web"}
     hosts.await_attachments("blue", 1)

@@ -154,7 +154,6 @@ def test_host_that_missed_two_key_rotations_catches_up(five: Cluster) -> None:
                 lambda: five.attempt("m1", "rotate-keys").returncode == 0,
                 seconds=20,
                 what=lambda: "the keys cannot be rotated",
-                pause=0.5,
             )
         assert status(five, "w3")["Keys"] == before
     finally:

@@ -8,7 +8,7 @@ from support.labs import clean_lab
 
 from swarmctl.lab.leftovers import find_leftovers
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
+pytestmark = pytest.mark.lab
 
 
 def test_running_containers_go_with_the_lab() -> None:

@@ -12,7 +12,7 @@ from support.cluster import PROGRAM, Cluster
 
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
+pytestmark = pytest.mark.lab
 
 
 def test_three_nodes_are_ready(cluster: Cluster) -> None:

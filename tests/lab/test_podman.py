@@ -165,7 +165,7 @@ def test_restart_policies_work_once_a_manager_is_back(run: Podman) -> None:
     finally:
         lab.start("m1")
     wanted = {"always", "member", "unanswered"}
-    wait_until(lambda: running() >= wanted, seconds=90, what=lambda: f"{running()}", pause=0.5)
+    wait_until(lambda: running() >= wanted, seconds=90, what=lambda: f"{running()}")
     notes = lab.state.run_dir("w1") / "cni.sock.refused"
     wait_until(lambda: not any(notes.iterdir()), seconds=30, what="a container is still noted")
     assert running() == wanted
@@ -230,7 +230,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
             "service", "ps", "--no-trunc", "--format", "{{.CurrentState}} {{.Error}}", "db"
         )
 
-    wait_until(lambda: state().startswith("Running"), seconds=45, what=state, pause=0.3)
+    wait_until(lambda: state().startswith("Running"), seconds=45, what=state)
     (container,) = run("ps", "-q", "--filter", "name=^db").split()
     if name == "closed":
         networks = json.loads(run("inspect", container))[0]["NetworkSettings"]["Networks"]

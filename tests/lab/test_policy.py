@@ -12,8 +12,7 @@ from support.cluster import PROGRAM, Cluster
 from support.docker_clients import docker_lab
 from support.labs import clean_lab
 from support.traces import trace
-
-from swarmctl.lab.processes import wait_until
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
@@ -55,16 +54,6 @@ def inside(path, *argv):
 
 def connect_from(path, address, port=8080):
     return inside(path, sys.executable, "-c", CONNECT, address, str(port)).strip()
-
-
-def eventually(function, wanted):
-    seen = [None]
-
-    def is_wanted():
-        seen[0] = function()
-        return seen[0] == wanted
-
-    wait_until(is_wanted, seconds=60, what=lambda: f"{seen[0]!r} instead of {wanted!r}")
 
 
 def hop(found, name):

@@ -13,6 +13,7 @@ from support.discovery import NETWORK_SETTINGS
 from support.docker_clients import docker_lab
 from support.labs import clean_lab
 from support.releases import LAST, Release, upgrade
+from support.waiting import eventually
 
 from swarm.errors import SwarmError
 from swarmctl.lab.processes import wait_until
@@ -111,7 +112,7 @@ def await_open(lab, host, *targets):
     def missing():
         return set(targets) - open_of(lab, host, targets)
 
-    wait_until(lambda: not missing(), seconds=90, what=lambda: f"closed: {missing()}", pause=0.5)
+    wait_until(lambda: not missing(), seconds=90, what=lambda: f"closed: {missing()}")
 
 
 @contextlib.contextmanager
@@ -126,12 +127,6 @@ def never_open(lab, host, targets, output):
     assert process.returncode == 0
     assert output.read_text().count("\n") > 1
     assert not set(output.read_text().split())
-
-
-def until(read, wanted):
-    wait_until(
-        lambda: read() == wanted, seconds=90, what=lambda: f"{read()!r}, not {wanted!r}", pause=0.5
-    )
 
 
 @pytest.fixture(scope="module")
@@ -169,7 +164,7 @@ def test_a_stack(hosts, tmp_path):
             ("db.1", "10.50.0.11"),
             ("shop_db.2", "10.50.0.12"),
         ):
-            until(lambda name=name: inside(*PROGRAM, "resolve", name), address)
+            eventually(lambda name=name: inside(*PROGRAM, "resolve", name), address)
             assert cluster.eventually_fetches("w1", "shop_back", f"http://{address}/")
 
     closed = [*public, "127.0.0.1:5432", "::1:5432", "::1:9000", "fd77::1:9000"]
@@ -188,7 +183,7 @@ def test_a_stack(hosts, tmp_path):
         await_open(lab, "w1", "10.77.0.11:5432", "fd77::11:5432", "10.77.0.11:9000")
         add_address(lab, "m1", "10.77.0.11", "del")
         table = ("nft", "list", "table", "inet", "overswarm-ports")
-        until(lambda: "10.77.0.11" in lab.run("m1", *table).stdout, False)
+        eventually(lambda: "10.77.0.11" in lab.run("m1", *table).stdout, False)
 
         lab.kill("w1")
         add_address(lab, "w1", "10.77.0.12")
@@ -218,7 +213,7 @@ def test_a_stack(hosts, tmp_path):
     cluster.serve("m1", "client", "shop_back")
     assert "shop_db.1." in cluster.attempt("m1", "trace", "client", "db.1").stdout
     explanation = "slot 2 of service shop_db has no running task"
-    until(lambda: explanation in cluster.attempt("m1", "trace", "client", "db.2").stdout, True)
+    eventually(lambda: explanation in cluster.attempt("m1", "trace", "client", "db.2").stdout, True)
     cluster.remove("m1", "client")
     hosts.docker("m1", "stack", "rm", "shop")
 
@@ -243,7 +238,7 @@ def test_flags(hosts):
     cluster.swarm("m1", "service", "update", "-d", "--publish-add", "127.0.0.1:8080:8080", "web")
     everywhere = [f"{each}:8080" for each in ("127.0.0.1", "::1", public, *PRIVATE["w1"])]
     for host in PRIVATE:
-        until(lambda host=host: open_of(lab, host, everywhere), {"127.0.0.1:8080"})
+        eventually(lambda host=host: open_of(lab, host, everywhere), {"127.0.0.1:8080"})
     (task,) = json.loads(hosts.docker("m1", "inspect", *running(hosts, "web")))
     direct = task["NetworksAttachments"][0]["Addresses"][0].partition("/")[0]
     (neighbour,) = hosts.docker("m1", "ps", "-q", "-f", "name=solo").split()
@@ -281,9 +276,9 @@ def test_udp_on_some_addresses(hosts, mode):
     def answering():
         return lab.run("w1", sys.executable, "-c", ASK, *addresses).stdout.split()
 
-    until(answering, ["10.77.0.1"])
+    eventually(answering, ["10.77.0.1"])
     cluster.swarm("m1", "service", "rm", "echo")
-    until(answering, [])
+    eventually(answering, [])
 
 
 def running(hosts, service):
@@ -314,7 +309,7 @@ def test_a_fixed_address_leaves_a_lost_node(hosts):
     urls = [f"http://{each}:8080/" for each in ("db.1", "10.60.0.11", "[fd60::11]", "[fd60::10]")]
     assert all(cluster.eventually_fetches("m1", "six", url) for url in urls)
     lab.start("w1")
-    until(lambda: cluster.swarm("w1", "ps", "-q"), "")
+    eventually(lambda: cluster.swarm("w1", "ps", "-q"), "")
     assert all(cluster.eventually_fetches("w1", "six", url) for url in urls)
     cluster.swarm("m1", "service", "rm", "db")
 
@@ -337,14 +332,14 @@ def test_the_previous_release(tmp_path):
                 lab.start(host)
 
         upgrade(lab, "m2")
-        until(
+        eventually(
             lambda: "m1 runs Overswarm 0.1.0" in cluster.attempt("m2", *create).stderr,
             True,
         )
         policy = ("network", "create", "--policy", "enforce", "guarded")
         assert "m1 runs Overswarm 0.1.0" in cluster.refused("m2", *policy)
         upgrade(lab, "m1")
-        until(lambda: (nodes().count("Ready"), nodes().count("0.2.0")), (3, 2))
+        eventually(lambda: (nodes().count("Ready"), nodes().count("0.2.0")), (3, 2))
         assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *create)
         cluster.swarm("m2", "network", "create", "--subnet", "10.71.0.0/24", "plain")
         for flags in (
@@ -359,7 +354,7 @@ def test_the_previous_release(tmp_path):
             network = ("network", "create", "--subnet", "10.72.0.0/24", *flags, "new")
             assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *network), flags
         upgrade(lab, "w1")
-        until(lambda: nodes().count("0.2.0"), 3)
+        eventually(lambda: nodes().count("0.2.0"), 3)
         cluster.swarm("m2", *create)
         await_open(lab, "w1", "127.0.0.1:8080")
 
@@ -367,11 +362,11 @@ def test_the_previous_release(tmp_path):
         with never_open(lab, "m1", public, tmp_path / "probes"):
             downgrade("w1")
             reason = "w1 runs Overswarm 0.1.0, which does not support label overswarm.publish.8080/tcp of service web"
-            until(lambda: reason in nodes(), True)
+            eventually(lambda: reason in nodes(), True)
             await_open(lab, "m2", "127.0.0.1:8080")
             with contextlib.suppress(SwarmError):  # its daemon may give up at once
                 downgrade("m1")
-            until(
+            eventually(
                 lambda: (
                     "a newer release has written the managers' log"
                     in lab.state.log("m1").read_text()

@@ -56,7 +56,7 @@ class Swarm:
             seen[0] = result.stdout + result.stderr
             return re.search(pattern, seen[0]) is not None
 
-        wait_until(matches, seconds=seconds, what=lambda: f"{words}: {seen[0]}", pause=0.3)
+        wait_until(matches, seconds=seconds, what=lambda: f"{words}: {seen[0]}")
         return seen[0]
 
     def inspect(self, container: str) -> Any:
@@ -93,7 +93,6 @@ def swarm(shared: Swarm) -> Iterator[Swarm]:
             lambda host=host: not {"front", "back", "ingress", "lan"} & set(names(shared, host)),
             seconds=30,
             what=lambda host=host: f"{host} keeps {names(shared, host)}",
-            pause=0.3,
         )
 
 

@@ -10,7 +10,7 @@ from support.traces import trace
 from swarmctl.diagnose.trace import trace as follow
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.lab, pytest.mark.slow]
+pytestmark = pytest.mark.lab
 
 
 def test_a_path_is_followed_to_the_listening_process(cluster: Cluster) -> None:

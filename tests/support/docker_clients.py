@@ -56,7 +56,7 @@ class DockerLab:
             return seen == wanted
 
         what = f"docker {' '.join(words)} does not print {wanted!r}"
-        wait_until(is_wanted, seconds=seconds, what=lambda: f"{what} but {seen!r}", pause=0.5)
+        wait_until(is_wanted, seconds=seconds, what=lambda: f"{what} but {seen!r}")
 
     def until_served(self, host: str, url: str, content: str, seconds: float = 60) -> None:
         """Wait until a page has this content: servers start after their containers."""
@@ -64,7 +64,7 @@ class DockerLab:
         def is_served() -> bool:
             return self.lab.run(host, "wget", "-T2", "-t1", "-qO-", url).stdout == content
 
-        wait_until(is_served, seconds=seconds, what=f"{url} does not have {content!r}", pause=0.5)
+        wait_until(is_served, seconds=seconds, what=f"{url} does not have {content!r}")
 
 
 @contextlib.contextmanager

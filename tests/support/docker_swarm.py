@@ -84,7 +84,7 @@ class DockerSwarm:
             seen.update({each: sum(n.startswith(f"{each}.") for n in names) for each in counts})
             return seen == counts
 
-        wait_until(reached, seconds=SECONDS, what=lambda: f"running: {seen}", pause=0.5)
+        wait_until(reached, seconds=SECONDS, what=lambda: f"running: {seen}")
 
     def await_ready_to_migrate(self) -> None:
         results = []
@@ -93,7 +93,7 @@ class DockerSwarm:
             results.append(self.swarm("m1", "migrate", "check"))
             return results[-1].returncode == 0
 
-        wait_until(passes, seconds=SECONDS, what=lambda: str(results[-1]), pause=0.5)
+        wait_until(passes, seconds=SECONDS, what=lambda: str(results[-1]))
 
     def digests(self, directory: str) -> dict[Path, str]:
         """Return a digest of each file in a directory below m1's data directory."""

@@ -45,7 +45,7 @@ class Engines:
             seen[0] = result.stdout or result.stderr
             return result.returncode == 0
 
-        wait_until(fetched, seconds=20, what=lambda: f"{url} from {host}: {seen[0]}", pause=0.2)
+        wait_until(fetched, seconds=20, what=lambda: f"{url} from {host}: {seen[0]}")
         return seen[0]
 
     def page(self, host: str, container: str, name: str) -> str:
@@ -79,7 +79,6 @@ class Engines:
             lambda: len(mixed.tasks(network)) == count,
             seconds=30,
             what=lambda: f"{network} has {len(mixed.tasks(network))} attachments, not {count}",
-            pause=0.2,
         )
 
     def container_address(self, host: str, name: str) -> str:

@@ -118,10 +118,3 @@ async def _never(_: str) -> bool:
     """No process ends here; leases do."""
     await asyncio.Event().wait()
     return False
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait until a condition is true."""
-    async with asyncio.timeout(DEADLINE):
-        while not condition():  # noqa: ASYNC110  # events of several logs
-            await asyncio.sleep(0.01)

@@ -15,6 +15,7 @@ from typing import Any
 import uvloop
 
 from agent.gossip import LOCAL, Gossip, GossipConfig, GossipKey, MemberState, TableChange, Timing
+from support.waiting import until
 
 NET, TABLE = "net-a", "endpoint_table"
 FAST = replace(
@@ -111,12 +112,6 @@ async def cluster(*hosts: str, timing: Timing = FAST) -> AsyncIterator[list[Serv
         finally:
             for service in services:
                 service.task.cancel()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110  # there is no signal for every condition
-            await asyncio.sleep(0.005)
 
 
 def run(scenario: Callable[[], Coroutine[Any, Any, None]], loop: Any) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,14 +11,6 @@ from swarm.identity.keystore import KeyStore
 
 SwarmMaker = Callable[[Path], Any]
 DEADLINE = 15.0
-
-
-async def until(condition: Callable[[], Any]) -> Any:
-    """Wait until a condition is true; return its result."""
-    async with asyncio.timeout(DEADLINE):
-        while not (found := condition()):  # noqa: ASYNC110  # several processes' worth of events
-            await asyncio.sleep(0.02)
-    return found
 
 
 class Group:

@@ -195,7 +195,6 @@ class Mixed:
             lambda: self.pings(host, container, target),
             seconds=GOSSIP_SECONDS,
             what=lambda: f"{container} on {host} does not reach {target}",
-            pause=0.2,
         )
 
     def eventually_echoes(self, host: str, container: str, target: str, port: str) -> None:
@@ -207,7 +206,7 @@ class Mixed:
             said.append(result.stderr)
             return result.returncode == 0
 
-        wait_until(answered, seconds=GOSSIP_SECONDS, what=lambda: said[-1], pause=0.2)
+        wait_until(answered, seconds=GOSSIP_SECONDS, what=lambda: said[-1])
 
     @contextmanager
     def steady_ping(self, host: str, container: str, target: str) -> Iterator[list[str]]:
@@ -263,9 +262,7 @@ class Mixed:
             seen.update({name: int(node.status.state) for name, node in nodes})
             return seen.get(host) == state
 
-        wait_until(
-            reached, seconds=READY_SECONDS, what=lambda: f"{host} is not {state}: {seen}", pause=0.2
-        )
+        wait_until(reached, seconds=READY_SECONDS, what=lambda: f"{host} is not {state}: {seen}")
 
     def sessions(self, node_id: str) -> int:
         """How many sessions a node has opened at our manager so far."""
@@ -294,7 +291,6 @@ class Mixed:
                 ),
                 seconds=20,
                 what=lambda: f"the diagnostic server of {host} does not answer",
-                pause=0.2,
             )
             result = self.cluster.lab.run(
                 host, *PROGRAM, "fetch", f"http://127.0.0.1:{DIAGNOSTIC_PORT}/{path}"
@@ -390,5 +386,5 @@ class Mixed:
                 lines += [host, *(f"  {row}" for row in rows)]
             return "\n".join(lines)
 
-        wait_until(equal, seconds=GOSSIP_SECONDS, what=differences, pause=0.3)
+        wait_until(equal, seconds=GOSSIP_SECONDS, what=differences)
         return seen[hosts[0]]

@@ -413,12 +413,6 @@ def name_change(key: str, name: str, ip: str, *, kind: str = "create") -> TableC
     )
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Run the event loop until a condition holds."""
-    while not condition():  # noqa: ASYNC110  # no time passes
-        await asyncio.sleep(0)
-
-
 VIP = ipaddress.ip_address("10.0.1.200")
 
 

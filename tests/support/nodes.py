@@ -21,7 +21,6 @@ def await_info(cluster: Cluster, host: str, condition) -> local_pb2.InfoResponse
         lambda: condition(info(cluster, host)),
         seconds=60,
         what=lambda: str(info(cluster, host)),
-        pause=0.2,
     )
     return info(cluster, host)
 
@@ -48,7 +47,7 @@ def await_status(cluster: Cluster, host: str, state: str, address: str | None = 
             return False
         return seen[-1].state.name.lower() == state and address in {None, seen[-1].addr}
 
-    wait_until(is_there, seconds=60, what=lambda: f"{host} is not {state}: {seen[-1]}", pause=0.2)
+    wait_until(is_there, seconds=60, what=lambda: f"{host} is not {state}: {seen[-1]}")
     return seen[-1].message
 
 

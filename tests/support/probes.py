@@ -106,7 +106,7 @@ def await_names(
             for host, answers in seen.items()
         })  # fmt: skip
 
-    wait_until(right, seconds=seconds, what=wrong, pause=0.1)
+    wait_until(right, seconds=seconds, what=wrong)
     return time.monotonic() - start
 
 

@@ -26,5 +26,5 @@ def await_root(cluster: Cluster, host: str, old: str) -> str:
             return False
         return all(line.endswith(" Ready") for line in listed.stdout.splitlines())
 
-    wait_until(ended, seconds=60, what=lambda: f"the rotation does not end: {seen[1]}", pause=0.3)
+    wait_until(ended, seconds=60, what=lambda: f"the rotation does not end: {seen[1]}")
     return seen[0]

@@ -99,7 +99,6 @@ class SystemdHost:
             has_booted,
             seconds=PATIENCE,
             what=lambda: f"{self.name} does not boot: {self._console()}",
-            pause=0.3,
         )
 
     def begin_shutdown(self) -> None:
@@ -167,7 +166,6 @@ class SystemdHost:
             succeeds,
             seconds=PATIENCE / 2,
             what=lambda: f"{self.name}: {script}\n{last.stdout}\n{self.journal()}",
-            pause=0.5,
         )
 
     def journal(self) -> str:

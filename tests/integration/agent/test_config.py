@@ -123,7 +123,6 @@ def test_a_mistake_is_named_with_its_line(file, load, line, message):
     assert message in str(raised.value)
 
 
-@pytest.mark.slow
 def test_docker_socket_changes_only_its_key(file):
     file.write_text(TEXT, encoding="utf-8-sig", newline="\r\n")
     result = CliRunner().invoke(docker_socket, ["off"])

@@ -15,14 +15,10 @@ import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import pytest
-
 from agent.api.docker import DockerSocket
 from agent.api.redirect import Redirect
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.processes import start_time, wait_until
-
-pytestmark = pytest.mark.slow
 
 REQUEST = b"GET /v9.9/info HTTP/1.1\r\nHost: x\r\n\r\n"
 DAEMON = """

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.networks import CONTAINER, World, until
+from support.networks import CONTAINER, World
+from support.waiting import until
 
 from agent.balancer import hostports
 from agent.engines.cni import server

@@ -16,13 +16,14 @@ from pathlib import Path
 
 import pytest
 from support.etcd import Etcd, running_etcd
-from support.etcd_logs import Group, Manager, until
+from support.etcd_logs import Group, Manager
+from support.waiting import until
 
 from manager.etcd.group import LEASE_SECONDS
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 from swarm.errors import PreconditionError, SwarmError
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 ROUNDS = 25
 QUOTA = 8 << 20

@@ -8,15 +8,14 @@ from unittest.mock import AsyncMock
 
 import grpc.aio
 import pytest
-from support.etcd_logs import Group, until
+from support.etcd_logs import Group
+from support.waiting import until
 
 from manager.etcd.client import end_of
 from manager.etcd.group import LEASE_SECONDS
 from manager.replication import NotLeaderError, RemovedError
 from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.api.overswarm.etcd import rpc_pb2_grpc
-
-pytestmark = pytest.mark.slow
 
 
 async def stored(group: Group) -> dict[bytes, bytes]:

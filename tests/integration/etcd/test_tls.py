@@ -19,7 +19,7 @@ from manager.etcd import EtcdAccess, check_etcd
 from manager.process.log_migration import prepare_log
 from swarm.errors import PreconditionError, UnavailableError
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 CA_KEY = ec.generate_private_key(ec.SECP256R1())
 

@@ -8,16 +8,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from support.gossip_service import (
-    FAST_DETECTION,
-    LOOPS,
-    cluster,
-    free_port,
-    keys,
-    run,
-    start,
-    until,
-)
+from support.gossip_service import FAST_DETECTION, LOOPS, cluster, free_port, keys, run, start
+from support.waiting import until
 
 from agent.gossip import ChangeKind, Gossip, GossipConfig, GossipKey, MemberState, TableChange
 from agent.gossip.swim.members import VSN
@@ -104,7 +96,6 @@ async def member_of_the_other_address_family_does_no_harm() -> None:
         await until(lambda: first.entries() == {"k": b"v"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize(
     "scenario",

@@ -8,7 +8,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from support.gossip_service import LOOPS, Service, cluster, keys, run, start, until
+from support.gossip_service import LOOPS, Service, cluster, keys, run, start
+from support.waiting import until
 
 from agent.gossip.streams import (
     LARGE,
@@ -156,7 +157,6 @@ async def malformed_input_is_survived() -> None:
         await until(lambda: first.entries() == {"k": b"v"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize(
     "scenario",

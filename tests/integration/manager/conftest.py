@@ -19,6 +19,7 @@ import grpc
 import grpc.aio
 import pytest
 from support.etcd import TEST_LEASE_SECONDS, Etcd, free_port, running_etcd
+from support.waiting import until
 
 from manager.clock import Clock
 from manager.process.manager import Manager
@@ -67,11 +68,7 @@ class Journal:
 
     async def until(self, wanted: Callable[[Journal], Any]) -> Any:
         """Wait until a condition is true of the messages; return its result."""
-        async with asyncio.timeout(DEADLINE):
-            while not (found := wanted(self)):
-                self.changed.clear()
-                await self.changed.wait()
-        return found
+        return await until(lambda: wanted(self))
 
 
 @dataclass(slots=True, eq=False)
@@ -315,6 +312,10 @@ class Swarm:
     @property
     def worker_token(self) -> str:
         return str(self.cluster.root_ca.join_tokens.worker)
+
+    async def until(self, condition: Callable[[], Any]) -> Any:
+        """Wait until a condition is true after a commit; return its result."""
+        return await until(condition, after=self.manager.store.watch().__anext__)
 
     async def start(self, *, unlock_key: bytes | None = None) -> None:
         """Start the manager and wait until it is ready."""

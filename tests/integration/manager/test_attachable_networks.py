@@ -5,12 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import pytest
-
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
-
-pytestmark = pytest.mark.slow
 
 
 async def test_a_worker_follows_the_attachable_networks(swarm: Any) -> None:

@@ -12,8 +12,6 @@ from manager.rpc.audit import MAX_CHANGES
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def lines() -> Iterator[list[Any]]:

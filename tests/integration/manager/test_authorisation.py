@@ -34,8 +34,6 @@ from swarm.identity.keystore import KeyStore
 from swarm.model import Task
 from swarm.net.dialer import TlsDialer
 
-pytestmark = pytest.mark.slow
-
 SERVICES = [
     service
     for file in (

@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 from bench.group import Managed, managers
-from support.manager_groups import until
+from support.waiting import until
 
 from swarm.api.docker.swarmkit import control_pb2
 

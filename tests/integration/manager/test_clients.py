@@ -20,8 +20,6 @@ from swarm.model import Annotations, GenericRuntimeSpec, ReplicatedService, Serv
 from swarm.scheduler import TaskPlacement, connect, load_credentials, load_managers
 from swarm.scheduler.client import SchedulerClient
 
-pytestmark = pytest.mark.slow
-
 Code = Callable[..., Any]
 
 

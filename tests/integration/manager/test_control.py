@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from swarm.api.docker.swarmkit import (
     ca_pb2,
     ca_pb2_grpc,
@@ -21,7 +19,6 @@ from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import ROOT_NAME, Credentials, Role
 from swarm.model import NodeRole
 
-pytestmark = pytest.mark.slow
 Code = Callable[..., Any]
 
 

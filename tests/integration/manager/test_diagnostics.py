@@ -13,8 +13,6 @@ from manager.rpc import diagnostics
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1.diagnostics_pb2_grpc import DiagnosticsStub
 
-pytestmark = pytest.mark.slow
-
 QUESTION = pb.Question(find=pb.FindQuestion(references=["web"]))
 
 

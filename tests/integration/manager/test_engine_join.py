@@ -7,8 +7,6 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from manager.cluster.network_keys import rotate_network_keys
 from manager.cluster.nodes import remove_node
 from manager.dispatcher.assignments import ADDRESS_DELAY
@@ -19,8 +17,6 @@ from swarm.api.docker.swarmkit import (
     types_pb2,
 )
 from swarm.model import NodeState, TaskState
-
-pytestmark = pytest.mark.slow
 
 
 async def test_the_first_session_message_is_complete(swarm: Any) -> None:

@@ -5,15 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from support.manager_groups import Group, until
+from support.manager_groups import Group
 from support.services import process
+from support.waiting import until
 
 from manager.rpc.membership import NEW_MEMBER, RAFT_ID_KEY
 from swarm.api.docker.swarmkit import control_pb2, membership_pb2, membership_pb2_grpc
 from swarm.contract import AGENT_VERSION_LABEL, VERSION_KEY
 from swarm.model import EngineDescription, NodeDescription, NodeState
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("log_settings", ["raft"], indirect=True)]
+pytestmark = [pytest.mark.parametrize("log_settings", ["raft"], indirect=True)]
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from structlog.testing import capture_logs
+from support.waiting import until
 
 from swarm.api.docker.swarmkit import (
     control_pb2,
@@ -28,9 +29,6 @@ from swarm.contract import SCHEDULER_LABEL
 from swarm.model import NodeState, TaskState
 from swarm.scheduler import SchedulerClient, TaskPlacement, connect_local
 
-pytestmark = pytest.mark.slow
-
-DEADLINE = 30.0
 EXAMPLE = Path(__file__).resolve().parents[3] / "deploy" / "examples" / "spread.py"
 REPLICAS = 6
 
@@ -151,20 +149,6 @@ def running(swarm: Any) -> Counter[str]:
     )
 
 
-async def until(
-    swarm: Any, wanted: Callable[[], Any], watched: asyncio.Task[None] | None = None
-) -> None:
-    """Wait until a condition is true of the store, or the scheduler fails."""
-    watch = swarm.manager.store.watch()
-    async with asyncio.timeout(DEADLINE):
-        while not wanted():
-            if watched is not None and watched.done():
-                watched.result()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(1):
-                    await anext(watch)
-
-
 def slots(swarm: Any) -> list[int]:
     return sorted(
         task.slot
@@ -189,10 +173,18 @@ async def test_replicas_live_on_through_the_loss_of_a_node(
     await create(swarm, replicas=REPLICAS)
 
     async with scheduling(swarm, run) as task:
-        await until(swarm, lambda: sum(running(swarm).values()) == REPLICAS, task)
+        await until(
+            lambda: task.result() if task.done() else sum(running(swarm).values()) == REPLICAS
+        )
         assert running(swarm) == {node.id: 2 for node in nodes}
         await nodes[2].die()
-        await until(swarm, lambda: running(swarm) == {node.id: 3 for node in nodes[:2]}, task)
+        await until(
+            lambda: (
+                task.result()
+                if task.done()
+                else running(swarm) == {node.id: 3 for node in nodes[:2]}
+            )
+        )
         assert slots(swarm) == list(range(1, REPLICAS + 1))
     addresses = [
         address
@@ -217,9 +209,13 @@ async def test_a_scheduler_killed_and_started_again_loses_and_doubles_nothing(
         # Each run has work to do, and is killed as soon as it has begun.
         before = len(swarm.view.tasks)
         async with scheduling(swarm, partial(example.run, name="web", replicas=replicas)) as task:
-            await until(swarm, lambda before=before: len(swarm.view.tasks) > before, task)
+            await until(
+                lambda before=before: (
+                    task.result() if task.done() else len(swarm.view.tasks) > before
+                )
+            )
     async with scheduling(swarm, run) as task:
-        await until(swarm, lambda: sum(running(swarm).values()) == 50, task)
+        await until(lambda: task.result() if task.done() else sum(running(swarm).values()) == 50)
     assert slots(swarm) == list(range(1, 51))
     assert len(swarm.view.tasks) == 50
 
@@ -258,15 +254,15 @@ async def test_scaling_updating_and_removing_reach_the_nodes(
             t.spec.force_update == force and t.status.state is TaskState.RUNNING for t in tasks
         )
 
-    await until(swarm, lambda: fresh(3))
+    await until(lambda: fresh(3))
     await update(replicas=5)
-    await until(swarm, lambda: fresh(5))
+    await until(lambda: fresh(5))
     await update(force=1)
-    await until(swarm, lambda: fresh(5, force=1))
+    await until(lambda: fresh(5, force=1))
     await update(replicas=1)
-    await until(swarm, lambda: fresh(1, force=1))
+    await until(lambda: fresh(1, force=1))
     await swarm.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=web.id))
-    await until(swarm, lambda: not swarm.view.tasks.all())
+    await until(lambda: not swarm.view.tasks.all())
 
 
 async def test_what_cannot_be_placed_says_why(stopped_swarm: Any, nodes: list[Node]) -> None:
@@ -282,16 +278,14 @@ async def test_what_cannot_be_placed_says_why(stopped_swarm: Any, nodes: list[No
     def reasons() -> list[str]:
         return [each.status.err for each in swarm.view.tasks.by_node("")]
 
-    await until(
-        swarm, lambda: "no address is left on network small (10.77.0.0/28)" in "".join(reasons())
-    )
-    await until(swarm, lambda: 0 < sum(running(swarm).values()) < 12)
+    await until(lambda: "no address is left on network small (10.77.0.0/28)" in "".join(reasons()))
+    await until(lambda: 0 < sum(running(swarm).values()) < 12)
     await swarm.control.UpdateService(
         control_pb2.UpdateServiceRequest(
             service_id=web.id, service_version=web.meta.version, spec=scaled(web.spec, 2)
         )
     )
-    await until(swarm, lambda: len(slots(swarm)) == 2 and not reasons())
+    await until(lambda: len(slots(swarm)) == 2 and not reasons())
     assert sum(running(swarm).values()) == 2
 
 
@@ -302,11 +296,11 @@ async def test_services_and_clusters_with_another_scheduler_are_left_alone(
     await swarm.use_scheduler()
     await create(swarm, replicas=1, name="other", labels={SCHEDULER_LABEL: "mine"})
     await create(swarm, replicas=1)
-    await until(swarm, lambda: sum(running(swarm).values()) == 1)
+    await until(lambda: sum(running(swarm).values()) == 1)
     await swarm.use_scheduler(False)
     await create(swarm, replicas=1, name="late")
     await swarm.use_scheduler()
-    await until(swarm, lambda: sum(running(swarm).values()) == 2)
+    await until(lambda: sum(running(swarm).values()) == 2)
     names = {each.service_annotations.name for each in swarm.view.tasks.all()}
     assert names == {"web", "late"}
 
@@ -329,7 +323,7 @@ async def test_the_built_in_scheduler_yields_to_an_external_one_and_says_so(
         SCHEDULER_LABEL: "detected"
     }
     await create(swarm, replicas=1, name="later")
-    await until(swarm, lambda: sum(running(swarm).values()) == 2)
+    await until(lambda: sum(running(swarm).values()) == 2)
 
 
 def scaled(spec: Any, replicas: int) -> Any:

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from manager.rpc.ca import MIN_ROTATION_INTERVAL
 from swarm.api.overswarm.v1 import keys_pb2, keys_pb2_grpc
 
-pytestmark = pytest.mark.slow
 Code = Callable[..., Any]
 
 

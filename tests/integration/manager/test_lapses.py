@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Any
 
@@ -24,8 +23,6 @@ from swarm.api.docker.swarmkit import (
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 from swarm.model import NodeState, TaskState
 
-pytestmark = pytest.mark.slow
-
 
 class Shifted:
     """The real monotonic clock plus an offset."""
@@ -43,14 +40,6 @@ async def shifted(stopped_swarm: Any) -> Shifted:
     stopped_swarm.clock = Clock(wall=lambda: time.time_ns() + made.offset, monotonic=made)
     await stopped_swarm.start()
     return made
-
-
-async def until(swarm: Any, wanted: Callable[[], bool]) -> None:
-    """Wait until a condition is true after a commit."""
-    async with asyncio.timeout(10):
-        watch = swarm.manager.store.watch()
-        while not wanted():
-            await anext(watch)
 
 
 async def test_a_node_that_returns_while_its_absence_is_written_is_ready(
@@ -77,8 +66,8 @@ async def test_a_node_that_returns_while_its_absence_is_written_is_ready(
     commit.set()
     await absence
     await returning
-    await until(
-        swarm, lambda: swarm.view.nodes.require(engine.node_id).status.state is NodeState.READY
+    await swarm.until(
+        lambda: swarm.view.nodes.require(engine.node_id).status.state is NodeState.READY
     )
 
 
@@ -89,8 +78,7 @@ async def test_a_silent_node_goes_down_and_registers_again(
     engine = await swarm.worker()
     session = await engine.register()
     shifted.offset += 17 * SECOND
-    await until(
-        swarm,
+    await swarm.until(
         lambda: swarm.view.nodes.require(engine.node_id).status.state is NodeState.DOWN,
     )
     status = swarm.view.nodes.require(engine.node_id).status
@@ -116,18 +104,17 @@ async def test_a_disconnected_node_is_not_down_yet(stopped_swarm: Any, shifted: 
     shifted.offset += 12 * SECOND
     await (await engine.register()).close()
     shifted.offset += 5 * SECOND
-    await until(swarm, lambda: state(silent) is NodeState.DOWN)  # so the dispatcher has looked
+    await swarm.until(lambda: state(silent) is NodeState.DOWN)  # so the dispatcher has looked
     assert state(engine) is NodeState.READY
     shifted.offset += 12 * SECOND
-    await until(swarm, lambda: state(engine) is NodeState.DOWN)
+    await swarm.until(lambda: state(engine) is NodeState.DOWN)
 
 
 async def test_a_node_that_never_registers_goes_down(stopped_swarm: Any, shifted: Shifted) -> None:
     swarm = stopped_swarm
     engine = await swarm.worker()
     shifted.offset += 31 * SECOND
-    await until(
-        swarm,
+    await swarm.until(
         lambda: swarm.view.nodes.require(engine.node_id).status.state is NodeState.DOWN,
     )
 
@@ -142,13 +129,12 @@ async def test_attachments_are_deleted_after_a_day_without_the_node(
     task = await engine.attach("web")
     await session.close()
     shifted.offset += 17 * SECOND
-    await until(
-        swarm,
+    await swarm.until(
         lambda: swarm.view.nodes.require(engine.node_id).status.state is NodeState.DOWN,
     )
     assert swarm.view.tasks.get(task) is not None
     shifted.offset += ORPHAN_AFTER
-    await until(swarm, lambda: swarm.view.tasks.get(task) is None)
+    await swarm.until(lambda: swarm.view.tasks.get(task) is None)
     assert len(swarm.view.nodes.require(engine.node_id).attachments) == 1
 
 
@@ -173,15 +159,14 @@ async def test_a_task_on_a_lost_node_becomes_orphaned_and_frees_its_address(
     task = result.placed.task_id
     await session.close()
     shifted.offset += 17 * SECOND
-    await until(
-        swarm,
+    await swarm.until(
         lambda: swarm.view.nodes.require(engine.node_id).status.state is NodeState.DOWN,
     )
     (pool,) = swarm.view.pools(blue.id)
     wished = int(ip_address("10.0.1.9"))
     assert pool.holders[wished] == f"task {task}"
     shifted.offset += ORPHAN_AFTER
-    await until(swarm, lambda: swarm.view.tasks.require(task).status.state is TaskState.ORPHANED)
+    await swarm.until(lambda: swarm.view.tasks.require(task).status.state is TaskState.ORPHANED)
     assert wished not in pool.holders
 
 
@@ -200,7 +185,7 @@ async def test_an_ended_attachment_is_deleted_after_a_minute(
     for _ in range(6):
         shifted.offset += ATTACHMENT_SECONDS * SECOND // 6
         await stub.Heartbeat(dispatcher_pb2.HeartbeatRequest(session_id=session.id))
-    await until(swarm, lambda: swarm.view.tasks.get(failed) is None)
+    await swarm.until(lambda: swarm.view.tasks.get(failed) is None)
     assert swarm.view.tasks.get(running) is not None
     await session.assignments.until(lambda _: set(session.known()) == {running})
 

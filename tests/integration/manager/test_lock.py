@@ -10,8 +10,6 @@ from manager.raft import RaftLockedError
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc, control_pb2
 from swarm.identity.keystore import KeyStore, LockedError
 
-pytestmark = pytest.mark.slow
-
 
 async def unlock_key(swarm: Any) -> bytes:
     stub = ca_pb2_grpc.CAStub(swarm.local)

@@ -11,7 +11,8 @@ from typing import Any
 import grpc.aio
 import pytest
 from support.etcd import Etcd
-from support.manager_groups import Group, names, until
+from support.manager_groups import Group, names
+from support.waiting import until
 
 from manager.etcd import EtcdAccess
 from manager.process.log_migration import LogMovedError
@@ -22,7 +23,7 @@ from swarm.api.overswarm.v1 import log_pb2, log_pb2_grpc
 from swarm.contract import REQUEST_ID_KEY
 from swarm.model import LogManager, LogMove
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

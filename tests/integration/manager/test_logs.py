@@ -13,8 +13,6 @@ from swarm.api.docker.swarmkit import control_pb2, logbroker_pb2, specs_pb2, typ
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub, LogsStub
 from swarm.model import NetworkAttachmentSpec, Task, TaskSpec
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def service(swarm: Any) -> tuple[str, Any, str]:

@@ -13,7 +13,8 @@ from unittest.mock import patch
 
 import grpc.aio
 import pytest
-from support.manager_groups import Group, SwarmMaker, names, status, until
+from support.manager_groups import Group, SwarmMaker, names, status
+from support.waiting import until
 
 from manager.clock import Clock
 from manager.process.manager import first_cause
@@ -43,8 +44,6 @@ from swarm.identity.certs import Credentials, certificates_untrusted
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import NodeRole, NodeState, Reachability
 from swarm.net.tls import RAFT_PROTOCOL
-
-pytestmark = pytest.mark.slow
 
 only_raft = pytest.mark.parametrize("log_settings", ["raft"], indirect=True)
 """For what only embedded Raft has."""

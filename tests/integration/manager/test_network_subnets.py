@@ -5,12 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
-
-pytestmark = pytest.mark.slow
 
 
 async def test_a_node_hears_of_the_new_subnet_of_its_network(swarm: Any) -> None:

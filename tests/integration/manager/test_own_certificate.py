@@ -7,13 +7,9 @@ import ssl
 import time
 from typing import Any
 
-import pytest
-
 from manager.clock import Clock
 from swarm.identity.certs import certificates_untrusted
 from swarm.identity.keystore import KeyStore
-
-pytestmark = pytest.mark.slow
 
 
 def serial(swarm: Any) -> int:

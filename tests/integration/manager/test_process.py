@@ -20,8 +20,6 @@ import pytest
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.notify import Notifier
 
-pytestmark = pytest.mark.slow
-
 
 class Process:
     """``python -m manager`` and its notification socket."""

@@ -19,8 +19,6 @@ from swarmctl.engineapi import remote
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
 
-pytestmark = pytest.mark.slow
-
 Ask = Callable[..., Any]
 
 

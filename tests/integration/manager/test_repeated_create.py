@@ -9,8 +9,6 @@ import pytest
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.contract import REQUEST_ID_KEY
 
-pytestmark = pytest.mark.slow
-
 SPECS = {
     "Network": {},
     "Service": {"task": {"container": {"image": "nginx"}}, "replicated": {}},

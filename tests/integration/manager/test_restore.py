@@ -12,7 +12,7 @@ from support.manager_groups import names
 from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
 from swarm.contract import BACKUP
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 async def test_a_restored_cluster_has_a_log_of_its_own(

@@ -32,8 +32,6 @@ from swarm.scheduler.model import (
     TaskPlacement,
 )
 
-pytestmark = pytest.mark.slow
-
 Code = Callable[..., Any]
 DEADLINE = 10.0
 RUNNING, SHUTDOWN = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_SHUTDOWN
@@ -103,15 +101,6 @@ async def report(
     update.status.state = state
     update.status.err = err
     await dispatcher_pb2_grpc.DispatcherStub(engine.conn).UpdateTaskStatus(request)
-
-
-async def until(swarm: Any, wanted: Callable[[], Any]) -> Any:
-    """Wait until a condition is true of the store; return its result."""
-    watch = swarm.manager.store.watch()
-    async with asyncio.timeout(DEADLINE):
-        while not (found := wanted()):
-            await anext(watch)
-    return found
 
 
 class TestCreation:
@@ -487,7 +476,7 @@ class TestLife:
         await session.assignments.until(lambda _: session.known()[task.id].desired_state == REMOVE)
         assert task.id in swarm.view.tasks
         await report(swarm, engine, session, task.id, SHUTDOWN)
-        await until(swarm, lambda: task.id not in swarm.view.tasks)
+        await swarm.until(lambda: task.id not in swarm.view.tasks)
         attachments = swarm.view.nodes.require(engine.node_id).attachments
         assert blue.id not in [each.network.id for each in attachments]
         await stub(swarm).Release(release)
@@ -515,7 +504,7 @@ class TestLife:
         await swarm.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=web.id))
         await session.assignments.until(lambda _: session.known()[first.id].desired_state == REMOVE)
         await report(swarm, engine, session, first.id, SHUTDOWN)
-        await until(swarm, lambda: not swarm.view.tasks.all())
+        await swarm.until(lambda: not swarm.view.tasks.all())
         await session.close()
 
     @pytest.mark.parametrize(("limit", "kept"), [(5, 5), (0, 1)])
@@ -536,7 +525,7 @@ class TestLife:
             )
             made.append(task.id)
             await report(swarm, engine, session, task.id, types_pb2.TASK_STATE_FAILED, "died")
-        await until(swarm, lambda: len(swarm.view.tasks) == kept)
+        await swarm.until(lambda: len(swarm.view.tasks) == kept)
         assert {task.id for task in swarm.view.tasks.all()} == set(made[-kept:])
         await session.close()
 

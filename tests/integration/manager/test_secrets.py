@@ -10,8 +10,6 @@ import pytest
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 
-pytestmark = pytest.mark.slow
-
 
 def secret(name: str, data: bytes = b"pass") -> specs_pb2.SecretSpec:
     return specs_pb2.SecretSpec(annotations=types_pb2.Annotations(name=name), data=data)

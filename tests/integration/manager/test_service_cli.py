@@ -21,8 +21,6 @@ from swarmctl.cli.api import Api, path
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
 
-pytestmark = pytest.mark.slow
-
 Cli = Callable[..., Awaitable[str]]
 
 

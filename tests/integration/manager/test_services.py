@@ -7,14 +7,12 @@ from typing import Any
 
 import grpc
 import pytest
-from support.manager_groups import until
+from support.waiting import until
 
 from manager.cluster.service_spec import MAX_REPLICAS
 from manager.scheduler.planner import plan_service
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
-
-pytestmark = pytest.mark.slow
 
 Code = Callable[..., Any]
 TCP, UDP = types_pb2.PORT_PROTOCOL_TCP, types_pb2.PORT_PROTOCOL_UDP

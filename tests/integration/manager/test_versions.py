@@ -13,8 +13,6 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import PreconditionError
 from swarm.model import NodeDescription
 
-pytestmark = pytest.mark.slow
-
 
 async def test_a_node_of_a_distant_release_is_refused(swarm: Any, code_of: Any) -> None:
     node = await swarm.worker(ours=True)

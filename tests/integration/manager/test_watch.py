@@ -29,8 +29,6 @@ from swarm.scheduler.client import SchedulerClient
 from swarm.scheduler.model import EventKind, RefusalReason, TaskPlacement, WatchKind, WatchUpdate
 from swarm.scheduler.state import ClusterState
 
-pytestmark = pytest.mark.slow
-
 DEADLINE = 10.0
 
 
@@ -60,7 +58,7 @@ async def client(swarm: Any) -> AsyncIterator[SchedulerClient]:
         yield made
 
 
-async def until(
+async def read_through(
     stream: AsyncIterator[WatchUpdate], wanted: Callable[[WatchUpdate], Any]
 ) -> list[WatchUpdate]:
     """Read updates up to the first that meets a condition."""
@@ -75,7 +73,7 @@ async def until(
 
 async def whole(stream: AsyncIterator[WatchUpdate], mirror: ClusterState) -> int:
     """Read the initial state; return its version."""
-    updates = await until(stream, lambda update: update.version)
+    updates = await read_through(stream, lambda update: update.version)
     assert updates[0].reset
     assert not any(update.reset for update in updates[1:])
     for update in updates:
@@ -126,7 +124,7 @@ async def test_a_watch_resumes_without_gaps_and_repetitions(
     for name in ("a", "b"):
         await swarm.network(name)
     resumed = client.watch(since=since, kinds=[WatchKind.NETWORKS])
-    updates = await until(
+    updates = await read_through(
         resumed, lambda update: [c for c in update.changes if c.item.spec.annotations.name == "b"]
     )
     assert not any(update.reset for update in updates)
@@ -157,7 +155,7 @@ async def test_a_large_snapshot_is_split_into_messages(
     for name in ("a", "b", "c", "d"):
         await swarm.network(name)
     stream = client.watch(kinds=[WatchKind.NETWORKS])
-    updates = await until(stream, lambda update: update.version)
+    updates = await read_through(stream, lambda update: update.version)
     assert [(update.reset, len(update.changes)) for update in updates] == [
         (True, 2),
         (False, 2),
@@ -174,7 +172,7 @@ async def test_only_the_tasks_asked_for(swarm: Any, client: SchedulerClient) -> 
     await whole(stream, ClusterState())
     for service in (other, one):
         await client.create_tasks([TaskPlacement(node_id=engine.node_id, service_id=service.id)])
-    (update,) = await until(stream, lambda update: update.changes)
+    (update,) = await read_through(stream, lambda update: update.changes)
     assert [change.item.service_id for change in update.changes] == [one.id]
     await stream.aclose()
 
@@ -186,7 +184,7 @@ async def test_events_say_why(swarm: Any, client: SchedulerClient) -> None:
     stream = client.watch(kinds=[WatchKind.EVENTS])
     await whole(stream, ClusterState())
     await client.create_tasks([TaskPlacement(node_id="nobody", service_id=web.id)])
-    updates = await until(stream, lambda update: update.events)
+    updates = await read_through(stream, lambda update: update.events)
     (event,) = updates[-1].events
     assert event.kind is EventKind.PLACEMENT_REFUSED
     assert event.refusal is not None
@@ -194,7 +192,7 @@ async def test_events_say_why(swarm: Any, client: SchedulerClient) -> None:
     await swarm.control.RemoveNode(
         control_pb2.RemoveNodeRequest(node_id=engine.node_id, force=True)
     )
-    updates = await until(stream, lambda update: update.events)
+    updates = await read_through(stream, lambda update: update.events)
     (event,) = updates[-1].events
     assert (event.kind, event.state, event.node_id) == (
         EventKind.NODE_STATE,

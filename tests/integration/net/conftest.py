@@ -156,13 +156,6 @@ def dial(run_dir: Path) -> Dial:
     return start
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until a condition is true, for at most ten seconds."""
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110  # the state of real sockets has no event
-            await asyncio.sleep(0.005)
-
-
 async def who(channel: Any, timeout: float = 10) -> str:  # noqa: ASYNC109  # gRPC's own deadline
     reply: Awaitable[bytes] = channel.unary_unary("/t/Who")(b"", timeout=timeout)
     return (await reply).decode()

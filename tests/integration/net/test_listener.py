@@ -21,6 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from support.certificates import MANAGER, WORKER, Cluster, new_certificate
+from support.waiting import until
 
 from swarm.errors import HostError, UnavailableError
 from swarm.identity.authority import new_root
@@ -36,7 +37,7 @@ from swarm.net.listener import (
 )
 from swarm.net.sockets import listen_tcp
 from swarm.net.tls import client_context, load_cert_chain
-from tests.integration.net.conftest import Dial, Serve, Served, call, until, who
+from tests.integration.net.conftest import Dial, Serve, Served, call, who
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")
 
@@ -265,7 +266,6 @@ def damaged(data: bytes, rng: random.Random) -> bytes:
     return bytes(changed)
 
 
-@pytest.mark.slow
 async def test_malformed_data_does_not_disturb_other_clients(
     serve: Serve, dial: Dial, manager: Credentials, worker: Credentials
 ) -> None:
@@ -308,7 +308,6 @@ async def test_malformed_data_inside_tls(serve: Serve, manager: Credentials) -> 
 # Limits
 
 
-@pytest.mark.slow
 async def test_silent_clients_are_disconnected(serve: Serve, manager: Credentials) -> None:
     limits = ListenerLimits(handshake=0.2, first_byte=0.2, stranger=0.3)
     async with serve(manager, limits=limits) as served:

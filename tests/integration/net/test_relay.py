@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 from support.certificates import MANAGER, WORKER, Cluster
+from support.waiting import until
 
 from swarm.identity.certs import Role
 from swarm.net.relay import WRITE_HIGH, RelayConnection, TlsConnection, relay
 from swarm.net.tls import classify, client_context, server_context
-from tests.integration.net.conftest import until
 
 MIB = 1 << 20
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.waiting import until
 
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.files import private_directory
@@ -24,7 +25,6 @@ from swarm.net.sockets import (
     serve,
     split_target,
 )
-from tests.integration.net.conftest import until
 
 
 @pytest.mark.parametrize(

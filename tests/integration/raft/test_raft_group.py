@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from support.waiting import until
 
 from manager.raft import transport as transport_module
 from manager.raft.codec import to_wire
@@ -168,17 +169,10 @@ async def _join(leader: _Manager, manager: _Manager) -> None:
     await leader.node.promote(manager.number)
 
 
-async def _until(condition: Callable[[], bool], managers: list[_Manager]) -> None:
-    """Check a condition after each round of the first manager."""
-    while not condition():
-        await managers[0].node._next_round()
-
-
 def _leader(managers: list[_Manager]) -> _Manager | None:
     return next((m for m in managers if m.node.status.role is RaftRole.LEADER), None)
 
 
-@pytest.mark.slow
 async def test_a_group_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     """No acknowledged write is lost, reads are linearisable on every member, and the old leader returns."""
     async with _group(tmp_path) as managers:
@@ -191,7 +185,7 @@ async def test_a_group_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
         assert (caught.value.leader_id, caught.value.leader_addr) == (1, first.addr)
         await first.stop()
         rest = [second, third]
-        await _until(lambda: _leader(rest) is not None, rest)
+        await until(lambda: _leader(rest) is not None, after=rest[0].node._next_round)
         leader = _leader(rest)
         assert leader is not None
         await leader.node.propose(b"two")
@@ -201,7 +195,6 @@ async def test_a_group_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
         assert set(first.node.status.members) == {1, 2, 3}
 
 
-@pytest.mark.slow
 async def test_a_new_manager_gets_a_snapshot(tmp_path: Path) -> None:
     """The log no longer has all entries."""
     async with _group(tmp_path, 2) as managers:
@@ -218,7 +211,6 @@ async def test_a_new_manager_gets_a_snapshot(tmp_path: Path) -> None:
             await late.stop()
 
 
-@pytest.mark.slow
 async def test_leadership_is_transferred(tmp_path: Path) -> None:
     """To a given member, and away from one that stops."""
     async with _group(tmp_path) as managers:
@@ -226,10 +218,9 @@ async def test_leadership_is_transferred(tmp_path: Path) -> None:
         await managers[2].node.propose(b"x")
         await managers[2].node.stop_gracefully()
         assert managers[2].node.status.role is RaftRole.FOLLOWER
-        await _until(lambda: _leader(managers) is not None, managers)
+        await until(lambda: _leader(managers) is not None, after=managers[0].node._next_round)
 
 
-@pytest.mark.slow
 async def test_without_a_majority_calls_fail(tmp_path: Path) -> None:
     async with _group(tmp_path) as managers:
         await managers[1].stop()
@@ -244,13 +235,15 @@ async def test_without_a_majority_calls_fail(tmp_path: Path) -> None:
         await managers[2].start()
 
 
-@pytest.mark.slow
 async def test_a_removed_manager_stops(tmp_path: Path) -> None:
     """It was down when it was removed. It was a voter, or it would wait for a leader that does not know it."""
     async with _group(tmp_path) as managers:
-        await _until(lambda: not managers[2].node.status.members[3].learner, managers)
+        await until(
+            lambda: not managers[2].node.status.members[3].learner,
+            after=managers[0].node._next_round,
+        )
         await managers[0].node.propose(b"x")  # with it, the others store what was committed before
-        await _until(lambda: managers[2].machine.words, managers)
+        await until(lambda: managers[2].machine.words, after=managers[0].node._next_round)
         await managers[2].stop()
         await managers[0].node.remove(3)
         await managers[2].start()
@@ -259,14 +252,13 @@ async def test_a_removed_manager_stops(tmp_path: Path) -> None:
         assert set(managers[0].node.status.members) == {1, 2}
 
 
-@pytest.mark.slow
 async def test_a_leader_can_remove_itself(tmp_path: Path) -> None:
     async with _group(tmp_path) as managers:
         await managers[0].node.remove(1)
         with pytest.raises(RemovedError):
             await managers[0].task
         rest = managers[1:]
-        await _until(lambda: _leader(rest) is not None, rest)
+        await until(lambda: _leader(rest) is not None, after=rest[0].node._next_round)
         leader = _leader(rest)
         assert leader is not None
         await leader.node.propose(b"x")
@@ -382,7 +374,6 @@ async def test_the_first_message_after_a_restart_arrives(
             task.cancel()
 
 
-@pytest.mark.slow
 async def test_a_dead_leader_is_replaced_within_an_election_timeout(
     tmp_path: Path,
 ) -> None:
@@ -391,11 +382,10 @@ async def test_a_dead_leader_is_replaced_within_an_election_timeout(
         rest = managers[1:]
         started = max(each.node._running().ticks for each in rest)
         await managers[0].stop()
-        await _until(lambda: _leader(rest) is not None, rest)
+        await until(lambda: _leader(rest) is not None, after=rest[0].node._next_round)
         assert max(each.node._running().ticks for each in rest) - started < CONFIG.election_ticks
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("data", [bytes(4), b"\0\0\0\1\xff", (MAX_MESSAGE_BYTES + 1).to_bytes(4)])
 async def test_malformed_streams_are_rejected(tmp_path: Path, data: bytes) -> None:
     async with _group(tmp_path, 1) as managers:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from support.waiting import until
 
 from agent.session.core import SessionCore
 from agent.session.events import (
@@ -124,10 +125,6 @@ class World:
     session: Session
     events: list[SessionEvent] = field(default_factory=list)
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        while not condition():  # noqa: ASYNC110  # another end of a socket is awaited
-            await asyncio.sleep(0.005)
-
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
@@ -166,7 +163,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 async def test_session_with_heartbeat_and_assignments(world: World) -> None:
     await world.session.active()
-    await world.until(lambda: world.session.task("t1") is not None and world.manager.beats == 1)
+    await until(lambda: world.session.task("t1") is not None and world.manager.beats == 1)
     assert {SessionOpened, NodeChanged, TaskAssigned} <= {type(each) for each in world.events}
     assert world.manager.sessions[0].description.hostname == "h1"
 
@@ -174,11 +171,11 @@ async def test_session_with_heartbeat_and_assignments(world: World) -> None:
 async def test_session_reconnects_and_reports_statuses_again(world: World) -> None:
     await world.session.active()
     world.session.report("t1", TaskStatus(state=TaskState.RUNNING))
-    await world.until(lambda: ("t1", 512) in world.manager.statuses)
+    await until(lambda: ("t1", 512) in world.manager.statuses)
     world.manager.statuses.clear()
     world.manager.end.set()
-    await world.until(lambda: len(world.manager.sessions) == 2)
-    await world.until(lambda: ("t1", 512) in world.manager.statuses)
+    await until(lambda: len(world.manager.sessions) == 2)
+    await until(lambda: ("t1", 512) in world.manager.statuses)
     assert world.manager.sessions[1].session_id == "s1"
     (lost,) = [each for each in world.events if isinstance(each, SessionLost)]
     assert "leadership lost" in lost.reason
@@ -186,7 +183,7 @@ async def test_session_reconnects_and_reports_statuses_again(world: World) -> No
 
 async def test_failed_heartbeat_ends_the_session(world: World) -> None:
     world.manager.beat_error = grpc.StatusCode.NOT_FOUND
-    await world.until(lambda: len(world.manager.sessions) == 2)
+    await until(lambda: len(world.manager.sessions) == 2)
     assert any(
         isinstance(each, SessionLost) and "not registered" in each.reason for each in world.events
     )
@@ -216,5 +213,5 @@ async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: Worl
     problems = iter(["eth0 is down"] * 2)  # for the comparison, and for the registration
     world.session._problem = lambda: next(problems, "")
     world.session.update_description()
-    await world.until(lambda: len(world.manager.sessions) == 3)
+    await until(lambda: len(world.manager.sessions) == 3)
     assert [each.problem for each in world.manager.sessions] == ["", "eth0 is down", ""]

@@ -8,13 +8,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import grpc
 import pytest
+from support.waiting import wait_until
 
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
@@ -29,13 +29,6 @@ TAG = f"a{os.getpid() % 100000:x}"
 
 def _ip(*words: str) -> None:
     subprocess.run(["ip", *words], check=True, capture_output=True)
-
-
-def _until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < deadline, f"{what} did not happen"
-        time.sleep(0.05)
 
 
 @dataclass
@@ -201,7 +194,11 @@ def test_life_of_a_cluster(hosts: tuple[Host, Host]) -> None:
 
     one, two = manager.attach("one"), worker.attach("two")
     ip_one, ip_two = (each.addresses[0].partition("/")[0] for each in (one, two))
-    _until(lambda: _resolve(one.netns, "two") == ip_two, "the name of the other host's container")
+    wait_until(
+        lambda: _resolve(one.netns, "two") == ip_two,
+        seconds=PATIENCE,
+        what="still waiting for the name of the other host's container",
+    )
     assert _inside(two.netns, "ping", "-c", "1", "-W", "2", ip_one).returncode == 0
     assert _resolve(two.netns, "one.backend") == ip_one
 
@@ -213,21 +210,29 @@ def test_life_of_a_cluster(hosts: tuple[Host, Host]) -> None:
         )
         host.stop(signal.SIGKILL)
         host.start()
-        _until(host.active, "the restart of the node")
+        wait_until(host.active, seconds=PATIENCE, what="still waiting for the restart of the node")
         output, _ = ping.communicate()
         assert " 0% packet loss" in output, f"while {host.name} was killed: {output}"
         endpoints = host.local.ListEndpoints(local_pb2.ListEndpointsRequest()).local
         assert [each.endpoint_id for each in endpoints] == [
             (one if host is manager else two).endpoint_id
         ]
-    _until(lambda: _resolve(two.netns, "one") == ip_one, "names after the restarts")
+    wait_until(
+        lambda: _resolve(two.netns, "one") == ip_one,
+        seconds=PATIENCE,
+        what="still waiting for names after the restarts",
+    )
 
     # Without any manager, a restarted worker uses the state on disk.
     manager.stop(signal.SIGKILL)
     os.kill(json.loads((manager.home / "run" / "manager.pid").read_bytes())["pid"], signal.SIGKILL)
     worker.stop(signal.SIGKILL)
     worker.start()
-    _until(lambda: _resolve(two.netns, "one") == ip_one, "names without a manager")
+    wait_until(
+        lambda: _resolve(two.netns, "one") == ip_one,
+        seconds=PATIENCE,
+        what="still waiting for names without a manager",
+    )
     assert _inside(two.netns, "ping", "-c", "1", "-W", "2", ip_one).returncode == 0
     assert worker.info().lifecycle == local_pb2.NODE_LIFECYCLE_PENDING
     assert f"{manager.address}:2377" in worker.info().error
@@ -242,7 +247,7 @@ def test_life_of_a_cluster(hosts: tuple[Host, Host]) -> None:
         )
     assert error.value.code() is grpc.StatusCode.UNAVAILABLE
     manager.start()
-    _until(worker.active, "the worker's new session")
+    wait_until(worker.active, seconds=PATIENCE, what="still waiting for the worker's new session")
 
     with pytest.raises(grpc.RpcError) as error:
         worker.control.ListNodes(control_pb2.ListNodesRequest())

@@ -15,7 +15,7 @@ from agent.linux import conntrack
 from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes
 from swarm.linux.netns import in_netns
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.netns, pytest.mark.long]
 
 VIP, VIP6, BACKEND, BACKEND6 = "10.0.1.100", "fd00:1::100", "10.0.1.3", "fd00:1::3"
 

@@ -16,7 +16,7 @@ from agent.gossip.records import EndpointRecord
 from swarm.balancing import Balancing
 from swarm.model import PortConfig, PortProtocol
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 
 
 @pytest.fixture

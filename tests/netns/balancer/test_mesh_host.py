@@ -11,7 +11,7 @@ from support.ingress import CLIENT, PORTS, Ingress
 from agent.gossip.records import EndpointRecord
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 
 TASK = "10.0.1.12"
 CLOSE_WAIT = 5

@@ -13,7 +13,7 @@ from support.ingress import CLIENT, Ingress
 from swarm.errors import DeadlineError
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.netns, pytest.mark.long]
 
 GW = "$(ls /proc/sys/net/ipv4/conf | grep ^gw)"
 PORT = "$(ls /proc/sys/net/ipv4/conf | grep ^ep)"

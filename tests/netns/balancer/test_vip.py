@@ -10,7 +10,7 @@ import pytest
 
 from agent.balancer import Backend
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 
 VIP, VIP6 = "10.0.1.200", "fd00:1::200"
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from support.nat import translate
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.netns, pytest.mark.long]
 
 
 def test_an_address_on_loopback_gets_the_mtu_of_the_uplink(world: Any, network: Any) -> None:

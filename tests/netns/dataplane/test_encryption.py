@@ -14,7 +14,7 @@ from agent.dataplane.objects import Delete, IpsecPolicy, KernelObject, Put, keye
 from agent.dataplane.planner import plan
 from swarm.errors import HostError
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 
 VNI = 0x1010
 

@@ -28,7 +28,7 @@ from swarm.facts import FAST_PATH_DISABLED
 from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 long = pytest.mark.long
 
 A, B, B6 = "10.0.1.2", "10.0.1.3", "fd00:1::3"

@@ -21,7 +21,7 @@ from swarm.errors import (
     UnimplementedError,
 )
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 
 
 @pytest.mark.parametrize("killed", [False, True])

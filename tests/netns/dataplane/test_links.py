@@ -11,7 +11,7 @@ from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import RouteSocket, create_veth, delete_link
 from swarm.linux.netns import in_new_netns, own_netns
 
-pytestmark = [pytest.mark.netns]
+pytestmark = pytest.mark.netns
 
 
 def test_deleted_links_are_gone_when_the_call_returns() -> None:

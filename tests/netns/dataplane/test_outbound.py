@@ -12,7 +12,7 @@ from agent.dataplane import WantedState
 from swarm.errors import ConflictError
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 
 OUTSIDE, OUTSIDE6 = "192.0.2.2", "2001:db8:ffff::9"
 POOL6 = "fd6f:7673:7761:726d::"

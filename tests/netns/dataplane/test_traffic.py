@@ -9,7 +9,7 @@ import pytest
 
 from swarm.errors import ConflictError
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
+pytestmark = pytest.mark.netns
 
 
 def test_containers_reach_each_other_on_one_node_and_across(world: Any, network: Any) -> None:

@@ -134,7 +134,6 @@ def compare(directory, seeds):
         assert [node.call("policy_check") for node in routers.nodes] == [0, 0]
 
 
-@pytest.mark.slow
 def test_a_few_random_policies(tmp_path):
     compare(tmp_path, range(3))
 

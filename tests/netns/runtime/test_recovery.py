@@ -117,7 +117,6 @@ async def test_settled_workload_is_not_reported_again(
     await again.crash()
 
 
-@pytest.mark.slow
 async def test_kill_of_the_monitor_is_noticed_and_takes_the_command_along(
     node: Any, make_spec: MakeSpec
 ) -> None:
@@ -202,7 +201,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 async def test_workload_survives_kill_9_of_the_agent_process(node: Any, tmp_path: Path) -> None:
     agent = await asyncio.create_subprocess_exec(
         sys.executable,

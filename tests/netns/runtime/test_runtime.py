@@ -307,7 +307,6 @@ async def test_no_descriptor_of_the_runtime_leaks_into_the_command(
     assert text.split() == ["0", "1", "2", "3"]  # 3 is the directory that ls reads
 
 
-@pytest.mark.slow
 async def test_ten_megabytes_of_output_arrive_whole(runtime: Runtime, make_spec: MakeSpec) -> None:
     script = "import sys; sys.stdout.buffer.write(bytes(range(256)) * 40960)"
     found = await output_bytes(runtime, make_spec("python3", "-c", script))
@@ -321,7 +320,6 @@ async def output_bytes(runtime: Runtime, spec: ContainerSpec) -> bytes:
         return (await collect(session))["stdout"]
 
 
-@pytest.mark.slow
 async def test_slow_reader_holds_the_command_back_and_loses_nothing(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -347,7 +345,6 @@ async def test_reader_that_goes_away_lets_the_command_go_on(
     assert await asyncio.wait_for(runtime.wait(spec.id), 20) == 0
 
 
-@pytest.mark.slow
 async def test_input_is_piped_through(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("cat", stdin_open=True)
     data = os.urandom(1 << 20) * 10
@@ -537,7 +534,6 @@ async def test_followed_logs_come_while_the_command_runs_and_end_with_it(
     assert found == [b"first\n", b"second\n"]
 
 
-@pytest.mark.slow
 async def test_followed_logs_miss_nothing_of_a_burst(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("seq", "1", "200000")
     await started(runtime, spec)
@@ -545,7 +541,6 @@ async def test_followed_logs_miss_nothing_of_a_burst(runtime: Runtime, make_spec
     assert data == b"".join(b"%d\n" % number for number in range(1, 200001))
 
 
-@pytest.mark.slow
 async def test_namespaces_are_there_for_on_exit_and_gone_afterwards(
     tmp_path: Path, make_spec: MakeSpec
 ) -> None:
@@ -585,7 +580,6 @@ async def test_on_exit_may_remove_the_workload_itself(tmp_path: Path, make_spec:
     await asyncio.wait([task])
 
 
-@pytest.mark.slow
 async def test_attached_callers_get_all_output_of_an_auto_removed_container(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -615,7 +609,6 @@ async def test_failed_creation_says_why_and_leaves_nothing(
     await runtime.create(make_spec("true", name="again"))
 
 
-@pytest.mark.slow
 async def test_cancelled_creation_leaves_nothing(
     runtime: Runtime, make_spec: MakeSpec, tmp_path: Path
 ) -> None:

@@ -22,7 +22,6 @@ def _blocks(simulate: Callable[[int], object], seeds: int) -> list[Any]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("simulate", "first"), [*_blocks(register.simulate, 400), *_blocks(scenario.simulate, 120)]
 )

@@ -12,7 +12,6 @@ from manager.scheduler.updates import Update
 BLOCK = 20
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "first",
     [pytest.param(n, marks=[pytest.mark.long] if n else []) for n in range(0, 400, BLOCK)],

@@ -39,7 +39,6 @@ print(hashlib.sha256(seen.encode()).hexdigest())
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, pytest.param(7, marks=pytest.mark.long)])
 def test_a_seed_gives_the_same_run_in_every_process(seed: int) -> None:
     """The order of Python's sets differs between processes."""

@@ -83,7 +83,6 @@ async def serving(metrics: Metrics, group: asyncio.TaskGroup) -> asyncio.Task[No
     return task
 
 
-@pytest.mark.slow
 async def test_metrics_of_a_member() -> None:
     gossip = Gossip(
         GossipConfig(
@@ -146,7 +145,6 @@ async def test_metrics_of_a_member() -> None:
     assert "process_cpu_seconds_total" in found
 
 
-@pytest.mark.slow
 async def test_metrics_outside_a_cluster() -> None:
     metrics = Metrics(member_with(None), "127.0.0.1", 0)
     async with asyncio.TaskGroup() as group:
@@ -157,7 +155,6 @@ async def test_metrics_outside_a_cluster() -> None:
     assert not any(name.startswith("overswarm_gossip") for name in found)
 
 
-@pytest.mark.slow
 async def test_error_for_a_port_in_use_has_the_address() -> None:
     first = Metrics(member_with(None), "127.0.0.1", 0)
     async with asyncio.TaskGroup() as group:

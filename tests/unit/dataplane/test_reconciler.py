@@ -159,7 +159,6 @@ def check(reconciler: Reconciler) -> None:
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
-@pytest.mark.slow
 def test_any_sequence_of_calls_leads_to_the_wanted_state(
     make: Any, settings: DataplaneSettings, steps: list[tuple[Any, ...]]
 ) -> None:
@@ -207,7 +206,6 @@ class CrashError(BaseException):
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
-@pytest.mark.slow
 def test_a_crash_before_any_operation_is_repaired_by_the_next_agent(
     make: Any,
     settings: DataplaneSettings,
@@ -253,7 +251,6 @@ def test_a_crash_before_any_operation_is_repaired_by_the_next_agent(
 @hypothesis_settings(
     max_examples=80, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
-@pytest.mark.slow
 def test_one_check_repairs_any_damage(
     make: Any, settings: DataplaneSettings, data: st.DataObject
 ) -> None:

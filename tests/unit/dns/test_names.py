@@ -194,7 +194,6 @@ def test_answers_come_in_random_order(table: NameTable) -> None:
     assert all(len(order) == 29 for order in orders)
 
 
-@pytest.mark.slow
 def test_lookup_among_ten_thousand_names_costs_no_more_than_among_ten() -> None:
     def cost(size: int) -> float:
         table = NameTable()

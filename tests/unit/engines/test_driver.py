@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.networks import World, network, published, until
+from support.networks import World, network, published
+from support.waiting import until
 
 from agent.engines import driver as module
 from agent.engines.detect import TASK_OPTION

@@ -37,7 +37,6 @@ PORTS = ("79/tcp", "80/tcp", "81/tcp", "82/tcp", "81/udp", "82/sctp", "icmp")
 EVERYTHING = list(itertools.product(NAMES, NAMES[:2], PORTS))
 
 
-@pytest.mark.slow
 @given(st.sets(st.sampled_from(EVERYTHING)))
 def test_the_rules_allow_what_was_observed_and_nothing_else(seen):
     """The names are chosen to be mistaken for each other and for keywords."""

@@ -100,7 +100,6 @@ def cut_power(monkeypatch: pytest.MonkeyPatch, after: int) -> None:
     monkeypatch.setattr(os, "open", wrap(os.open))
 
 
-@pytest.mark.slow
 def test_crash_during_a_change_leaves_old_or_new_files(
     store: KeyStore, old: Credentials, new: Credentials
 ) -> None:
@@ -129,7 +128,6 @@ def test_crash_during_a_change_leaves_old_or_new_files(
     assert outcomes[-1]
 
 
-@pytest.mark.slow
 def test_crash_during_recovery(store: KeyStore, old: Credentials, new: Credentials) -> None:
     for first in range(0, 40, 5):
         for second in range(3):

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
+from support.waiting import until
 
 from agent.dataplane.dataplane import Dataplane
 from agent.dataplane.model import DataplaneSettings
@@ -112,11 +113,6 @@ async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> Asyn
         await member.ready.wait()
         yield member
         running.cancel()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110  # the fixture's timeout limits it
-        await asyncio.sleep(0.005)
 
 
 async def test_restart_continues_in_the_cluster(tmp_path: Path) -> None:

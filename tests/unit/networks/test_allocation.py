@@ -6,7 +6,8 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from support.networks import World, network, request, until
+from support.networks import World, network, request
+from support.waiting import until
 
 from swarm.errors import (
     ConflictError,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from support.networks import World, request, until
+from support.networks import World, request
+from support.waiting import until
 
 from agent.member import name_servers
 from agent.networks import allocation

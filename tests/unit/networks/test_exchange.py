@@ -16,8 +16,8 @@ from support.networks import (
     network,
     peer_change,
     request,
-    until,
 )
+from support.waiting import until
 
 from agent.api.convert import remote_endpoints
 from agent.gossip import LAN, ChangeKind, MemberState, TableChange

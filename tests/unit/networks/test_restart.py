@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.networks import CONTAINER, World, name_change, network, peer_change, request, until
+from support.networks import CONTAINER, World, name_change, network, peer_change, request
+from support.waiting import until
 
 from swarm.model import (
     TaskState,

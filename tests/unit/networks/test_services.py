@@ -17,8 +17,8 @@ from support.networks import (
     published,
     request,
     service_endpoint,
-    until,
 )
+from support.waiting import until
 
 from agent.dataplane.names import vxlan_mac
 from agent.gossip import ChangeKind, TableChange

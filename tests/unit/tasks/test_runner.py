@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from google.protobuf.any_pb2 import Any as Packed
+from support.waiting import until
 
 from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
@@ -233,12 +234,6 @@ class World:
 
     async def reached(self, state: str) -> None:
         await until(lambda: bool(self.session.log) and self.session.log[-1].state.name == state)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(5):
-        while not condition():  # noqa: ASYNC110  # the fakes set no events
-            await asyncio.sleep(0.001)
 
 
 @pytest.fixture
