@@ -147,10 +147,10 @@ async def serve(
         else:
             redirect.undo()
         group.create_task(dns.run())
-        group.create_task(member.run())
+        answers = Answers(member, runtime)
+        group.create_task(member.run(lambda session: QuestionListener(session, answers).run()))
         await member.ready.wait()
         group.create_task(runtime.run())
-        group.create_task(QuestionListener(member, Answers(member, runtime)).run())
         if metrics is not None:
             group.create_task(metrics.run())
         group.create_task(api.run())

@@ -81,7 +81,7 @@ class DockerPlugin:
             return assigned | {each.network_id for each in networks.attachments() if each.service}
 
         async with asyncio.TaskGroup() as group:
-            group.create_task(self.networks.run(session, in_use))
+            group.create_task(self.networks.run(in_use))
             group.create_task(restart_failed(self._docker, session, self._driver.turned_away))
             reason = ""
             while True:

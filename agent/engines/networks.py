@@ -15,16 +15,13 @@ import structlog
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.plugin import NAME
 from agent.networks.network import is_overlay
-from agent.session.service import Session
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
-from swarm.errors import ConflictError, HostError, SwarmError, UnimplementedError
+from swarm.errors import ConflictError, HostError, SwarmError
 from swarm.model import Network, NetworkAttachment
 
-RETRY: Final = 1.0
 SYNC_RETRY: Final = 10.0
 """Seconds until the engine is asked again to create or remove a network that it refused."""
-OLD_MANAGER_RETRY: Final = 300.0
 
 log = structlog.get_logger(component="engines")
 
@@ -39,35 +36,32 @@ class EngineNetworks:
 
     Attributes:
         changed: set it to have the engine's networks compared with the wanted ones.
+        attachable: None until a manager has listed them.
     """
 
     def __init__(self, docker: Docker, records: Path) -> None:
         self.changed = asyncio.Event()
         self._docker = docker
         self._records = records
-        self._attachable: Sequence[Network] | None = None  # None until a manager has listed them
+        self.attachable: Sequence[Network] | None = None
         self._withdrawn = False
         self._refusals: dict[str, str] = {}
         """By network; logged once, because a node may lack the ``--config-from`` network for good."""
         self._lock = asyncio.Lock()
 
-    async def run(self, session: Session, in_use: Callable[[], Collection[str]]) -> None:
+    async def run(self, in_use: Callable[[], Collection[str]]) -> None:
         """Keep the engine's networks up to date until cancelled; ``in_use`` returns the ids of those that tasks need."""
-        self._attachable, self._withdrawn = None, False
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow(session))
-            while True:
-                await self.changed.wait()
-                self.changed.clear()
-                try:
-                    if await self._synchronize(in_use):
-                        continue
-                except SwarmError as error:
-                    log.info("engine.networks.delayed", reason=str(error))
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(SYNC_RETRY):
-                        await self.changed.wait()
-                self.changed.set()
+        self._withdrawn = False
+        while True:
+            self.changed.clear()
+            is_complete = False
+            try:
+                is_complete = await self._synchronize(in_use)
+            except SwarmError as error:
+                log.info("engine.networks.delayed", reason=str(error))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None if is_complete else SYNC_RETRY):
+                    await self.changed.wait()
 
     async def provide(self, assigned: NetworkAttachment) -> str:
         """Return the name of the engine's network for a task's attachment, after creating it if necessary.
@@ -108,28 +102,14 @@ class EngineNetworks:
                     await self._docker.disconnect_all(copy.id)
                     await self._remove(copy)
 
-    async def _follow(self, session: Session) -> None:
-        while True:
-            await session.active()
-            try:
-                async for self._attachable in session.watch_networks():
-                    self.changed.set()
-            except UnimplementedError:
-                log.info("engine.networks.unknown", reason="Docker's managers do not list networks")
-                self._attachable = ()
-                await asyncio.sleep(OLD_MANAGER_RETRY)
-            except SwarmError as error:
-                log.debug("engine.networks.interrupted", reason=str(error))
-                await asyncio.sleep(RETRY)
-
     async def _synchronize(self, in_use: Callable[[], Collection[str]]) -> bool:
         """Create and remove networks of the engine; return whether it accepted all changes."""
-        if self._attachable is None or not await self._docker.can_have_networks():
+        if self.attachable is None or not await self._docker.can_have_networks():
             return True
         async with self._lock:
             if self._withdrawn:
                 return True
-            attachable: Mapping[str, Network] = {each.id: each for each in self._attachable}
+            attachable: Mapping[str, Network] = {each.id: each for each in self.attachable}
             known = await self._docker.networks()
             kept = {"", *attachable, *in_use()}
             accepted = [

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import grpc.aio
 import structlog
 
 from agent.engines import plugin
@@ -22,7 +23,11 @@ from agent.engines.detect import DOCKER, PODMAN, find_engine
 from agent.networks import Networks, NetworksGate
 from agent.session.events import SessionPhase
 from agent.session.service import Session
-from swarm.errors import SwarmError, UnavailableError
+from agent.session.wire import networks_untrusted
+from agent.watched import Watched
+from swarm.api.overswarm.v1.networks_pb2 import WatchNetworksRequest
+from swarm.api.overswarm.v1.networks_pb2_grpc import AttachableNetworksStub
+from swarm.errors import SwarmError, UnavailableError, UnimplementedError
 from swarm.model import Network, NetworkAttachment
 
 if TYPE_CHECKING:
@@ -59,6 +64,7 @@ class Plugins:
         self._gate = NetworksGate(problem)
         self._docker: DockerPlugin | None = None
         self._docker_found = asyncio.Event()
+        self._attachable: Watched[tuple[Network, ...] | None] = Watched(None)
         self._cni: CniService | None = None
         self._session: Session | None = None
         self._cni_server = CniServer(
@@ -96,15 +102,29 @@ class Plugins:
 
     async def connect(self, networks: Networks, session: Session) -> None:
         """Offer a node's networks to the engines until cancelled."""
-        self._cni, self._session = CniService(self._run_dir, session), session
+        self._cni, self._session = CniService(self._run_dir, self._attachable), session
         try:
             with self._gate.open(networks):
                 async with asyncio.TaskGroup() as group:
+                    group.create_task(session.follow(self._read_networks, self._networks_ended))
                     group.create_task(self._cni.run())
                     group.create_task(self._cni_server.refused.restart(session))
-                    await (await self._wait_for_docker()).connect(networks, session)
+                    docker = await self._wait_for_docker()
+                    docker.networks.attachable = self._attachable.value
+                    group.create_task(docker.connect(networks, session))
+                    async for docker.networks.attachable in self._attachable:
+                        docker.networks.changed.set()
         finally:
             self._cni = self._session = None
+            self._attachable.set(None)
+
+    async def _read_networks(self, channel: grpc.aio.Channel) -> None:
+        async for message in AttachableNetworksStub(channel).WatchNetworks(WatchNetworksRequest()):
+            self._attachable.set(networks_untrusted(message))
+
+    def _networks_ended(self, reason: SwarmError) -> None:
+        if isinstance(reason, UnimplementedError):  # Docker's managers do not list networks
+            self._attachable.set(())
 
     async def _wait_for_docker(self) -> DockerPlugin:
         await self._docker_found.wait()

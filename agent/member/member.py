@@ -28,7 +28,7 @@ from agent.member.manager import (
 )
 from agent.member.manager_client import ClusterStatus, ManagerClient
 from agent.member.name_servers import follow_name_servers
-from agent.member.running import RunningMember
+from agent.member.running import Companion, RunningMember
 from agent.member.settings import (
     AddressOptions,
     InitOptions,
@@ -137,6 +137,7 @@ class Member:
         self.manager: ManagerProcess | None = None
         self.running: RunningMember | None = None
         self.ready = asyncio.Event()
+        self._companions: Sequence[Companion] = ()
         self._dns = dns
         self._runtime = runtime
         self._plugins = Plugins(
@@ -161,8 +162,9 @@ class Member:
         self._unlock_key = b""
         self._credentials: Credentials | None = None  # for the next run: the files may be locked
 
-    async def run(self) -> None:
+    async def run(self, *companions: Companion) -> None:
         """Continue in the cluster this node was in, if any, and serve until cancelled."""
+        self._companions = companions
         self._run_dir.prepare()
         try:
             self.info = self._state_dir.load()
@@ -787,7 +789,7 @@ class Member:
             accepted=accepted,
         )
         self._failure = ""
-        await self.running.run()
+        await self.running.run(*self._companions)
 
     async def _stop(self) -> None:
         """Stop everything; files and kernel objects stay."""

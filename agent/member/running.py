@@ -7,10 +7,10 @@ import contextlib
 import ipaddress
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final, TypeAlias
 
 import structlog
 
@@ -82,6 +82,9 @@ MAX_NODE_SEEDS: Final = 32
 
 MAX_CANDIDATES: Final = 8
 """Nodes that are tried when no known manager answers."""
+
+Companion: TypeAlias = Callable[[Session], Coroutine[Any, Any, None]]
+"""A part of the daemon that runs for as long as the node has this session object."""
 
 log = structlog.get_logger(component="member")
 
@@ -236,13 +239,15 @@ class RunningMember:
             return expiry_problem(self.credentials, datetime.now(UTC)) or error
         return error
 
-    async def run(self) -> None:
+    async def run(self, *companions: Companion) -> None:
         """Take part in the cluster until cancelled or until a part fails; containers keep their networks."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._dialer.run())
             if self._accepted is not None and not self._accepted.done():
                 await self._prepare_first_session()
             group.create_task(self.session.run())
+            for companion in companions:
+                group.create_task(companion(self.session))
             group.create_task(self._renewer.run())
             group.create_task(self._engine.run())
             group.create_task(self._report_changes())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -39,12 +39,10 @@ from swarm.api.docker.swarmkit import (
     resource_pb2,
     resource_pb2_grpc,
 )
-from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
-from swarm.errors import SwarmError, UnavailableError, WireError, error_of
+from swarm.errors import SwarmError, UnavailableError, UnimplementedError, WireError, error_of
 from swarm.identity.certs import MANAGER_NAME, CertificateError
 from swarm.model import (
     EncryptionKey,
-    Network,
     NetworkAttachmentConfig,
     NodeDescription,
     Peer,
@@ -58,6 +56,8 @@ HEARTBEAT_TIMEOUT: Final = 5.0
 STATUS_TIMEOUT: Final = 20.0
 ATTACH_TIMEOUT: Final = 20.0
 """Seconds for AttachNetwork and DetachNetwork, as in Docker engines."""
+STREAM_PAUSE: Final = 1.0
+"""Seconds until a stream that has failed is opened again in the same session."""
 
 _CHANNEL_OPTIONS: Final = grpc_options.message_limits(wire.MAX_MESSAGE, grpc_options.UNLIMITED)
 _UNREACHABLE: Final = frozenset(
@@ -81,6 +81,7 @@ class _Connection:
     peer: Peer
     channel: grpc.aio.Channel
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    closed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 _Call: TypeAlias = Callable[[_Connection], Coroutine[Any, Any, None]]
@@ -229,18 +230,34 @@ class Session:
             stub = resource_pb2_grpc.ResourceAllocatorStub(channel)
             await stub.DetachNetwork(request, timeout=ATTACH_TIMEOUT)
 
-    async def watch_networks(self) -> AsyncGenerator[tuple[Network, ...]]:
-        """Yield the networks that containers may be attached to, now and after every change.
+    async def follow(
+        self,
+        read: Callable[[grpc.aio.Channel], Awaitable[None]],
+        ended: Callable[[SwarmError], None] = lambda _: None,
+    ) -> None:
+        """Follow a stream of the managers until cancelled, anew with each session and after each failure.
 
-        Raises:
-            UnavailableError: no manager can be reached, or the session has ended.
-            UnimplementedError: Docker's managers do not tell.
+        Args:
+            read: opens the stream and handles its messages.
+            ended: is told why a stream has ended. After an UnimplementedError, only the next session tries again,
+                because upgrading or replacing a manager ends the session.
         """
-        with self.channel() as channel:
-            stub = networks_pb2_grpc.AttachableNetworksStub(channel)
-            async for message in stub.WatchNetworks(networks_pb2.WatchNetworksRequest()):
-                yield wire.networks_untrusted(message)
-        raise UnavailableError("the manager closed the network stream")
+        while True:
+            await self.active()
+            connection = self._connection
+            reason: SwarmError = UnavailableError("the manager closed the stream")
+            try:
+                with self.channel() as channel:
+                    await read(channel)
+            except SwarmError as error:
+                reason = error
+            log.debug("stream.ended", stream=read.__qualname__, reason=str(reason))
+            ended(reason)
+            if connection is not None:
+                pause = None if isinstance(reason, UnimplementedError) else STREAM_PAUSE
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(pause):
+                        await connection.closed.wait()
 
     @contextlib.contextmanager
     def channel(self) -> Iterator[grpc.aio.Channel]:
@@ -335,6 +352,7 @@ class Session:
         connection, self._connection = self._connection, None
         self._active.clear()
         if connection is not None:
+            connection.closed.set()
             for task in connection.tasks:
                 task.cancel()
             group.create_task(connection.channel.close())

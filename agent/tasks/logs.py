@@ -10,21 +10,18 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from typing import Final
 
+import grpc.aio
 import structlog
 
-from agent.session.service import Session, raise_if_cancelled
+from agent.session.service import Session
 from agent.tasks.container import LogLine, LogOptions, TaskContainer
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub
-from swarm.errors import SwarmError, UnimplementedError
+from swarm.errors import SwarmError
 from swarm.model import Task
 
 MAX_SUBSCRIPTIONS: Final = 64
 """Subscriptions that are served at the same time; others wait."""
-
-PAUSE: Final = 1.0
-UNSUPPORTED_PAUSE: Final = 300.0
-"""Seconds before this node listens again; the longer one if its managers know no logs."""
 
 NEW_TASKS_INTERVAL: Final = 1.0
 
@@ -56,32 +53,21 @@ class LogPublisher:
         self._containers = containers
         self._running: dict[str, asyncio.Task[None]] = {}
         self._free = asyncio.Semaphore(MAX_SUBSCRIPTIONS)
+        self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
-        async with asyncio.TaskGroup() as group:
-            while True:
-                await self._session.active()
-                pause = PAUSE
-                try:
-                    await self._listen(group)
-                except UnimplementedError:
-                    pause = UNSUPPORTED_PAUSE
-                except SwarmError as error:
-                    log.debug("logs.interrupted", reason=str(error))
-                except asyncio.CancelledError:  # also if the session's connection is closed
-                    raise_if_cancelled()
-                await asyncio.sleep(pause)
+        async with self._group:
+            await self._session.follow(self._listen)
 
-    async def _listen(self, group: asyncio.TaskGroup) -> None:
-        with self._session.channel() as channel:
-            stub = LogBrokerStub(channel)
-            async for message in stub.ListenSubscriptions(pb.ListenSubscriptionsRequest()):
-                running = self._running.get(message.id)
-                if message.close:
-                    if running is not None:
-                        running.cancel()
-                elif running is None:
-                    self._running[message.id] = group.create_task(self._serve(message))
+    async def _listen(self, channel: grpc.aio.Channel) -> None:
+        stub = LogBrokerStub(channel)
+        async for message in stub.ListenSubscriptions(pb.ListenSubscriptionsRequest()):
+            running = self._running.get(message.id)
+            if message.close:
+                if running is not None:
+                    running.cancel()
+            elif running is None:
+                self._running[message.id] = self._group.create_task(self._serve(message))
 
     async def _serve(self, message: pb.SubscriptionMessage) -> None:
         try:
@@ -90,8 +76,6 @@ class LogPublisher:
                     await LogBrokerStub(channel).PublishLogs(self._messages(message))
         except SwarmError as error:
             log.debug("logs.unsent", reason=str(error))
-        except asyncio.CancelledError:
-            raise_if_cancelled()
         finally:
             del self._running[message.id]
 

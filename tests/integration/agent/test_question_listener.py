@@ -12,7 +12,6 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from agent.diagnostics import listener
 from agent.diagnostics.listener import QuestionListener
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1 import diagnostics_pb2_grpc
@@ -26,15 +25,10 @@ class Manager(diagnostics_pb2_grpc.DiagnosticsServicer):
     def __init__(self) -> None:
         self.questions: asyncio.Queue[pb.ListenResponse] = asyncio.Queue()
         self.answers: asyncio.Queue[pb.AnswerRequest] = asyncio.Queue()
-        self.listening = 0
 
     async def Listen(self, _: Any, __: Any) -> AsyncIterator[pb.ListenResponse]:  # noqa: N802
-        self.listening += 1
-        try:
-            while True:
-                yield await self.questions.get()
-        finally:
-            self.listening -= 1
+        while True:
+            yield await self.questions.get()
 
     async def Answer(self, request: Any, _: Any) -> pb.AnswerResponse:  # noqa: N802
         await self.answers.put(request)
@@ -56,9 +50,8 @@ class Answers:
 
 
 @pytest.fixture
-async def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
-    """A manager with an agent that listens; ``running`` is the agent's state."""
-    monkeypatch.setattr(listener, "PAUSE", 0.01)
+async def manager(tmp_path: Path) -> AsyncIterator[Any]:
+    """A manager with an agent that listens."""
     manager, server = Manager(), grpc.aio.server()
     diagnostics_pb2_grpc.add_DiagnosticsServicer_to_server(manager, server)
     server.add_insecure_port(f"unix:{tmp_path}/m")
@@ -69,10 +62,9 @@ async def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         def channel() -> Iterator[grpc.aio.Channel]:
             yield connection
 
-        manager.running = SimpleNamespace(sessions=1, session=SimpleNamespace(channel=channel))
-        member: Any = SimpleNamespace(running=manager.running)
+        session: Any = SimpleNamespace(channel=channel, follow=lambda read: read(connection))
         answers: Any = Answers()
-        task = asyncio.create_task(QuestionListener(member, answers).run())
+        task = asyncio.create_task(QuestionListener(session, answers).run())
         yield manager
         task.cancel()
         await asyncio.wait({task})
@@ -84,16 +76,3 @@ async def test_questions_are_answered_whatever_happens(manager: Any) -> None:
     assert (await manager.ask(path=pb.PathQuestion())).error == "internal error: ZeroDivisionError"
     assert (await manager.ask(find=pb.FindQuestion())).error == "nothing found"
     assert (await manager.ask(node=pb.NodeQuestion())).facts.node.hostname == "w1"
-
-
-async def test_a_new_session_listens_anew(manager: Any) -> None:
-    """The old stream may lead to a manager that is no longer the leader."""
-    await manager.ask(node=pb.NodeQuestion())
-    manager.running.sessions += 1
-    first = manager.questions
-    manager.questions = asyncio.Queue()  # the old stream still waits for the first one
-    assert (await manager.ask(node=pb.NodeQuestion())).facts.node.hostname == "w1"
-    async with asyncio.timeout(10):
-        while manager.listening != 1:  # noqa: ASYNC110  # the server notices it a moment later
-            await asyncio.sleep(0.01)
-    assert first.empty()

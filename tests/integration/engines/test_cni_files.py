@@ -13,6 +13,7 @@ from support.networks import network
 from agent.engines.cni import files
 from agent.engines.cni.files import CNI_NETWORKS, CNI_PLUGINS, RuntimeFiles
 from agent.engines.cni.service import CniService
+from agent.watched import Watched
 from swarm.model import Annotations, Network, NetworkSpec
 
 NET_D, BIN = CNI_NETWORKS[0], CNI_PLUGINS[0]
@@ -161,6 +162,6 @@ async def test_networks_of_tasks_are_added_before_the_managers_list_the_others(
     host: Path, runtime_files: RuntimeFiles
 ) -> None:
     runtime_files.write([named("attachable")])
-    await CniService(Path(files.RUN_DIR), session=None).provide([named("private")])
+    await CniService(Path(files.RUN_DIR), Watched(None)).provide([named("private")])
     found = {path.name for path in (host / NET_D).iterdir()}
     assert found == {"zz-overswarm-attachable.conflist", "zz-overswarm-private.conflist"}

@@ -47,6 +47,7 @@ class Manager:
     statuses: list[tuple[str, int]] = field(default_factory=list)
     end: asyncio.Event = field(default_factory=asyncio.Event)
     beat_error: grpc.StatusCode | None = None
+    stream_errors: list[grpc.StatusCode] = field(default_factory=list)
 
     async def Session(self, request: dispatcher_pb2.SessionRequest, context: Any) -> None:  # noqa: N802
         self.sessions.append(request)
@@ -91,6 +92,8 @@ class Manager:
         )
 
     async def WatchNetworks(self, _: Any, context: Any) -> None:  # noqa: N802
+        if self.stream_errors:
+            await context.abort(self.stream_errors.pop(), "no")
         await context.write(networks_pb2.WatchNetworksResponse())
         await asyncio.get_running_loop().create_future()
 
@@ -198,14 +201,32 @@ async def test_attach_network_uses_the_connection_of_the_session(world: World) -
     await world.session.detach_network("t1")
 
 
-async def test_calls_fail_when_the_session_ends(world: World) -> None:
-    """The library cancels them, which must not look as if the caller were cancelled."""
-    await world.session.active()
-    networks = world.session.watch_networks()
-    assert await anext(networks) == ()
-    world.manager.end.set()
-    with pytest.raises(UnavailableError):
-        await anext(networks)
+@pytest.mark.parametrize(
+    ("code", "sessions"),
+    [(grpc.StatusCode.RESOURCE_EXHAUSTED, ["s1", "s2"]), (grpc.StatusCode.UNIMPLEMENTED, ["s2"])],
+)
+async def test_a_stream_is_followed_across_failures_and_sessions(
+    world: World, monkeypatch: pytest.MonkeyPatch, code: grpc.StatusCode, sessions: list[str]
+) -> None:
+    """The library cancels the calls of a session that ends, which must not look as if the caller were cancelled."""
+    monkeypatch.setattr("agent.session.service.STREAM_PAUSE", 0)
+    world.manager.stream_errors.append(code)
+    seen: list[str] = []
+    ends: list[Exception] = []
+
+    async def read(channel: grpc.aio.Channel) -> None:
+        stub = networks_pb2_grpc.AttachableNetworksStub(channel)
+        async for _ in stub.WatchNetworks(networks_pb2.WatchNetworksRequest()):
+            seen.append(world.session.session_id)  # noqa: PERF401  # the test reads it meanwhile
+
+    async with asyncio.TaskGroup() as group:
+        following = group.create_task(world.session.follow(read, ends.append))
+        await until(lambda: ends and seen == sessions[:-1])
+        world.manager.end.set()
+        await until(lambda: seen == sessions)
+        following.cancel()
+    assert len(ends) == len(sessions)
+    assert all(isinstance(each, UnavailableError) for each in ends[1:])
 
 
 async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: World) -> None:

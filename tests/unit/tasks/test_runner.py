@@ -72,7 +72,7 @@ class FakeSession:
     def forget(self, task_id: str) -> None:
         self.forgotten.append(task_id)
 
-    async def active(self) -> None:
+    async def follow(self, _: Any) -> None:
         await asyncio.Event().wait()  # nobody asks for logs
 
     @property

@@ -1,0 +1,54 @@
+"""Lets one part of the agent wait for the state of another, without polling it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class Changes:
+    """Announces that some state has changed. Its owner calls :meth:`notify` after each change."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def notify(self) -> None:
+        self._event.set()
+        self._event.clear()
+
+    async def changed(self, seconds: float | None = None) -> None:
+        """Wait for the next change, but no longer than ``seconds``."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._event.wait()
+
+    async def until(self, condition: Callable[[], object], seconds: float | None = None) -> bool:
+        """Wait until a condition holds, but no longer than ``seconds``; return whether it does."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not condition():
+                    await self._event.wait()
+        return bool(condition())
+
+
+class Watched(Changes, Generic[T]):
+    """A value. Iterating yields it now and after each change; a slow reader gets only the latest."""
+
+    def __init__(self, value: T) -> None:
+        super().__init__()
+        self.value = value
+
+    def set(self, value: T) -> None:
+        if value != self.value:
+            self.value = value
+            self.notify()
+
+    async def __aiter__(self) -> AsyncIterator[T]:
+        while True:
+            yield (seen := self.value)
+            while self.value == seen:
+                await self.changed()
