@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from manager.cluster.tasks import is_current
 from manager.store import View
+from swarm.docker.jobs import job_size
 from swarm.model import NodeState, Task, TaskState
 
 
@@ -39,7 +40,7 @@ def count_tasks(view: View, service_id: str) -> TaskCounts:
     if service.spec.replicated is not None:
         desired = service.spec.replicated.replicas
     elif service.spec.replicated_job is not None:
-        desired = service.spec.replicated_job.max_concurrent
+        desired = job_size(service.spec).concurrent
     else:
         desired = sum(
             task.desired_state is TaskState.RUNNING and task.status.state is not TaskState.COMPLETE

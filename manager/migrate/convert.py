@@ -36,6 +36,7 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import backup_pb2, store_pb2
 from swarm.contract import PREDEFINED_LABEL
+from swarm.docker.jobs import take_literally
 from swarm.errors import InvariantError, SwarmError, UnimplementedError, WireError
 from swarm.identity.authority import new_key_and_csr
 from swarm.model import (
@@ -113,6 +114,8 @@ class _Conversion:
             reasons = "".join(f" ({each.problem})" for each in self._findings[:1])
             raise WireError(f"Docker's files lack the swarm's settings or this node{reasons}")
         for message in self._messages(TableId.SERVICE):
+            take_literally(message.spec)
+            take_literally(message.previous_spec)
             self._add(TableId.SERVICE, message, self._check_service)
         self._add_tasks()
         for service in self._view.services.all():

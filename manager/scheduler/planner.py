@@ -31,6 +31,7 @@ from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 from manager.store import View
+from swarm.docker.jobs import job_size
 from swarm.model import Node, NodeAvailability, NodeState, Service, SlotState, Task, TaskState
 from swarm.scheduler.constraints import is_well_formed, satisfies
 from swarm.specs import resources_of, restart_policy_of
@@ -193,10 +194,9 @@ class _Planner:
         spec, first = self._service.spec, 1
         taken = {slot.key[0] for slot in used}
         if spec.replicated_job is not None:
-            job = spec.replicated_job
-            total = job.total_completions or job.max_concurrent or 1
+            job = job_size(spec)
             occupied = sum(slot.is_occupied for slot in used)
-            missing = min(total - len(used), (job.max_concurrent or total) - occupied)
+            missing = min(job.completions - len(used), job.concurrent - occupied)
             # Docker counts from 0, and 0.1.0 from 1. An iteration ends as it has begun.
             first = int(0 not in taken if taken else self._has_old_manager)
         else:

@@ -3,5 +3,6 @@
 - ``client`` calls a container engine, and ``frames`` reads its output streams.
 - ``convert`` translates between SwarmKit's messages and Docker's JSON, whose keys ``json_fields`` lists.
 - ``template`` implements Go templates, and ``task_templates`` expands those of services, secrets and configs.
+- ``jobs`` says what a zero means in the spec of a job.
 - ``predefined`` has the networks ``host`` and ``bridge``.
 """

@@ -22,6 +22,7 @@ from google.protobuf.message import DecodeError, Message
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.contract import PROCESS_KIND
+from swarm.docker.jobs import job_size, take_literally
 from swarm.docker.json_fields import FORMS, OTHER_KEYS
 from swarm.errors import InvalidArgumentError, UnimplementedError
 
@@ -355,6 +356,8 @@ def _strings(value: Any, _: str) -> Any:
 def _complete_service_spec(message: specs_pb2.ServiceSpec, result: Json) -> None:
     template = result["TaskTemplate"]
     template["Runtime"] = "container"
+    if job := result["Mode"].get("ReplicatedJob"):
+        job["MaxConcurrent"], job["TotalCompletions"] = job_size(message)
     if message.networks and not message.task.networks:
         form = _form("NetworkAttachmentConfig")
         template["Networks"] = [form.write(each) for each in message.networks]
@@ -368,6 +371,7 @@ def _parse_service_spec(message: specs_pb2.ServiceSpec, values: Json) -> None:
         raise InvalidArgumentError("must specify only one service mode")
     if not modes:
         message.replicated.replicas = 1
+    take_literally(message)
     if (
         not message.task.networks
     ):  # where clients gave them before API 1.25, and docker-py still does
@@ -379,6 +383,13 @@ def _parse_service_spec(message: specs_pb2.ServiceSpec, values: Json) -> None:
 def _parse_replicated(message: specs_pb2.ReplicatedService, values: Json) -> None:
     if values.get("replicas") is None:
         message.replicas = 1
+
+
+def _parse_job(message: specs_pb2.ReplicatedJob, values: Json) -> None:
+    if values.get("maxconcurrent") is None:
+        message.max_concurrent = 1
+    if values.get("totalcompletions") is None:
+        message.total_completions = message.max_concurrent
 
 
 def _complete_task_spec(message: specs_pb2.TaskSpec, result: Json) -> None:
@@ -473,6 +484,7 @@ _COMPLETE: Final[dict[str, Callable[[Any, Json], None]]] = {
 _PARSE: Final[dict[str, Callable[[Any, Json], None]]] = {
     "Mount": _parse_mount,
     "NodeSpec": _parse_node_spec,
+    "ReplicatedJob": _parse_job,
     "ReplicatedService": _parse_replicated,
     "RestartPolicy": _parse_restart_policy,
     "ServiceSpec": _parse_service_spec,

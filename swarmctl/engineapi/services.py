@@ -11,6 +11,7 @@ from aiohttp import web
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
 from swarm.contract import PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
+from swarm.docker.jobs import job_size
 from swarm.policy import ALLOW, mode_of
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import unused_name
@@ -67,7 +68,7 @@ async def create(call: Call) -> web.Response:
         services = await call.daemon.list("service")
         spec.annotations.name = unused_name({each.spec.annotations.name for each in services})
     await resolve_targets(call, spec.task.networks)
-    warnings += await _policy_warnings(call, spec)
+    warnings += _job_warnings(spec) + await _policy_warnings(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     made = await call.daemon.manager("CreateService", request)
@@ -80,7 +81,11 @@ async def update(call: Call) -> web.Response:
     service = await call.daemon.find("service", call.name)
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
     await resolve_targets(call, spec.task.networks)
-    warnings += await _policy_warnings(call, spec)
+    if spec.HasField("replicated_job") and job_size(service.spec) == (0, 0):
+        # "service scale" sets only the completions, and no command of docker changes the other number.
+        job = spec.replicated_job
+        job.max_concurrent = job.max_concurrent or job.total_completions
+    warnings += _job_warnings(spec) + await _policy_warnings(call, spec)
     current = service.spec.task.container.image
     if spec.task.container.image == f"{current}:latest":  # the docker command adds it
         spec.task.container.image = current
@@ -150,6 +155,12 @@ async def list_tasks(call: Call) -> web.Response:
 
 async def inspect_task(call: Call) -> web.Response:
     return answer(to_json(_with_completion(await call.daemon.find("task", call.name))))
+
+
+def _job_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
+    size = job_size(spec)
+    is_stalled = size.completions and not size.concurrent
+    return ["the job starts no task, because MaxConcurrent is 0"] if is_stalled else []
 
 
 async def _policy_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:

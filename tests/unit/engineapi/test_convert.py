@@ -12,6 +12,7 @@ import pytest
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.docker.convert import from_json, to_json
+from swarm.docker.jobs import job_size
 from swarm.errors import InvalidArgumentError, UnimplementedError
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -175,3 +176,36 @@ def test_times_without_a_value() -> None:
         "CreatedAt": "0001-01-01T00:00:00Z",
         "UpdatedAt": "0001-01-01T00:00:00Z",
     }
+
+
+def job(**numbers: int | None) -> specs_pb2.ServiceSpec:
+    body = {"TaskTemplate": {"ContainerSpec": {"Image": "i"}}, "Mode": {"ReplicatedJob": numbers}}
+    return from_json(specs_pb2.ServiceSpec, body)
+
+
+@pytest.mark.parametrize(
+    ("given", "size"),
+    [
+        ({}, (1, 1)),
+        ({"MaxConcurrent": None, "TotalCompletions": 3}, (1, 3)),
+        ({"MaxConcurrent": 2}, (2, 2)),
+        ({"MaxConcurrent": 0}, (0, 0)),
+        ({"TotalCompletions": 0}, (1, 0)),
+        ({"MaxConcurrent": 0, "TotalCompletions": 0}, (0, 0)),
+        ({"MaxConcurrent": 0, "TotalCompletions": 3}, (0, 3)),
+    ],
+)
+def test_a_zero_in_a_job_is_not_the_default(given, size):
+    spec = job(**given)
+    shown = to_json(spec)
+    assert job_size(spec) == size == tuple(shown["Mode"]["ReplicatedJob"].values())
+    assert from_json(specs_pb2.ServiceSpec, shown) == spec
+
+
+@pytest.mark.parametrize(("stored", "size"), [((0, 0), (1, 1)), ((2, 0), (2, 2)), ((0, 3), (3, 3))])
+def test_a_job_of_an_earlier_release_keeps_its_size_when_it_is_sent_back(stored, size):
+    spec = specs_pb2.ServiceSpec(
+        task={"container": {"image": "i"}},
+        replicated_job={"max_concurrent": stored[0], "total_completions": stored[1]},
+    )
+    assert job_size(spec) == size == job_size(from_json(specs_pb2.ServiceSpec, to_json(spec)))

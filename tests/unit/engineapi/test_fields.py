@@ -73,6 +73,8 @@ def test_a_field_survives_the_round_trip(name):
     message = kind()
     if kind is specs_pb2.ServiceSpec:
         message.task.container.image = "nginx"
+    if name == "ServiceSpec.replicated_job":  # without it, JSON shows the default
+        message.replicated_job.total_completions = 2
     fill(message, field)
     shown = to_json(message)
     read = from_json(kind, shown)

@@ -64,6 +64,11 @@ def test_a_completed_job_does_not_run_again():
     assert not plan.created
 
 
+def test_a_parked_job_does_not_run():
+    view = restored(service("job", replicated_job={"max_concurrent": 0, "total_completions": 0}))
+    assert not plan_service(view, view.services.require("job"), time.time_ns()).created
+
+
 def test_tasks_that_no_node_has_yet_are_left_to_our_scheduler():
     web = service("web")
     assert not restored(web, task(web, node_id="", state=types_pb2.TASK_STATE_PENDING)).tasks.all()

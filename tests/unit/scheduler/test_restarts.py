@@ -4,7 +4,9 @@ import pytest
 from support.managers.scheduling.queries import deploy, end, load, running, seconds_until, tasks
 
 from manager.cluster.service_status import count_tasks
-from swarm.model import NodeAvailability, TaskState
+from swarm.api import codec
+from swarm.docker.jobs import take_literally
+from swarm.model import NodeAvailability, ServiceSpec, TaskState
 
 
 def restart_delay(world, state=TaskState.FAILED):
@@ -91,6 +93,26 @@ def test_a_job_runs_each_slot_once_and_again_after_an_update(world):
     world.run(60)
     assert count_tasks(world.store.view, "web") == (2, 0, 5)
     assert world.checker.counts["tasks created"] == 10
+
+
+@pytest.mark.parametrize(
+    ("numbers", "is_literal", "at_once"),
+    [
+        ((0, 0), True, 0),
+        ((2, 0), True, 0),
+        ((0, 3), True, 0),
+        ((0, 0), False, 1),
+        ((0, 2), False, 2),
+    ],
+)
+def test_a_zero_parks_a_job_only_if_it_comes_from_docker(world, numbers, is_literal, at_once):
+    message = codec.encode(world.spec("web", "job", 1))
+    message.replicated_job.max_concurrent, message.replicated_job.total_completions = numbers
+    if is_literal:
+        take_literally(message)
+    deploy(world, codec.decode(ServiceSpec, message))
+    assert len(tasks(world)) == at_once
+    assert count_tasks(world.store.view, "web").desired == (numbers[0] if is_literal else at_once)
 
 
 def test_only_failed_tasks_of_a_job_are_repeated(world):

@@ -1,0 +1,42 @@
+"""What a zero means in the spec of a replicated job.
+
+In Docker it means "none": a job with no completions is parked. Protobuf cannot tell a zero from an absent number, and
+our managers read both as the default, on which stored jobs and gRPC clients rely. So a spec that comes from Docker's
+API or files and has a zero is marked. The mark is an entry in ``Annotations.indices``, which Docker's API does not show
+and every release stores unchanged.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.model import ServiceSpec
+
+_MARK: Final = "overswarm.job.literal-zero"
+
+
+class JobSize(NamedTuple):
+    concurrent: int
+    completions: int
+
+
+def job_size(spec: ServiceSpec | specs_pb2.ServiceSpec) -> JobSize:
+    """Return how many tasks of a replicated job run at a time, and how many must complete."""
+    job = spec.replicated_job
+    if job is None:
+        return JobSize(0, 0)
+    if any(entry.key == _MARK for entry in spec.annotations.indices):
+        return JobSize(job.max_concurrent, job.total_completions)
+    completions = job.total_completions or job.max_concurrent or 1
+    return JobSize(job.max_concurrent or completions, completions)
+
+
+def take_literally(spec: specs_pb2.ServiceSpec) -> None:
+    """Give the numbers of a replicated job the meaning that they have in Docker; other specs stay unchanged."""
+    job = spec.replicated_job
+    if spec.HasField("replicated_job") and job_size(spec) != (
+        job.max_concurrent,
+        job.total_completions,
+    ):
+        spec.annotations.indices.add(key=_MARK)
