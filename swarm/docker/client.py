@@ -16,6 +16,8 @@ from swarm.errors import SwarmError, UnavailableError
 ANSWER_BYTES: Final = 64 << 20
 LINE_BYTES: Final = 1 << 20
 
+_ENDLESS: Final = aiohttp.ClientTimeout(total=None, sock_connect=10.0)
+
 
 class EngineError(SwarmError):
     """The engine has rejected a call."""
@@ -78,16 +80,20 @@ class Engine:
         async with self._request("GET", "/_ping", None, None, None, None) as response:
             return response.headers
 
-    async def forward(self, method: str, path: str, body: object) -> tuple[int, str, bytes]:
+    async def forward(
+        self, method: str, path: str, body: object, *, patient: bool = False
+    ) -> tuple[int, str, bytes]:
         """Return status, content type and content of an answer, also of a refusal.
 
         Args:
             method: GET, POST or DELETE.
             path: with the query, as a client has sent it.
             body: JSON, or None.
+            patient: wait as long as the engine takes.
         """
+        url, limit = URL(path, encoded=True), _ENDLESS if patient else self._http.timeout
         try:
-            async with self._http.request(method, URL(path, encoded=True), json=body) as response:
+            async with self._http.request(method, url, json=body, timeout=limit) as response:
                 data = await _read(response)
                 return response.status, response.headers.get("Content-Type", ""), data
         except (TimeoutError, aiohttp.ClientError) as error:
@@ -104,8 +110,7 @@ class Engine:
         headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[aiohttp.StreamReader]:
         """Return the content of an answer that has no end, such as events and logs."""
-        endless = aiohttp.ClientTimeout(total=None, sock_connect=10.0)
-        async with self._request(method, path, body, query, headers, endless) as response:
+        async with self._request(method, path, body, query, headers, _ENDLESS) as response:
             yield response.content
 
     async def events(

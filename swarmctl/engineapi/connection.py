@@ -18,6 +18,7 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.host import NO_ENGINE, HostEngine, split
 from swarmctl.engineapi.request import COMMON_HEADERS
 from swarmctl.engineapi.routes import find_handler
+from swarmctl.engineapi.versions import Version, text, translate_query
 
 MAX_HEAD: Final = 64 << 10
 """Largest request line with headers, in bytes; passwords for several registries fit."""
@@ -88,16 +89,23 @@ class Connection(asyncio.Protocol):
             protocol.data_received(bytes(self._received))
             return
         self._transport.pause_reading()
-        self._spawn(self._join_engine(version, end))
+        self._spawn(self._join_engine(version, path, end))
 
-    async def _join_engine(self, version: tuple[int, int], end: int) -> None:
+    async def _join_engine(self, version: Version, path: str, end: int) -> None:
         """Send the request to the engine, and join both connections."""
         socket = self._engine.find()
         head, body = bytes(self._received[:end]), bytes(self._received[end:])
         line, _, headers = head.partition(b"\r\n")
         method, target, protocol = line.split(b" ", 2)
-        translated = (await self._engine.translate(version)).encode()
-        target = re.sub(rb"^(/v[\d.]+)?/", b"/v" + translated + b"/", target, count=1)
+        gap = await self._engine.gap(version)
+        location, mark, query = target.decode("latin-1").partition("?")
+        try:
+            query = translate_query(gap, method.decode("latin-1"), path, query)
+        except RefusedError as error:
+            self._refuse(error)
+            return
+        location = re.sub(r"^(/v[\d.]+)?/", f"/v{text(gap.engine)}/", location, count=1)
+        target = f"{location}{'?' if query else mark}{query}".encode("latin-1")
         headers = b"\r\n" + headers
         if b"upgrade" not in b"".join(_CONNECTION.findall(headers)).lower():
             headers = _CONNECTION.sub(b"", headers) + b"\r\nConnection: close"

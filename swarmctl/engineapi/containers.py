@@ -18,6 +18,7 @@ from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.networks import ENGINE_DRIVER, find_network, swarm_id, swarm_networks
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.versions import translate_container
 
 NETWORK_SECONDS: Final = 5.0
 """How long to wait for a new network. The agent of each host creates it in the engine, which takes a moment."""
@@ -31,25 +32,32 @@ _MODES: Final = frozenset({"", "default", "bridge", "host", "none"})
 
 async def create(call: Call) -> web.Response:
     body = await call.body()
+    warnings = translate_container(await call.gap(), body)
     names = {name for name in _networks(body) if name not in _MODES and ":" not in name}
     missing = [name for name in names if not await _is_known(call, name)]
     if missing:
         known = await _names_by_id(call, missing)
         _rename_networks(body, known)
         await _wait_for_networks(call, [known.get(text, text) for text in missing])
-    if (await call.engine.facts()).newest >= SEVERAL_NETWORKS:
-        return await call.ask_engine(body)
-    others = _take_others(body)
+    is_old = (await call.engine.facts()).newest < SEVERAL_NETWORKS
+    others = _take_others(body) if is_old else {}
     answer = await call.ask_engine(body)
-    if answer.status == 201 and others:
-        container_id = str(json.loads(answer.body)["Id"])  # type: ignore[arg-type]  # these are bytes
-        for name, endpoint in others.items():
-            request = {"Container": container_id, "EndpointConfig": endpoint}
-            path = f"/networks/{quote(name, safe='')}/connect"
-            status, kind, data = await call.engine.forward("POST", path, request)
-            if status >= 400:
-                await call.engine.forward("DELETE", f"/containers/{container_id}?force=1", None)
-                return web.Response(status=status, body=data, headers={"Content-Type": kind})
+    if answer.status != 201:
+        return answer
+    created = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+    for name, endpoint in others.items():
+        request = {"Container": created["Id"], "EndpointConfig": endpoint}
+        path = f"/networks/{quote(name, safe='')}/connect"
+        status, kind, data = await call.engine.forward("POST", path, request)
+        if status >= 400:
+            await call.engine.forward("DELETE", f"/containers/{created['Id']}?force=1", None)
+            return web.Response(status=status, body=data, headers={"Content-Type": kind})
+        if fields(endpoint).get("macaddress"):
+            reason = (await call.gap()).explain(f"the MAC address on {name}", SEVERAL_NETWORKS)
+            warnings.append(f"{reason}; it has no effect")
+    if warnings:
+        created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
+        answer.body = json.dumps(created).encode() + b"\n"
     return answer
 
 

@@ -37,7 +37,7 @@ async def follow(call: Call) -> web.StreamResponse:
 
     async def copy_from_engine() -> None:
         with contextlib.suppress(RefusedError, SwarmError):  # the swarm's events go on
-            async for line in call.engine.events(dict(call.query)):  # ends at ``until``
+            async for line in call.engine.events(call.version, dict(call.query)):
                 await response.write(line)
 
     async def copy_from_swarm() -> None:

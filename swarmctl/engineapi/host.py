@@ -12,8 +12,7 @@ from typing import Any, Final
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
 from swarmctl.engineapi.errors import RefusedError
-
-Version = tuple[int, int]
+from swarmctl.engineapi.versions import Version, VersionGap, text
 
 MAX_VERSION: Final[Version] = (1, 51)
 """Clients from 29.0 refuse to talk to less than 1.44, also if the host's engine is older."""
@@ -37,6 +36,8 @@ class EngineFacts:
     oldest: Version = MIN_VERSION
     newest: Version = MAX_VERSION
     builder: str = ""
+    is_docker: bool = False
+    """False for Podman, and while the engine does not answer."""
 
 
 def split(path: str) -> tuple[Version, str]:
@@ -62,10 +63,6 @@ def split(path: str) -> tuple[Version, str]:
             f" {text(MIN_VERSION)}, please upgrade your client to a newer version",
         )
     return version, path[found.end() :]
-
-
-def text(version: Version) -> str:
-    return f"{version[0]}.{version[1]}"
 
 
 class HostEngine:
@@ -97,8 +94,12 @@ class HostEngine:
         except UnavailableError:
             return None
 
-    async def forward(self, method: str, path: str, body: object) -> tuple[int, str, bytes]:
+    async def forward(
+        self, method: str, path: str, body: object, *, patient: bool = False
+    ) -> tuple[int, str, bytes]:
         """Return status, content type and content of the engine's answer, whatever it is.
+
+        A ``patient`` call has no time limit.
 
         Raises:
             RefusedError: there is no engine.
@@ -107,15 +108,16 @@ class HostEngine:
         if client is None:
             raise RefusedError(503, NO_ENGINE)
         try:
-            return await client.forward(method, path, body)
+            return await client.forward(method, path, body, patient=patient)
         except UnavailableError as error:
             raise RefusedError(503, str(error)) from error
 
-    async def events(self, query: Mapping[str, str]) -> AsyncIterator[bytes]:
+    async def events(self, version: Version, query: Mapping[str, str]) -> AsyncIterator[bytes]:
         """Yield the engine's events as lines; none if there is no engine."""
         client = await self._connect()
         if client is not None:
-            async with client.stream("GET", "/events", query=query) as content:
+            path = f"/v{text((await self.gap(version)).engine)}/events"
+            async with client.stream("GET", path, query=query) as content:
                 async for line in content:
                     yield line
 
@@ -126,10 +128,10 @@ class HostEngine:
             self._known_until = time.monotonic() + FACTS_SECONDS
         return self._facts
 
-    async def translate(self, version: Version) -> str:
+    async def gap(self, version: Version) -> VersionGap:
         """Return the version in which to ask the engine what a client has asked in ``version``."""
         facts = await self.facts()
-        return text(min(max(version, facts.oldest), facts.newest))
+        return VersionGap(version, min(max(version, facts.oldest), facts.newest))
 
     async def close(self) -> None:
         if self._client is not None:
@@ -156,6 +158,7 @@ class HostEngine:
             oldest=_parse(about.get("MinAPIVersion", "")) or MIN_VERSION,
             newest=_parse(about.get("ApiVersion", "")) or MAX_VERSION,
             builder=headers.get("Builder-Version", ""),
+            is_docker=not any("Podman" in each["Name"] for each in about.get("Components") or ()),
         )
 
 

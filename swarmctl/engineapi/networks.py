@@ -23,6 +23,7 @@ from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
 from swarmctl.engineapi.request import Call, answer, warn_of_other_keys
+from swarmctl.engineapi.versions import check_connect, translate_network
 
 ENGINE_DRIVER: Final = "overswarm"
 """Driver of the networks through which an engine's containers join those of the swarm."""
@@ -121,6 +122,7 @@ async def create(call: Call) -> web.Response:
         labels = values.get("labels")
         if isinstance(labels, dict) and any(map(is_policy_label, labels)):
             raise RefusedError(400, "only overlay networks can have a policy: use --driver overlay")
+        translate_network(await call.gap(), body)
         return await _ask_engine(call, body)
     if values.get("scope") == "local":
         raise RefusedError(403, "cannot downgrade network scope for overlay networks")
@@ -186,6 +188,7 @@ async def remove(call: Call) -> web.Response:
 async def attach(call: Call) -> web.Response:
     """Connect a container of the engine to a network, or disconnect it. The engine knows only the names of ours."""
     network, body = await _find(call), await call.body()
+    check_connect(await call.gap(), body)
     if network is not None:
         action = call.path.rpartition("/")[2]
         call = replace(call, path=f"/networks/{network.spec.annotations.name}/{action}")

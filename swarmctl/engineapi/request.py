@@ -16,7 +16,9 @@ from swarm.docker.convert import Json, fields, from_json, unknown_keys
 from swarm.untrusted import json_untrusted
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.host import MAX_VERSION, HostEngine, text
+from swarmctl.engineapi.host import MAX_VERSION, HostEngine
+from swarmctl.engineapi.parameters import is_true, parse_filters
+from swarmctl.engineapi.versions import VersionGap, text
 
 MAX_BODY: Final = 4 << 20
 """Largest body of a request that is answered here, in bytes; a config has at most 1 MB, in base64."""
@@ -28,8 +30,6 @@ COMMON_HEADERS: Final = {
 }
 
 _MAX_OBJECT_VERSION: Final = (1 << 64) - 1
-
-_FALSE: Final = frozenset({"", "0", "no", "false", "none"})
 
 MAX_WARNINGS: Final = 16
 """Unknown keys of one request that are reported."""
@@ -67,7 +67,7 @@ class Call:
         return self.request.query
 
     def flag(self, name: str) -> bool:
-        return self.query.get(name, "").lower() not in _FALSE
+        return is_true(self.query.get(name, ""))
 
     def object_version(self) -> int:
         """Return the version of the object that the client has seen."""
@@ -81,26 +81,29 @@ class Call:
         return version
 
     def filters(self, accepted: Collection[str] | None) -> dict[str, list[str]]:
-        """Return the values of each filter; clients send them as lists or as maps.
+        """Return the values of each filter.
 
         Other filters than those in ``accepted`` are refused; None accepts all.
         """
-        try:
-            data = json_untrusted(self.query.get("filters") or "{}")
-            found = {name: list(map(str, values)) for name, values in (data or {}).items()}
-        except (ValueError, TypeError, AttributeError) as error:
-            raise RefusedError(400, "invalid filter") from error
+        found = parse_filters(self.query.get("filters", ""))
         for name in found:
             if accepted is not None and name not in accepted:
                 raise RefusedError(400, f"invalid filter '{name}'")
         return found
 
+    async def gap(self) -> VersionGap:
+        return await self.engine.gap(self.version)
+
     async def ask_engine(self, body: Json | None = None, *, query: str = "") -> web.Response:
         """Let the host's engine answer; ``query`` replaces the client's."""
-        path = f"/v{await self.engine.translate(self.version)}{quote(self.path)}"
+        path = f"/v{text((await self.gap()).engine)}{quote(self.path)}"
         if query := query or self.request.rel_url.raw_query_string:
             path += f"?{query}"
-        status, content_type, data = await self.engine.forward(self.request.method, path, body)
+        method = self.request.method
+        # A change can take long, and goes on even if we stop waiting.
+        status, content_type, data = await self.engine.forward(
+            method, path, body, patient=method != "GET"
+        )
         headers = {"Content-Type": content_type} if content_type else {}
         return web.Response(status=status, body=data, headers=headers)
 
@@ -110,13 +113,18 @@ class Call:
         response.force_close()
         await response.prepare(self.request)
 
-    async def body(self) -> Json:
-        """Return the JSON object in the body."""
+    async def content(self) -> bytearray:
+        """Return the body."""
         data = bytearray()
         async for chunk in self.request.content.iter_any():
             data += chunk
             if len(data) > MAX_BODY:
                 raise RefusedError(413, f"the request is larger than {MAX_BODY} bytes")
+        return data
+
+    async def body(self) -> Json:
+        """Return the JSON object in the body."""
+        data = await self.content()
         if not data.strip():
             raise RefusedError(400, "invalid JSON: got EOF while reading request body")
         try:

@@ -19,6 +19,7 @@ from swarmctl.engineapi import (
     services,
     swarm,
     system,
+    volumes,
 )
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError, refusal
@@ -55,6 +56,8 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("GET", "/containers/json"): containers.describe,
     ("GET", "/containers/{name}/json"): containers.describe,
     ("POST", "/containers/create"): containers.create,
+    ("POST", "/volumes/create"): volumes.create,
+    ("POST", "/volumes/prune"): volumes.prune,
     ("GET", "/services"): services.list_,
     ("GET", "/services/{name}"): services.inspect,
     ("POST", "/services/create"): services.create,

@@ -12,9 +12,10 @@ from aiohttp import web
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.host import MAX_VERSION, MIN_VERSION, text
+from swarmctl.engineapi.host import MAX_VERSION, MIN_VERSION
 from swarmctl.engineapi.objects import LIFECYCLES, cluster_json
 from swarmctl.engineapi.request import Call, answer
+from swarmctl.engineapi.versions import text
 from swarmctl.raft_settings import ineffective_settings
 
 _PAGE: Final = "SC_PAGE_SIZE"

@@ -1,9 +1,10 @@
-"""Containers of an old engine, for clients that rely on a later version of its API."""
+"""Containers and volumes of an engine whose API version is not the client's."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -18,6 +19,16 @@ from swarmctl.engineapi.containers import _rename_networks
 from swarmctl.engineapi.server import ApiServer
 
 OURS, THEIRS = "id-in-the-swarm", "id-in-the-engine"
+VOLUMES = [
+    {"Name": "database", "Driver": "local"},
+    {"Name": "a" * 64, "Driver": "local", "UsageData": {"Size": 5}},
+    {"Name": "b" * 64, "Driver": "local", "Labels": {"keep": "1"}, "UsageData": {"Size": 7}},
+    {"Name": "c" * 64, "Driver": "local", "Options": {"type": "nfs"}},
+    {"Name": "d" * 64, "Driver": "plugin"},
+]
+DOCKER_20 = {"ApiVersion": "1.41", "MinAPIVersion": "1.12"}
+DOCKER_29 = {"ApiVersion": "1.52", "MinAPIVersion": "1.44"}
+PODMAN = {"ApiVersion": "1.44", "Components": [{"Name": "Podman Engine"}]}
 
 
 class OldEngine:
@@ -27,9 +38,10 @@ class OldEngine:
         self.asked: list[tuple[str, Any]] = []
         self.network_lists = 0
         self.targets: list[str] = []
+        self.about: dict[str, Any] = DOCKER_20
 
     async def answer(self, request: web.Request) -> web.Response:
-        path = request.path.removeprefix("/v1.41")
+        path = re.sub(r"^/v[\d.]+", "", request.path)
         self.targets.append(request.raw_path)
         if request.method != "GET":
             self.asked.append(
@@ -42,7 +54,7 @@ class OldEngine:
             case "/_ping":
                 return web.Response(text="OK")
             case "/version":
-                return web.json_response({"ApiVersion": "1.41", "MinAPIVersion": "1.12"})
+                return web.json_response(self.about)
             case "/containers/create":
                 return web.json_response({"Id": "c1"}, status=201)
             case "/networks/full/connect":
@@ -51,6 +63,8 @@ class OldEngine:
                 self.network_lists += 1
                 ours = {"Id": THEIRS, "Driver": "overswarm", "IPAM": {"Options": {"network": OURS}}}
                 return web.json_response([ours, {"Id": "other", "Driver": "bridge"}])
+            case "/volumes" | "/system/df":
+                return web.json_response({"Volumes": VOLUMES})
             case "/containers/json":
                 networks = {"blue": {"NetworkID": THEIRS}, "own": {"NetworkID": "other"}}
                 return web.json_response([{"NetworkSettings": {"Networks": networks}}])
@@ -153,3 +167,76 @@ def test_ids_of_networks_become_names() -> None:
     _rename_networks(body, {"1dd3": "blue"})
     assert body["HostConfig"]["NetworkMode"] == "blue"
     assert list(body["NetworkingConfig"]["EndpointsConfig"]) == ["blue", "green"]
+
+
+@pytest.mark.parametrize("about", [DOCKER_20, PODMAN])
+@pytest.mark.parametrize(
+    ("filters", "letters", "size"),
+    [
+        ({}, "ab", 12),
+        ({"all": {"false": True}}, "ab", 12),
+        ({"label": ["keep=1"]}, "b", 7),
+        ({"label!": ["keep"]}, "a", 5),
+    ],
+)
+async def test_a_prune_keeps_named_volumes(engine, client, about, filters, letters, size) -> None:
+    engine.about = about
+    answer = await client.post("/v1.51/volumes/prune", params={"filters": json.dumps(filters)})
+    names = [letter * 64 for letter in letters]
+    assert await answer.json() == {"VolumesDeleted": names, "SpaceReclaimed": size}
+    assert {line for line, _ in engine.asked} == {f"DELETE /volumes/{name}" for name in names}
+
+
+async def test_the_filters_of_a_prune_can_be_a_form(client) -> None:
+    answer = await client.post("/volumes/prune", data={"filters": '{"label": ["keep"]}'})
+    assert (await answer.json())["VolumesDeleted"] == ["b" * 64]
+
+
+@pytest.mark.parametrize(
+    ("about", "version", "given", "passed"),
+    [
+        (DOCKER_20, "1.51", {"all": ["1"], "label": ["a"]}, {"label": {"a": True}}),
+        (DOCKER_20, "1.41", {}, {}),
+        (DOCKER_29, "1.41", {}, {"all": {"true": True}}),
+        (DOCKER_29, "1.51", {}, {"all": {"false": True}}),
+    ],
+)
+async def test_an_engine_prunes_if_it_can(engine, client, about, version, given, passed) -> None:
+    engine.about = about
+    await client.post(f"/v{version}/volumes/prune", params={"filters": json.dumps(given)})
+    (target,) = (URL(each, encoded=True) for each in engine.targets if "/volumes" in each)
+    assert (target.name, json.loads(target.query["filters"])) == ("prune", passed)
+
+
+@pytest.mark.parametrize(
+    ("target", "body", "status"),
+    [
+        ('/volumes/prune?filters={"all":["maybe"]}', None, 400),
+        ('/volumes/prune?filters={"until":["1h"]}', None, 400),
+        ("/volumes/create", {"Name": "a", "ClusterVolumeSpec": {}}, 501),
+        ("/containers/c1/stop?signal=SIGINT", None, 400),
+        (
+            "/containers/create",
+            {"HostConfig": {"Mounts": [{"VolumeOptions": {"Subpath": "a"}}]}},
+            400,
+        ),
+        ("/networks/create", {"Name": "a", "EnableIPv4": False}, 400),
+    ],
+)
+async def test_a_refused_request_changes_nothing(engine, client, target, body, status) -> None:
+    async with client.post(f"/v1.51{target}", json=body) as answer:
+        assert (answer.status, engine.asked) == (status, [])
+
+
+async def test_a_setting_without_effect_gets_a_warning(client) -> None:
+    answer = await client.post(
+        "/containers/create", json={"HostConfig": {"Annotations": {"a": ""}}}
+    )
+    assert (await answer.json())["Warnings"] == [
+        "Annotations requires API version 1.43, but this host's engine has 1.41; it has no effect"
+    ]
+
+
+async def test_a_relayed_request_is_translated(engine, client) -> None:
+    await (await client.post("/v1.51/build/prune?reserved-space=9")).read()
+    assert "/v1.41/build/prune?keep-storage=9&reserved-space=9" in engine.targets

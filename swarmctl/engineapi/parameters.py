@@ -1,0 +1,37 @@
+"""Reads and writes the parameters of requests as dockerd does."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from swarm.docker.convert import Json
+from swarm.untrusted import json_untrusted
+from swarmctl.engineapi.errors import RefusedError
+
+_FALSE: Final = frozenset({"", "0", "no", "false", "none"})
+
+
+def is_true(value: str) -> bool:
+    """Return what dockerd makes of a Boolean parameter."""
+    return value.strip().lower() not in _FALSE
+
+
+def set_key(body: Json, key: str, value: object) -> None:
+    """Set a key of a JSON object, in whichever case the client has written it."""
+    for other in [each for each in body if each.lower() == key.lower()]:
+        del body[other]
+    body[key] = value
+
+
+def parse_filters(data: str) -> dict[str, list[str]]:
+    """Return the values of each filter; clients send them as lists or as maps."""
+    try:
+        found = json_untrusted(data or "{}")
+        return {name: list(map(str, values)) for name, values in (found or {}).items()}
+    except (ValueError, TypeError, AttributeError) as error:
+        raise RefusedError(400, "invalid filter") from error
+
+
+def format_filters(filters: dict[str, list[str]]) -> str:
+    return json.dumps({name: dict.fromkeys(values, True) for name, values in filters.items()})

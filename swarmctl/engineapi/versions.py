@@ -1,0 +1,164 @@
+"""Keeps the meaning of a request that the engine gets in another API version than the client has used.
+
+An engine ignores what its version does not have. So each such request is translated, or gets a warning, or is refused
+if the engine would do something else than the client has asked for. Parameters that only add details to a response pass.
+``volumes`` has the differences that need more than one call.
+
+Source: moby ``api/docs/CHANGELOG.md`` and ``api/server/router``, from version 1.41 (Docker 20.10) on.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import parse_qsl, urlencode
+
+from swarm.docker.convert import Json, fields
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.parameters import format_filters, is_true, parse_filters, set_key
+
+Version = tuple[int, int]
+
+_NEW_PARAMETERS: Final = (
+    ((1, 42), "POST /containers/.+/(stop|restart)", "signal"),
+    ((1, 46), "POST /images/.+/push", "platform"),
+    ((1, 48), "GET /images/(get|.+/get|.+/history)", "platform"),
+    ((1, 48), "POST /images/load", "platform"),
+    ((1, 48), "POST /build/prune", "max-used-space"),
+    ((1, 48), "POST /build/prune", "min-free-space"),
+    ((1, 49), "GET /images/.+/json", "platform"),
+    ((1, 50), "DELETE /images/.+", "platforms"),
+)
+"""Parameters of the query that older engines cannot be made to honour."""
+
+_NEW_DRIVER_OPTIONS: Final = {
+    "com.docker.network.endpoint.sysctls": (1, 46),
+    "com.docker.network.endpoint.ifname": (1, 48),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class VersionGap:
+    """The version in which a client has asked, and the one in which the engine is asked."""
+
+    client: Version
+    engine: Version
+
+    def engine_lacks(self, change: Version) -> bool:
+        """Return whether the client relies on a change of the API that the engine does not have."""
+        return self.engine < change <= self.client
+
+    def client_lacks(self, change: Version) -> bool:
+        """Return whether the engine applies a change of the API that the client does not expect."""
+        return self.client < change <= self.engine
+
+    def explain(self, setting: str, since: Version) -> str:
+        return (
+            f"{setting} requires API version {text(since)}, but this host's engine has"
+            f" {text(self.engine)}"
+        )
+
+    def require(self, setting: str, since: Version) -> None:
+        """Refuse a setting that the engine would ignore."""
+        if self.engine_lacks(since):
+            raise RefusedError(400, f"{self.explain(setting, since)}: upgrade it, or omit this")
+
+
+def text(version: Version) -> str:
+    return f"{version[0]}.{version[1]}"
+
+
+def translate_query(gap: VersionGap, method: str, path: str, query: str) -> str:
+    """Return the query for the engine; ``path`` is decoded and has no version.
+
+    Raises:
+        RefusedError: the engine cannot do what it asks for.
+    """
+    if gap.client == gap.engine:
+        return query
+    route, pairs = f"{method} {path}", parse_qsl(query)
+    for since, pattern, name in _NEW_PARAMETERS:
+        if any(key == name and value != "0" for key, value in pairs) and re.fullmatch(
+            pattern, route
+        ):
+            gap.require(f"the parameter {name!r}", since)
+    changes = _changed_parameters(gap, route, dict(reversed(pairs)))  # the first value counts
+    if not changes:
+        return query
+    return urlencode([*changes.items(), *(pair for pair in pairs if pair[0] not in changes)])
+
+
+def _changed_parameters(gap: VersionGap, route: str, values: dict[str, str]) -> dict[str, str]:
+    if route == "POST /build/prune":
+        reserved = values.get("reserved-space", "0")
+        if gap.engine_lacks((1, 48)) and reserved != "0":
+            return {"keep-storage": reserved}
+    elif route == "GET /images/json":
+        if gap.client_lacks((1, 41)) and "filter" in values:
+            filters = parse_filters(values.get("filters", ""))
+            filters.setdefault("reference", [values["filter"]])
+            return {"filters": format_filters(filters)}
+    elif re.fullmatch("GET /containers/.+/attach/ws", route):
+        if gap.client_lacks((1, 42)):
+            return dict.fromkeys(("stdin", "stdout", "stderr"), "1")
+        if is_true(values.get("stdout", "")) != is_true(values.get("stderr", "")):
+            gap.require("attaching to only one output stream", (1, 42))
+    return {}
+
+
+def translate_container(gap: VersionGap, body: Json) -> list[str]:
+    """Adapt a request to create a container, and return a warning for each setting that has no effect.
+
+    Raises:
+        RefusedError: the container would get more access to a volume or directory than it asks for.
+    """
+    values = fields(body)
+    host = fields(values.get("hostconfig"), "HostConfig")
+    if gap.client_lacks((1, 40)) and not host.get("ipcmode"):
+        set_key(body, "HostConfig", {**(values.get("hostconfig") or {})})
+        set_key(body["HostConfig"], "IpcMode", "shareable")
+    newer: dict[str, Version] = {}
+    if host.get("annotations"):
+        newer["Annotations"] = 1, 43
+    if fields(values.get("healthcheck"), "Healthcheck").get("startinterval"):
+        newer["Healthcheck.StartInterval"] = 1, 44
+    mounts = host.get("mounts")
+    for mount in map(fields, mounts if isinstance(mounts, list) else ()):
+        if fields(mount.get("bindoptions"), "BindOptions").get("readonlyforcerecursive"):
+            gap.require("BindOptions.ReadOnlyForceRecursive", (1, 44))
+        if fields(mount.get("volumeoptions"), "VolumeOptions").get("subpath"):
+            gap.require("VolumeOptions.Subpath", (1, 45))
+        if fields(mount.get("tmpfsoptions"), "TmpfsOptions").get("options"):
+            newer["TmpfsOptions.Options"] = 1, 46
+    networking = fields(values.get("networkingconfig"), "NetworkingConfig")
+    for endpoint in fields(networking.get("endpointsconfig"), "EndpointsConfig").values():
+        newer.update(_endpoint_settings(endpoint))
+    return [
+        f"{gap.explain(setting, since)}; it has no effect"
+        for setting, since in newer.items()
+        if gap.engine_lacks(since)
+    ]
+
+
+def check_connect(gap: VersionGap, body: Json) -> None:
+    """Refuse settings of a new endpoint that the engine would ignore; the response has no place for a warning."""
+    for setting, since in _endpoint_settings(fields(body).get("endpointconfig")):
+        gap.require(setting, since)
+
+
+def translate_network(gap: VersionGap, body: Json) -> None:
+    """Adapt a request to create one of the engine's own networks, or refuse it."""
+    if fields(body).get("enableipv4") is False:
+        gap.require("a network without IPv4", (1, 48))
+    if gap.engine_lacks((1, 44)):
+        set_key(body, "CheckDuplicate", value=True)
+
+
+def _endpoint_settings(endpoint: object) -> Iterator[tuple[str, Version]]:
+    values = fields(endpoint, "an endpoint")
+    if values.get("gwpriority"):
+        yield "GwPriority", (1, 48)
+    for name in fields(values.get("driveropts"), "DriverOpts").keys() & _NEW_DRIVER_OPTIONS:
+        yield f"the driver option {name}", _NEW_DRIVER_OPTIONS[name]
