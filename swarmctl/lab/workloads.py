@@ -7,55 +7,62 @@ from __future__ import annotations
 
 import argparse
 import hashlib
-import http.server
 import signal
 import socket
 import sys
 import time
-import urllib.request
+import urllib.parse
 from collections.abc import Callable
 from typing import Any, Final
 
 BLOCK_SIZE: Final = 32 * 1024
 
 
-class Page(http.server.BaseHTTPRequestHandler):
-    """Answers every request with the names of server and client."""
-
-    def do_GET(self) -> None:
-        client = self.client_address[0].removeprefix("::ffff:")
-        body = f"hello from {socket.gethostname()} to {client}\n".encode()
-        self.send_response(200)
-        self.send_header("Content-Type", "text/plain")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-
-class _Server(http.server.ThreadingHTTPServer):
-    """Listens on IPv4 and IPv6, if the kernel has both."""
-
-    address_family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
-
-    def server_bind(self) -> None:
-        if self.address_family == socket.AF_INET6:
-            self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        super().server_bind()
-
-
 def serve(port: int) -> int:
-    """Serve a web page until killed."""
-    _Server(("", port), Page).serve_forever()
+    """Serve a web page with the names of server and client until killed."""
+    import http.server
+
+    class Page(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            client = self.client_address[0].removeprefix("::ffff:")
+            body = f"hello from {socket.gethostname()} to {client}\n".encode()
+            self.send_response(200)
+            self.send_header("Content-Type", "text/plain")
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+    class Server(http.server.ThreadingHTTPServer):
+        """Listens on IPv4 and IPv6, if the kernel has both."""
+
+        address_family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
+
+        def server_bind(self) -> None:
+            if self.address_family == socket.AF_INET6:
+                self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            super().server_bind()
+
+    Server(("", port), Page).serve_forever()
     return 0
 
 
 def fetch(url: str, timeout: float) -> int:
     """Print a web page."""
+    # urllib.request would take three times as long to import as everything else to run.
+    parts = urllib.parse.urlsplit(url)
+    if parts.scheme != "http":
+        return _fail(f"cannot fetch {url}: the URL must start with http://")
+    target = urllib.parse.urlunsplit(("", "", parts.path or "/", parts.query, ""))
     try:
-        with urllib.request.urlopen(url, timeout=timeout) as answer:  # noqa: S310  # from the command line
-            sys.stdout.write(answer.read().decode())
+        with socket.create_connection((parts.hostname, parts.port or 80), timeout) as connection:
+            connection.sendall(f"GET {target} HTTP/1.0\r\nHost: {parts.netloc}\r\n\r\n".encode())
+            head, _, body = connection.makefile("rb").read().partition(b"\r\n\r\n")
     except OSError as error:
-        return _fail(f"cannot fetch {url}: {getattr(error, 'reason', error)}")
+        return _fail(f"cannot fetch {url}: {error}")
+    status = head.partition(b"\r\n")[0].partition(b" ")[2].decode(errors="replace")
+    if not status.startswith("2"):
+        return _fail(f"cannot fetch {url}: {status or 'the server sent no response'}")
+    sys.stdout.write(body.decode())
     return 0
 
 

@@ -20,16 +20,6 @@ from swarmctl.lab.processes import wait_until
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
-DUAL = """
-import http.server, socket
-from swarmctl.lab.workloads import Page
-class Server(http.server.ThreadingHTTPServer):
-    address_family = socket.AF_INET6
-Server(("::", 8080), Page).serve_forever()
-"""
-"""The page that PROGRAM serves, on IPv4 and IPv6."""
-
-
 def client(cluster: Cluster, host: str, name: str, network: str) -> None:
     """Start a container that waits for commands."""
     cluster.swarm(host, "run", "-d", "--name", name, "--network", network, "--", "sleep", "600")
@@ -405,7 +395,7 @@ def test_the_ingress_network_is_made_anew_and_publishes_ipv6_too(cluster: Cluste
     cluster.swarm("m1", "network", "create", "--ingress", "--ipv6", "ingress")
     cluster.network("svc-j")
     port = types_pb2.PortConfig(target_port=8080, published_port=30086)
-    service = make(cluster, "web-j", "svc-j", ports=(port,), argv=(PROGRAM[0], "-c", DUAL))
+    service = make(cluster, "web-j", "svc-j", ports=(port,))
     tasks = service.place("w1", "w2")
     service.reach("RUNNING", *tasks)
 

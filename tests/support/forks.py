@@ -7,62 +7,111 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import importlib
 import json
 import os
+import pkgutil
 import select
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import traceback
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 TESTS = Path(__file__).parents[1]
-PRELOADED = ("agent.dataplane", "agent.balancer.mesh", "agent.policy")
+PRELOADED = {
+    "child.py": ("agent.dataplane", "agent.balancer", "agent.policy"),
+    "swarm_command.py": ("swarmctl.cli", "swarmctl.diagnose"),
+}
+"""The packages that the children of each script find imported."""
 _MAX_REQUEST = 1 << 17
 _lock = threading.Lock()
 
 
 class Fork:
-    """A process that runs a script with arguments; like ``subprocess.Popen`` with pipes, but without an exit status."""
+    """A process that runs a script with arguments; like ``subprocess.Popen``.
 
-    def __init__(self, script: Path, *arguments: str) -> None:
-        (stdin, ours_in), (ours_out, stdout) = os.pipe(), os.pipe()
-        request = json.dumps([arguments, dict(os.environ)]).encode()
-        with _lock:
-            channel, _ = _server(script)
-            socket.send_fds(channel, [request], [stdin, stdout, 2])
-            os.close(stdin)
-            os.close(stdout)
-            answer, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
-        assert answer, f"the process that forks {script} has ended"
-        self.pid = int(answer)
-        self._handle = os.fdopen(descriptors[0], "rb")
-        os.set_inheritable(descriptors[0], False)
-        self.stdin, self.stdout = os.fdopen(ours_in, "wb"), os.fdopen(ours_out, "rb")
+    ``streams`` are the descriptors for its standard streams. By default, the first two are pipes.
+    """
+
+    def __init__(
+        self,
+        script: Path,
+        *arguments: str,
+        environment: Mapping[str, str] = os.environ,
+        streams: Sequence[int] = (),
+    ) -> None:
+        self._script = script
+        self._status: int | None = None
+        with contextlib.ExitStack() as stack:
+            if not streams:
+                (stdin, ours_in), (ours_out, stdout) = os.pipe(), os.pipe()
+                stack.callback(os.close, stdin)
+                stack.callback(os.close, stdout)
+                self.stdin, self.stdout = os.fdopen(ours_in, "wb"), os.fdopen(ours_out, "rb")
+                streams = (stdin, stdout, 2)
+            self.pid = _ask(script, [arguments, dict(environment), str(Path.cwd())], streams)
+        self._handle: BinaryIO = os.fdopen(os.pidfd_open(self.pid), "rb")
 
     def poll(self) -> int | None:
-        """Return None while it runs."""
-        return 0 if self._ends_within(0) else None
+        """Return its exit status, or None while it runs."""
+        return self._status_within(0)
 
-    def wait(self, timeout: float) -> None:
-        if not self._ends_within(timeout):
+    def wait(self, timeout: float) -> int:
+        if (status := self._status_within(timeout)) is None:
             raise subprocess.TimeoutExpired(str(self.pid), timeout)
+        return status
 
     def kill(self) -> None:
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._handle.fileno(), signal.SIGKILL)
 
-    def _ends_within(self, seconds: float) -> bool:
-        if not self._handle.closed:
+    def _status_within(self, seconds: float) -> int | None:
+        if self._status is None:
             poller = select.poll()
             poller.register(self._handle, select.POLLIN)
             if poller.poll(seconds * 1000):
                 self._handle.close()
-        return self._handle.closed
+                self._status = _ask(self._script, self.pid)
+        return self._status
+
+
+def run(
+    script: Path, *arguments: str, environment: Mapping[str, str], stdin: str, timeout: float
+) -> subprocess.CompletedProcess[str]:
+    """Run a script to its end; like ``subprocess.run`` with captured text."""
+    with contextlib.ExitStack() as stack:
+        files = [stack.enter_context(tempfile.TemporaryFile("w+")) for _ in range(3)]
+        files[0].write(stdin)
+        files[0].seek(0)
+        streams = [file.fileno() for file in files]
+        child = Fork(script, *arguments, environment=environment, streams=streams)
+        try:
+            status = child.wait(timeout)
+        except subprocess.TimeoutExpired:
+            raise subprocess.TimeoutExpired(arguments, timeout) from None
+        finally:
+            child.kill()
+            child.wait(timeout)
+        for file in files:
+            file.seek(0)
+        return subprocess.CompletedProcess(arguments, status, files[1].read(), files[2].read())
+
+
+def _ask(script: Path, request: object, descriptors: Sequence[int] = ()) -> int:
+    with _lock:
+        channel, _ = _server(script)
+        socket.send_fds(channel, [json.dumps(request).encode()], descriptors)
+        answer = channel.recv(16)
+    assert answer, f"the process that forks {script} has ended"
+    return int(answer)
 
 
 @functools.cache
@@ -79,33 +128,36 @@ def _server(script: Path) -> tuple[socket.socket, subprocess.Popen[bytes]]:
 
 
 def _serve(script: str) -> None:
-    for name in PRELOADED:
-        importlib.import_module(name)
+    """Answer a request with three descriptors with the id of a new child, and the id of a child with its exit status."""
     code = compile(Path(script).read_text(encoding="utf-8"), script, "exec")
+    for package in PRELOADED[Path(script).name]:
+        path = importlib.import_module(package).__path__
+        for module in pkgutil.walk_packages(path, f"{package}."):
+            importlib.import_module(module.name)
+    gc.freeze()  # or each child's collector would copy all pages
     channel = socket.socket(fileno=0)
     while True:
         request, descriptors, _, _ = socket.recv_fds(channel, _MAX_REQUEST, 3)
         if not request:
             return
-        with contextlib.suppress(ChildProcessError):
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
-        if (pid := os.fork()) == 0:
+        if not descriptors:
+            answer = os.waitstatus_to_exitcode(os.waitpid(int(request), 0)[1])
+        elif (answer := os.fork()) == 0:
             try:
                 for target, descriptor in enumerate(descriptors):
                     os.dup2(descriptor, target)
                     os.close(descriptor)
-                arguments, environment = json.loads(request)
+                arguments, environment, directory = json.loads(request)
                 os.environ.clear()
                 os.environ.update(environment)
+                os.chdir(directory)
                 sys.argv = [script, *arguments]
                 exec(code, {"__name__": "__main__", "__file__": script})
             except BaseException:  # noqa: BLE001  # a child must not return to this loop
                 traceback.print_exc()
             finally:
                 os._exit(1)
-        descriptors.append(os.pidfd_open(pid))
-        socket.send_fds(channel, [str(pid).encode()], descriptors[-1:])
+        channel.send(str(answer).encode())
         for descriptor in descriptors:
             os.close(descriptor)
 
