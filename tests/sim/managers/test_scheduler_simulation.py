@@ -3,26 +3,17 @@
 from unittest.mock import patch
 
 import pytest
+from support import seeds
 from support.managers.scheduling import scenario
 
 from manager.scheduler import planner
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 
-BLOCK = 20
 
-
-@pytest.mark.parametrize(
-    "first",
-    [pytest.param(n, marks=[pytest.mark.long] if n else []) for n in range(0, 400, BLOCK)],
-)
-def test_the_scheduler_keeps_its_rules(first):
-    for seed in range(first, first + BLOCK):
-        try:
-            scenario.simulate(seed)
-        except Exception as error:
-            error.add_note(f"seed {seed}")
-            raise
+@pytest.mark.parametrize("block", seeds.blocks(quick=10, long=100, size=50))
+def test_the_scheduler_keeps_its_rules(block):
+    seeds.run(scenario.simulate, block, "SCHEDULER=1")
 
 
 @pytest.mark.long
