@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import platform
 import zlib
@@ -12,7 +13,9 @@ from hypothesis import settings
 from support.cluster import Cluster
 from support.labs import clean_lab
 
-pytest_plugins = ["support.costs"]
+from swarm import footprint
+
+pytest_plugins = ["support.costs", "support.skips"]
 
 EMULATED_SECONDS = 2400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""
@@ -26,6 +29,17 @@ def pytest_report_header() -> str:
     return f"Python {platform.python_version()}"
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector away from modules and tests, which it would search again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        footprint.imported()
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
@@ -33,7 +47,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.timeout(EMULATED_SECONDS))
         if os.geteuid() != 0 and _uses_namespaces(item):
             item.add_marker(pytest.mark.skip(reason="needs root: creates network namespaces"))
-        item.add_marker(pytest.mark.xdist_group(_group(item)))
+        if not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(_group(item)))
     # The emulated machine takes longest. Tests with daemons mostly wait, so they run beside the others.
     items.sort(key=lambda item: (not item.get_closest_marker("kernel"), not _uses_namespaces(item)))
 
