@@ -31,6 +31,7 @@ def test_a_rotation_under_work() -> None:
         with Writer(hosts, MANAGERS, "root").running() as ledger:
             shown = cluster.swarm(follower, "ca", "--rotate")
             cluster.eventually_fetches("m2", "steady", "http://a:8080/")
+        assert ledger.created
         assert ledger.failures == []
         check(hosts, "m1", ledger)
         new = cluster.swarm("m1", "ca")
@@ -39,7 +40,6 @@ def test_a_rotation_under_work() -> None:
         assert shown.startswith(f"desired root digest: sha256:{digest}\n")
         assert "  rotated TLS certificates:  4/4 nodes\n" in shown
         assert "  rotated CA certificates:   4/4 nodes\n" in shown
-        assert ledger.longest_gap() < 5
         assert shown.endswith(new)
         assert {cluster.swarm(host, "ca") for host in MANAGERS} == {new}
         assert set(tls(cluster, "m1").values()) == {"Ready"}

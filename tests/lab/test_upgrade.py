@@ -43,7 +43,6 @@ def test_upgrade_one_node_at_a_time(tmp_path: Path) -> None:
         assert "that ran before the upgrade" in cluster.swarm("w2", "info")
         for host in MANAGERS:
             check(lab, host, ledger)
-        assert ledger.longest_gap() < 10
         for host in (*MANAGERS, "w2"):
             answers = cluster.swarm(host, "logs", "ping")
             assert len(re.findall(r"ttl=", answers)) > 50

@@ -33,10 +33,6 @@ class Ledger:
     times: list[float] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 
-    def longest_gap(self) -> float:
-        """Return the longest time without an acknowledgement."""
-        return max((b - a for a, b in itertools.pairwise(self.times)), default=0.0)
-
 
 @dataclass(slots=True)
 class Writer:

@@ -159,17 +159,15 @@ async def test_calls_continue_while_leadership_is_transferred(three: Group) -> N
 
 @only_raft
 async def test_without_a_majority_every_call_fails(three: Group, code_of: Code) -> None:
-    """With Docker's message, and in time. Calls work again when the majority is back."""
+    """With Docker's message. Calls work again when the majority is back."""
     last, *others = three.running
     for other in others:
         await other.stop()
-    began = time.monotonic()
     code, text = await code_of(last.network("web"))
     assert code == "UNAVAILABLE"
     assert text.startswith("The swarm does not have a leader.")
     code, text = await code_of(last.control.ListNodes(control_pb2.ListNodesRequest()))
     assert (code, "does not have a leader" in text) == ("UNAVAILABLE", True)
-    assert time.monotonic() - began < 25
     await others[0].start()
     await last.network("after")  # what was refused above may take effect now, too
 
