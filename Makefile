@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-all record check soak bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution record check soak bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -17,8 +17,9 @@ help:
 	@echo "  make demo-encrypted  an encrypted network, under a stock kernel in an emulated machine"
 	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
-	@echo "  make test            the tests for every change (5 minutes); ARGS='-k name' is passed to pytest"
-	@echo "  make test-all        all other tests: failures, long partitions, Docker engines, stock kernel (1 hour)"
+	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
+	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (25 minutes)"
+	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
@@ -70,19 +71,23 @@ check: $(STAMP)
 
 ARGS ?=
 
+# The tests mostly wait for daemons, so there are more workers than two cores.
+PYTEST = $(BIN)/pytest --numprocesses 4 --dist loadgroup --no-loadscope-reorder
+# Puts the current Docker, Compose and Podman first on PATH.
+WITH_ENGINES = engines=$$(bash deploy/prepare-programs.sh engines) && PATH=$$engines:$$PATH
+
 test: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test
-	$(BIN)/pytest -m "not long" --numprocesses 4 --dist loadgroup --no-loadscope-reorder $(ARGS)
+	$(PYTEST) -m "not long" --costs 10 $(ARGS)
 
-# Puts the current Docker, Compose and Podman first on PATH. ENGINES=distribution keeps the installed ones.
-ENGINES ?= current
-WITH_ENGINES = $(if $(filter distribution,$(ENGINES)),,engines=$$(bash deploy/prepare-programs.sh engines) && PATH=$$engines:$$PATH)
-
-# Most of these tests wait for daemons. The emulated machine runs beside them.
-test-all: $(STAMP) $(PROGRAMS)
+test-tools: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
-	@echo "==> this takes about an hour on two cores"
-	$(WITH_ENGINES) $(BIN)/pytest -m long --numprocesses 4 --dist loadgroup --no-loadscope-reorder --durations 20 $(ARGS)
+
+test-all: test-tools
+	$(WITH_ENGINES) $(PYTEST) -m long --costs 60 $(ARGS)
+
+test-distribution: test-tools
+	$(PYTEST) -m distribution --costs 10 $(ARGS)
 
 record: $(STAMP)
 	@bash deploy/packages.sh engine test

@@ -15,7 +15,7 @@ from support.labs import clean_lab
 
 from swarm import footprint
 
-pytest_plugins = ["support.costs", "support.skips"]
+pytest_plugins = ["support.costs", "support.ci"]
 
 EMULATED_SECONDS = 2400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""
