@@ -254,14 +254,19 @@ def ask_udp(
             return type(error).__name__
 
 
-def refused(address: str, port: int = 8000) -> tuple[str, float]:
-    """Try to connect, and return the name of the error and the seconds it took."""
-    began = time.monotonic()
+def refused(address: str, port: int = 8000) -> tuple[str, int]:
+    """Try to connect; return the name of the error, and how often the first packet had to be repeated."""
+    before = _repeated_syns()
     try:
         ask(address, port)
     except OSError as error:
-        return type(error).__name__, time.monotonic() - began
-    return "", time.monotonic() - began
+        return type(error).__name__, _repeated_syns() - before
+    return "", _repeated_syns() - before
+
+
+def _repeated_syns() -> int:
+    names, values = Path("/proc/thread-self/net/netstat").read_text().splitlines()[:2]
+    return int(values.split()[names.split().index("TCPSynRetrans")])
 
 
 def load_start(address: str, port: int = 8000, clients: int = 4) -> None:

@@ -48,6 +48,7 @@ def test_every_node_accepts_connections_and_keeps_the_clients_address(ingress: I
     assert ingress.client.call("refused", "198.51.100.1", 30081)[0] == "ConnectionRefusedError"
 
 
+@pytest.mark.long
 @with_and_without_egress_hook
 def test_every_node_accepts_connections_by_ipv6(ingress: Ingress) -> None:
     """By TCP and UDP, to backends on the same node and on the other one."""
@@ -67,6 +68,7 @@ def test_every_node_accepts_connections_by_ipv6(ingress: Ingress) -> None:
     assert ingress.client.call("refused", "2001:db8:1::1", 30081)[0] == "ConnectionRefusedError"
 
 
+@pytest.mark.long
 def test_a_published_sctp_port_leads_to_the_target_port(ingress: Ingress) -> None:
     """The INIT is written by hand, because the kernel may lack SCTP."""
     box = ingress.task(ingress.pair.two, "10.0.1.12", "b")
@@ -79,6 +81,7 @@ def test_a_published_sctp_port_leads_to_the_target_port(ingress: Ingress) -> Non
     assert box.call("sctp_heard") == (CLIENT, 3868)
 
 
+@pytest.mark.long
 @with_and_without_egress_hook
 def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) -> None:
     """The network gets another subnet while it is in use, and node two has its address there."""
@@ -110,6 +113,7 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
         assert {seen for _, seen in answers} == {source}
 
 
+@pytest.mark.long
 def test_connections_through_a_node_that_is_gone_are_forgotten(ingress: Ingress) -> None:
     ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
@@ -121,6 +125,7 @@ def test_connections_through_a_node_that_is_gone_are_forgotten(ingress: Ingress)
     assert ingress.pair.balance(two, "count_connections", ingress.net.id, backend) == 0
 
 
+@pytest.mark.long
 def test_leaving_and_joining_the_ingress_network(
     ingress: Ingress,
 ) -> None:
@@ -138,6 +143,7 @@ def test_leaving_and_joining_the_ingress_network(
     assert ingress.client.call("ask", "198.51.100.1", 30080) == ("a", CLIENT)
 
 
+@pytest.mark.long
 def test_a_client_can_use_one_source_port_through_two_nodes(ingress: Ingress) -> None:
     ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
@@ -176,6 +182,7 @@ def test_a_sticky_client_keeps_its_backend_through_every_node(ingress: Ingress) 
         assert set(ingress.client.call("ask_many", entry, 12, 30080)) == {word}
 
 
+@pytest.mark.long
 def test_a_port_refuses_connections_while_its_last_backend_is_draining(
     ingress: Ingress,
 ) -> None:
@@ -184,11 +191,11 @@ def test_a_port_refuses_connections_while_its_last_backend_is_draining(
     assert ingress.client.call("hold", "203.0.113.1", 30080) == "a"
     ingress.record(ingress.pair.one, "10.0.1.11", disabled=True)
     for entry in ("198.51.100.1", "203.0.113.1"):
-        error, seconds = ingress.client.call("refused", entry, 30080)
-        assert (error, seconds < 0.5) == ("ConnectionRefusedError", True)
+        assert ingress.client.call("refused", entry, 30080) == ("ConnectionRefusedError", 0)
     assert ingress.client.call("held")
 
 
+@pytest.mark.long
 def test_engines_get_connections_from_the_nodes_address_at_the_published_port(
     ingress: Ingress,
 ) -> None:
@@ -210,6 +217,7 @@ def test_connections_from_engines_to_our_tasks_reach_the_target_port(ingress: In
     assert engine.call("ask", "10.0.1.11", 30080) == ("a", "10.0.1.60")
 
 
+@pytest.mark.long
 def test_only_published_ports_of_tasks_can_be_reached(ingress: Ingress) -> None:
     """Not the others, neither through the overlay nor from outside, and not the host."""
     one, two = ingress.pair.one, ingress.pair.two
@@ -231,6 +239,7 @@ def test_only_published_ports_of_tasks_can_be_reached(ingress: Ingress) -> None:
     assert ingress.client.call("refused", "10.0.1.11", 8000)[0] == "TimeoutError"
 
 
+@pytest.mark.long
 def test_rules_of_the_user_apply_to_published_ports(ingress: Ingress) -> None:
     """They match the addresses and ports that the client used, and survive a restart of the agent."""
     ingress.task(ingress.pair.two, "10.0.1.12", "b")
@@ -269,6 +278,7 @@ def test_changes_by_others_are_reverted(ingress: Ingress) -> None:
     assert ingress.client.call("ask", "198.51.100.1", 30080) == ("b", CLIENT)
 
 
+@pytest.mark.long
 def test_a_host_that_did_not_forward_packets_forwards_only_ours(ingress: Ingress) -> None:
     """When the node leaves the cluster, everything is as before."""
     one = ingress.pair.one

@@ -25,6 +25,7 @@ def ingress(nodes: Any) -> Ingress:
     return made
 
 
+@pytest.mark.long
 def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress) -> None:
     """A machine behind the default route has the task's address. It is a client of the task, too."""
     one, site = ingress.pair.one, ingress.client
@@ -70,6 +71,7 @@ def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingres
     assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "task"
 
 
+@pytest.mark.long
 def test_ipv6_clients_on_loopback_reach_a_task_without_ipv6(ingress: Ingress) -> None:
     one = ingress.pair.one
     ingress.task(one, TASK, "task")
@@ -84,6 +86,7 @@ def test_ipv6_clients_on_loopback_reach_a_task_without_ipv6(ingress: Ingress) ->
     assert one.call("refused", "::1", 30080)[0] == "ConnectionRefusedError"
 
 
+@pytest.mark.long
 def test_a_udp_flow_that_began_before_the_port_reaches_it_with_replies_of_any_size(
     ingress: Ingress,
 ) -> None:

@@ -33,7 +33,9 @@ def chi_square(counts: Counter[str], kinds: int) -> float:
     return sum((counts[each] - expected) ** 2 for each in counts) / expected
 
 
-@pytest.mark.parametrize(("vip", "base"), [(VIP, "10.0.1."), (VIP6, "fd00:1::")])
+@pytest.mark.parametrize(
+    ("vip", "base"), [(VIP, "10.0.1."), pytest.param(VIP6, "fd00:1::", marks=pytest.mark.long)]
+)
 def test_connections_are_distributed_evenly_and_keep_the_clients_address(
     nodes: Any, vip: str, base: str
 ) -> None:
@@ -53,6 +55,7 @@ def test_connections_are_distributed_evenly_and_keep_the_clients_address(
     assert client.ping(vip, count=5) == 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("vip", "base"), [(VIP, "10.0.1."), (VIP6, "fd00:1::")])
 def test_a_client_of_a_sticky_service_keeps_its_backend(nodes: Any, vip: str, base: str) -> None:
     """By TCP and UDP, on both nodes. When its backend is removed, most other clients keep theirs."""
@@ -90,6 +93,7 @@ def test_connections_follow_weights_and_tiers(nodes: Any) -> None:
     assert set(client.call("ask_many", VIP, 30)) == {"b", "c"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("vip", "base"), [(VIP, "10.0.1."), (VIP6, "fd00:1::")])
 def test_sctp(nodes: Any, vip: str, base: str) -> None:
     """The INIT is written by hand, because the kernel may lack SCTP."""
@@ -100,6 +104,7 @@ def test_sctp(nodes: Any, vip: str, base: str) -> None:
     assert b.call("sctp_heard") == (f"{base}2", 3868)
 
 
+@pytest.mark.long
 def test_a_backend_can_connect_to_itself_through_its_service(nodes: Any) -> None:
     _, (a, *_) = three(nodes)
     nodes.service(VIP, "10.0.1.11")
@@ -120,14 +125,12 @@ def test_connections_are_refused_without_backends(nodes: Any) -> None:
     assert client.call("ask", VIP)[0] == "b"
     nodes.service(VIP, "10.0.1.12", serving=False)
     for _ in range(2):
-        error, seconds = client.call("refused", VIP)
-        assert (error, seconds < 0.5) == ("ConnectionRefusedError", True)
+        assert client.call("refused", VIP) == ("ConnectionRefusedError", 0)
         assert client.call("ask_udp", VIP) == "ConnectionRefusedError"
         assert client.ping(VIP, timeout=0.2) == 0
         nodes.gone(VIP, "10.0.1.12")
     nodes.gone(VIP6, "fd00:1::12")
-    error, seconds = client.call("refused", VIP6)
-    assert (error, seconds < 0.5) == ("ConnectionRefusedError", True)
+    assert client.call("refused", VIP6) == ("ConnectionRefusedError", 0)
 
 
 def test_a_draining_backend_keeps_its_connections_and_gets_no_new_ones(nodes: Any) -> None:
@@ -155,6 +158,7 @@ def test_udp_clients_leave_a_removed_backend_at_once(nodes: Any) -> None:
     assert client.call("ask_udp", VIP, 8000, 5555) == "b 10.0.1.2"
 
 
+@pytest.mark.long
 def test_all_backends_are_replaced_under_load_without_a_failed_request(nodes: Any) -> None:
     """One by one: add the new one, drain the old one, and remove it after its last connection."""
     client, boxes = three(nodes)
@@ -188,6 +192,7 @@ EDITS = (
 )
 
 
+@pytest.mark.long
 def test_changes_by_others_are_reverted_and_counted(nodes: Any) -> None:
     """Tables of others are left alone."""
     client, _ = three(nodes)
@@ -204,6 +209,7 @@ def test_changes_by_others_are_reverted_and_counted(nodes: Any) -> None:
     assert "theirs" in nodes.inside(nodes.one, "nft list tables")
 
 
+@pytest.mark.long
 def test_a_network_without_services_has_no_table(nodes: Any) -> None:
     """Because connection tracking costs every packet time."""
     three(nodes)
@@ -213,6 +219,7 @@ def test_a_network_without_services_has_no_table(nodes: Any) -> None:
     assert f"local {VIP}" in nodes.inside(nodes.one, "ip route show table all")
 
 
+@pytest.mark.long
 def test_connections_survive_a_restart_of_the_agent(nodes: Any) -> None:
     """None fails while the new one writes the rules again."""
     client, _ = three(nodes)

@@ -85,33 +85,33 @@ def test_the_kernel_shows_what_was_put(world: Any, v6: bool) -> None:
     assert state == {}, "deleting what does not exist is no error"
 
 
-@pytest.mark.parametrize(
-    "damage",
-    [
-        "nft delete table inet overswarm-ipsec",
-        "nft delete table netdev overswarm-ipsec",
-        "nft flush chain inet overswarm-ipsec input",
-        "nft 'insert rule inet overswarm-ipsec input accept'",
-        "nft delete element inet overswarm-ipsec vnis '{ 0x1010 }'",
-        "nft flush set netdev overswarm-ipsec vnis",
-        "ip link add x0 type veth peer name x1; ip link del eth0; ip link set x0 name eth0",
-    ],
+DAMAGE = (
+    "nft delete table inet overswarm-ipsec",
+    "nft delete table netdev overswarm-ipsec",
+    "nft flush chain inet overswarm-ipsec input",
+    "nft 'insert rule inet overswarm-ipsec input accept'",
+    "nft delete element inet overswarm-ipsec vnis '{ 0x1010 }'",
+    "nft flush set netdev overswarm-ipsec vnis",
+    "ip link add x0 type veth peer name x1; ip link del eth0; ip link set x0 name eth0",
 )
-def test_damaged_rules_are_repaired(world: Any, damage: str) -> None:
+
+
+def test_damaged_rules_are_repaired(world: Any) -> None:
     one, _ = world.pair(planes=0)
     wanted = keyed(protection(one))
     state, _ = one.call("ipsec", one.settings, plan(wanted, {}, create_first=True))
     assert state == wanted
-    one.sh(damage)
-    state, _ = one.call("ipsec", one.settings)
-    wanted = keyed(protection(one))
-    operations = plan(wanted, state, create_first=True)
-    assert operations
-    state, _ = one.call("ipsec", one.settings, operations)
-    assert state == wanted
+    for damage in DAMAGE:
+        one.sh(damage)
+        state, _ = one.call("ipsec", one.settings)
+        wanted = keyed(protection(one))
+        operations = plan(wanted, state, create_first=True)
+        assert operations, damage
+        state, _ = one.call("ipsec", one.settings, operations)
+        assert state == wanted, damage
 
 
-@pytest.mark.parametrize("port", [4789, 4790])
+@pytest.mark.parametrize("port", [4789, pytest.param(4790, marks=pytest.mark.long)])
 def test_the_rules_drop_packets_in_both_directions(world: Any, network: Any, port: int) -> None:
     """Those of one VNI, and count them. A plain network stands for an encrypted one without associations."""
     _, (one, two) = world.switched(network(1), network(2), port=port)

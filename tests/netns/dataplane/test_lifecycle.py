@@ -24,7 +24,7 @@ from swarm.errors import (
 pytestmark = pytest.mark.netns
 
 
-@pytest.mark.parametrize("killed", [False, True])
+@pytest.mark.parametrize("killed", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_new_agent_continues_without_losing_a_packet(
     world: Any, network: Any, killed: bool
 ) -> None:
@@ -157,25 +157,26 @@ DAMAGE = {
 }
 
 
-@pytest.mark.parametrize("what", DAMAGE)
-def test_a_check_repairs_a_router(world: Any, network: Any, what: str) -> None:
+def test_a_check_repairs_a_router(world: Any, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
     world.attach(two, net, "10.0.1.3/24", "fd00:1::3/64")
     world.gossip()
     assert one.plane("check").drift == 0
-    before = one.plane("stats").drift
-    one.in_router(net, DAMAGE[what])
-    found = one.plane("check")
-    assert found.drift > 0
-    assert found.failures == ()
-    assert one.plane("stats").drift == before + found.drift
-    assert one.plane("check").drift == 0
-    for address in ("10.0.1.3", "fd00:1::3", "10.0.1.1"):
-        assert a.ping(address, count=2) == 2, address
+    for what, damage in DAMAGE.items():
+        before = one.plane("stats").drift
+        one.in_router(net, damage)
+        found = one.plane("check")
+        assert found.drift > 0, what
+        assert found.failures == (), what
+        assert one.plane("stats").drift == before + found.drift, what
+        assert one.plane("check").drift == 0, what
+        for address in ("10.0.1.3", "fd00:1::3", "10.0.1.1"):
+            assert a.ping(address, count=2) == 2, (what, address)
 
 
+@pytest.mark.long
 def test_checks_are_periodic(world: Any, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(planes=0)
@@ -224,6 +225,7 @@ def test_a_container_that_has_ended_is_reported(world: Any, network: Any) -> Non
     assert other.ping("10.0.1.2") == 1
 
 
+@pytest.mark.long
 def test_a_container_may_end_before_it_is_detached(world: Any, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(net, planes=1)
@@ -273,6 +275,7 @@ def test_preflight(world: Any) -> None:
     assert found["vtep"] == "warning"
 
 
+@pytest.mark.long
 def test_the_error_names_the_rejected_remote_endpoint(world: Any, network: Any) -> None:
     """Although the kernel gets them in batches; nothing of the batch stays."""
     net = network(1, "10.8.0.0/16")
@@ -301,6 +304,7 @@ def test_the_error_names_the_rejected_remote_endpoint(world: Any, network: Any) 
         assert len(routes) == len(some)
 
 
+@pytest.mark.long
 def test_networks_do_not_use_up_the_file_descriptors(world: Any, network: Any) -> None:
     """Libnftables uses select(2), which aborts the process when its socket is number 1024 or above."""
     one, _ = world.pair(planes=1)

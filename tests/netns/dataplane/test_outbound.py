@@ -105,6 +105,7 @@ def test_a_container_reaches_the_outside_with_the_hosts_address(site: Site) -> N
     assert "disable_ipv6 = 1" in disabled, "without IPv6 in the overlay there is none outside"
 
 
+@pytest.mark.long
 def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(
     watching: None, site: Site
 ) -> None:
@@ -131,6 +132,7 @@ def test_a_host_that_did_not_forward_does_not_become_a_router(site: Site) -> Non
         assert other.ping(far, timeout=0.3) == 0
 
 
+@pytest.mark.long
 def test_an_engine_that_is_started_later_can_use_its_bridge(site: Site) -> None:
     """Its containers reach the outside, which reaches only their published ports."""
     site.host.sh("ip link add br-lan type bridge; ip link set br-lan up")
@@ -160,6 +162,7 @@ def test_an_engine_that_is_started_later_can_use_its_bridge(site: Site) -> None:
     assert "br-lan" in site.host.sh("nft list set inet overswarm-forward bridges")
 
 
+@pytest.mark.long
 def test_a_host_that_was_a_router_stays_one(site: Site) -> None:
     """It forwards for others while containers have outbound access, and afterwards."""
     site.host.sh("sysctl -qw net.ipv6.conf.all.forwarding=1 net.ipv6.conf.eth0.accept_ra=2")
@@ -192,6 +195,7 @@ def test_a_container_can_forge_neither_its_address_nor_vxlan_packets(site: Site)
     assert "fe80" not in site.host.sh(f"ip -6 addr show dev {device}")
 
 
+@pytest.mark.long
 def test_without_a_route_on_the_host_a_connection_fails_at_once(site: Site) -> None:
     """As on the host itself: programs continue with IPv4 without waiting."""
     site.host.sh("ip -6 route del default")
@@ -201,6 +205,7 @@ def test_without_a_route_on_the_host_a_connection_fails_at_once(site: Site) -> N
     assert a.call("refusal", OUTSIDE) == "ECONNREFUSED"
 
 
+@pytest.mark.long
 def test_the_ipv6_configuration_of_the_host_stays(site: Site) -> None:
     """Its interfaces do not become a router's, and keep a default route from an advertisement."""
     site.host.sh("ip -6 route del default")
@@ -283,6 +288,7 @@ def test_a_check_before_the_takeover_removes_nothing(site: Site) -> None:
     assert a.call("fetch", OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
 
 
+@pytest.mark.long
 def test_a_site_network_around_the_pool_stays_reachable(site: Site) -> None:
     """Behind the default route, where nothing tells the agent of it. Interfaces with names like ours stay."""
     site.outside.sh("ip addr add 172.30.0.1/32 dev lo; ip addr add 172.30.200.5/32 dev lo")

@@ -39,6 +39,7 @@ def test_containers_reach_each_other_on_one_node_and_across(world: Any, network:
     assert not a.sh("ip -6 addr show dev eth0")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("v6", [False, True])
 def test_a_network_with_several_subnets(world: Any, network: Any, v6: bool) -> None:
     """IPv4 and IPv6 ones reach each other over either underlay; an IPv6 one leaves 20 bytes less."""
@@ -163,6 +164,7 @@ def test_forged_source_addresses_are_dropped(world: Any, network: Any, v6: bool)
     assert one.plane("check").drift == 0
 
 
+@pytest.mark.long
 def test_tcp_segments_fit_the_tunnel(world: Any, network: Any) -> None:
     """Also if both containers have raised the MTU of their interfaces."""
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
@@ -193,6 +195,7 @@ def test_a_subnet_that_the_host_uses_is_refused(world: Any, network: Any) -> Non
     one.plane("put_network", network(3, "10.8.1.0/24"))
 
 
+@pytest.mark.long
 def test_the_router_reports_undeliverable_packets(world: Any, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
@@ -221,6 +224,7 @@ def test_no_packet_returns_to_the_tunnel(world: Any, network: Any) -> None:
     assert two.plane("counters", net.id).tx_packets == before
 
 
+@pytest.mark.long
 def test_an_answer_does_not_wait_for_the_remote_endpoint(world: Any, network: Any) -> None:
     """A container may answer before its node knows where to; then it does not wait for a second."""
     net = network(1)

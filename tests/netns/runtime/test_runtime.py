@@ -118,6 +118,7 @@ async def test_command_that_cannot_run_says_why_with_dockers_codes(
     assert [w.spec.id for w in node.ended] == [spec.id]
 
 
+@pytest.mark.long
 async def test_missing_working_directory_is_named(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("true", cwd="/no/such")
     await runtime.create(spec)
@@ -126,6 +127,7 @@ async def test_missing_working_directory_is_named(runtime: Runtime, make_spec: M
     assert caught.value.exit_code == 126
 
 
+@pytest.mark.long
 async def test_death_by_signal_is_128_plus_its_number(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -141,6 +143,7 @@ async def test_stop_asks_first(runtime: Runtime, make_spec: MakeSpec) -> None:
     assert await runtime.stop(polite.id, grace=30) == 128 + signal.SIGTERM
 
 
+@pytest.mark.long
 async def test_stop_kills_what_does_not_listen(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("sh", "-c", "trap '' TERM; echo ready; while :; do sleep 600; done")
     await runtime.create(spec)
@@ -161,6 +164,7 @@ async def test_stop_and_kill_of_what_does_not_run(runtime: Runtime, make_spec: M
         await runtime.kill(spec.id, 999)
 
 
+@pytest.mark.long
 async def test_second_start_is_refused(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("sleep", "600")
     await started(runtime, spec)
@@ -188,6 +192,7 @@ async def test_names_and_ids_are_unique_and_found_by_prefix(
             runtime.get(unknown)
 
 
+@pytest.mark.long
 async def test_two_creations_at_once_cannot_share_a_name(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -281,6 +286,7 @@ def _netns_inode(process: Path) -> int:
         return 0
 
 
+@pytest.mark.long
 async def test_orphans_are_reaped(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("sleep", "600")
     await started(runtime, spec)
@@ -291,6 +297,7 @@ async def test_orphans_are_reaped(runtime: Runtime, make_spec: MakeSpec) -> None
     assert "Z" not in states
 
 
+@pytest.mark.long
 async def test_signals_in_the_command_are_at_their_defaults(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -300,6 +307,7 @@ async def test_signals_in_the_command_are_at_their_defaults(
     assert [mask & ~of_glibc for mask in masks] == [0, 0]
 
 
+@pytest.mark.long
 async def test_no_descriptor_of_the_runtime_leaks_into_the_command(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -307,6 +315,7 @@ async def test_no_descriptor_of_the_runtime_leaks_into_the_command(
     assert text.split() == ["0", "1", "2", "3"]  # 3 is the directory that ls reads
 
 
+@pytest.mark.long
 async def test_ten_megabytes_of_output_arrive_whole(runtime: Runtime, make_spec: MakeSpec) -> None:
     script = "import sys; sys.stdout.buffer.write(bytes(range(256)) * 40960)"
     found = await output_bytes(runtime, make_spec("python3", "-c", script))
@@ -320,6 +329,7 @@ async def output_bytes(runtime: Runtime, spec: ContainerSpec) -> bytes:
         return (await collect(session))["stdout"]
 
 
+@pytest.mark.long
 async def test_slow_reader_holds_the_command_back_and_loses_nothing(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -334,6 +344,7 @@ async def test_slow_reader_holds_the_command_back_and_loses_nothing(
         assert (await collect(session))["stdout"] == bytes(6000000) + b"end\n"
 
 
+@pytest.mark.long
 async def test_reader_that_goes_away_lets_the_command_go_on(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -363,12 +374,14 @@ async def test_input_is_piped_through(runtime: Runtime, make_spec: MakeSpec) -> 
     assert session.exit_code == 0
 
 
+@pytest.mark.long
 async def test_without_open_stdin_the_command_reads_nothing(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
     assert await output(runtime, make_spec("cat")) == ""
 
 
+@pytest.mark.long
 async def test_input_to_a_command_that_closed_it_is_dropped(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -449,6 +462,7 @@ async def test_exec_passes_input_output_and_code(runtime: Runtime, make_spec: Ma
     assert runtime.get(spec.id).state is State.RUNNING
 
 
+@pytest.mark.long
 async def test_exec_with_a_terminal_has_the_asked_size(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -474,6 +488,7 @@ async def test_exec_errors(runtime: Runtime, make_spec: MakeSpec) -> None:
         await runtime.exec(spec.id, ["true"])
 
 
+@pytest.mark.long
 async def test_output_can_be_read_in_parts(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("sleep", "600")
     await started(runtime, spec)
@@ -485,6 +500,7 @@ async def test_output_can_be_read_in_parts(runtime: Runtime, make_spec: MakeSpec
             assert await collect(session) == {"stdout": b"two\n", "stderr": b""}
 
 
+@pytest.mark.long
 async def test_exec_ends_with_the_container(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("sleep", "600")
     await started(runtime, spec)
@@ -494,6 +510,7 @@ async def test_exec_ends_with_the_container(runtime: Runtime, make_spec: MakeSpe
         assert await session.wait() == 137
 
 
+@pytest.mark.long
 async def test_exec_on_a_terminal_hangs_up_when_its_caller_leaves(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -534,6 +551,7 @@ async def test_followed_logs_come_while_the_command_runs_and_end_with_it(
     assert found == [b"first\n", b"second\n"]
 
 
+@pytest.mark.long
 async def test_followed_logs_miss_nothing_of_a_burst(runtime: Runtime, make_spec: MakeSpec) -> None:
     spec = make_spec("seq", "1", "200000")
     await started(runtime, spec)
@@ -564,6 +582,7 @@ async def test_namespaces_are_there_for_on_exit_and_gone_afterwards(
     await asyncio.wait([task])
 
 
+@pytest.mark.long
 async def test_on_exit_may_remove_the_workload_itself(tmp_path: Path, make_spec: MakeSpec) -> None:
     removed = asyncio.Event()
 
@@ -580,6 +599,7 @@ async def test_on_exit_may_remove_the_workload_itself(tmp_path: Path, make_spec:
     await asyncio.wait([task])
 
 
+@pytest.mark.long
 async def test_attached_callers_get_all_output_of_an_auto_removed_container(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -609,6 +629,7 @@ async def test_failed_creation_says_why_and_leaves_nothing(
     await runtime.create(make_spec("true", name="again"))
 
 
+@pytest.mark.long
 async def test_cancelled_creation_leaves_nothing(
     runtime: Runtime, make_spec: MakeSpec, tmp_path: Path
 ) -> None:
@@ -623,6 +644,7 @@ async def test_cancelled_creation_leaves_nothing(
     assert runtime.list() == ()
 
 
+@pytest.mark.long
 async def test_command_line_too_long_for_anybody_is_refused(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
@@ -637,6 +659,7 @@ async def test_command_line_too_long_for_anybody_is_refused(
     assert caught.value.exit_code == 126
 
 
+@pytest.mark.long
 def test_it_works_under_uvloop(tmp_path: Path, make_spec: MakeSpec) -> None:
     async def main() -> None:
         runtime = Runtime(tmp_path)
@@ -688,6 +711,7 @@ async def test_a_container_that_the_runtime_cannot_start_has_ended(
     assert await runtime.wait(spec.id) == 126
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["true", "nosuchcommand"])
 async def test_removal_before_the_start_ends_the_wait(
     runtime: Runtime, make_spec: MakeSpec, command: str
@@ -698,6 +722,7 @@ async def test_removal_before_the_start_ends_the_wait(
     assert code == 137
 
 
+@pytest.mark.long
 async def test_a_container_that_is_killed_before_its_start_is_dead(
     runtime: Runtime, make_spec: MakeSpec, tmp_path: Path
 ) -> None:

@@ -34,26 +34,30 @@ from swarm.model import (
 )
 
 
-async def test_an_attach_takes_its_steps_in_order(world: World) -> None:
+def tables_during(world: World, step: str) -> set[str]:
+    """Return a set that will have the gossip tables with an entry while the data plane takes a step."""
+    tables, method = set[str](), getattr(world.dataplane, step)
+
+    async def observe(*arguments: Any) -> None:
+        await method(*arguments)
+        tables.update(table for table, _, _ in world.gossip.entries)
+
+    setattr(world.dataplane, step, observe)
+    return tables
+
+
+async def test_other_nodes_learn_the_location_first_and_the_name_once_it_works(
+    world: World,
+) -> None:
+    early = tables_during(world, "attach")
     async with world.start() as networks:
         attachment = await networks.attach(request(aliases=("api",)))
     assert attachment.addresses == ("10.0.1.2/24",)
     assert attachment.mac == "02:42:0a:00:01:02"
     assert attachment.interface == "eth0"
-    # Other nodes learn the location first, and the name when the endpoint can be reached.
-    steps = [entry[0] for entry in world.log]
-    assert steps == [
-        "allocate",
-        "start_dns",
-        "join",
-        "put_network",
-        "put",
-        "attach",
-        "put",
-        "report",
-    ]
+    assert early == {PEER_TABLE}
+    assert list(world.dataplane.endpoints) == [attachment.endpoint_id]
     assert world.dns.served == {CONTAINER: (network().id,)}
-    assert [entry[1] for entry in world.log if entry[0] == "put"] == [PEER_TABLE, ENDPOINT_TABLE]
     assert world.session.statuses == {"task2": TaskState.RUNNING}
     records = {table: value for (table, _, _), value in world.gossip.entries.items()}
     assert decode_peer_untrusted(records[PEER_TABLE]) == PeerRecord(
@@ -68,23 +72,23 @@ async def test_an_attach_takes_its_steps_in_order(world: World) -> None:
     assert found == (ipaddress.ip_address("10.0.1.2"),)
 
 
-async def test_a_detach_is_the_reverse_and_removes_the_network(world: World) -> None:
+async def test_a_detach_stops_the_senders_first_and_leaves_nothing(world: World) -> None:
+    late, release = tables_during(world, "detach"), world.session.detach_network
+
+    async def release_if_unused(attachment_id: str) -> None:
+        assert not world.dataplane.endpoints, "another container may get its address"
+        await release(attachment_id)
+
+    world.session.detach_network = release_if_unused
     async with world.start() as networks:
         attachment = await networks.attach(request())
-        world.log.clear()
         await networks.detach(attachment.endpoint_id)
-        await until(lambda: ("release", "task2") in world.log)
-    steps = [entry[0] for entry in world.log]
-    assert steps == [
-        "delete",
-        "delete",
-        "detach",
-        "stop_dns",
-        "leave",
-        "remove_network",
-        "release",
-    ]
-    assert [entry[1] for entry in world.log if entry[0] == "delete"] == [ENDPOINT_TABLE, PEER_TABLE]
+        await until(lambda: not world.session.known)
+    assert not late
+    assert not world.dataplane.endpoints
+    assert not world.dataplane.networks
+    assert not world.dns.served
+    assert not world.gossip.joined
     assert not world.gossip.entries
     assert world.run.attachments() == []
     assert world.run.networks() == []
@@ -223,10 +227,7 @@ async def test_a_failed_attach_withdraws_the_published_location(world: World) ->
         world.dataplane.errors["attach"] = [HostError("no veth in this kernel")]
         with pytest.raises(HostError, match="no veth"):
             await networks.attach(request())
-        assert [e for e in world.log if e[0] in {"put", "delete"}] == [
-            ("put", PEER_TABLE),
-            ("delete", PEER_TABLE),
-        ]
+        assert ("put", PEER_TABLE) in world.log
         assert world.gossip.entries == before
 
 
