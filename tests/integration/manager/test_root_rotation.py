@@ -45,7 +45,7 @@ class Member:
             self._note()
             session = await _insisting(self.engine.register)
             try:
-                asked = await session.session.swarm.until(self._asked)
+                asked = await session.session.until(self._asked)
             except TimeoutError:
                 continue
             finally:
@@ -174,7 +174,7 @@ async def test_a_rotation_from_end_to_end(fleet: Fleet, code_of: Any) -> None:
     shown = await fleet.shown()
     assert shown.root_ca.ca_key == b""
     assert shown.root_ca.root_rotation.ca_key == b""
-    await fleet.swarm.until(lambda: not fleet.rotating())
+    await swarm.until(lambda: not fleet.rotating())
     after = swarm.cluster.root_ca
     assert after.ca_cert != before.ca_cert
     assert after.last_forced_rotation == 1
@@ -222,7 +222,7 @@ async def test_a_node_that_is_down_delays_the_rotation_and_can_return(fleet: Fle
     swarm = fleet.swarm
     away, gone = await fleet.worker("away"), await fleet.worker("gone")
     for member in (away, gone):
-        await fleet.swarm.until(lambda m=member: _described(swarm, m))  # type: ignore[misc]
+        await swarm.until(lambda m=member: _described(swarm, m))  # type: ignore[misc]
         await fleet.stop(member)
     old = swarm.cluster.root_ca.ca_cert
     await fleet.rotate()
@@ -235,9 +235,9 @@ async def test_a_node_that_is_down_delays_the_rotation_and_can_return(fleet: Fle
             if node.description.tls_info.cert_issuer_public_key != key
         }
 
-    await fleet.swarm.until(lambda: left() == {away.engine.node_id, gone.engine.node_id})
+    await swarm.until(lambda: left() == {away.engine.node_id, gone.engine.node_id})
     newcomer = await fleet.worker("newcomer")
-    await fleet.swarm.until(lambda: _described(swarm, newcomer))
+    await swarm.until(lambda: _described(swarm, newcomer))
     assert len(set(newcomer.serials)) == 1, "it came with a certificate of the new root"
     assert fleet.rotating()
     await swarm.control.RemoveNode(
@@ -246,7 +246,7 @@ async def test_a_node_that_is_down_delays_the_rotation_and_can_return(fleet: Fle
     assert fleet.rotating()
     assert spki(away.engine.credentials.root_pem) == spki(old)
     fleet.start(away)
-    await fleet.swarm.until(lambda: not fleet.rotating())
+    await swarm.until(lambda: not fleet.rotating())
     assert len(set(away.serials)) == 2
 
 
@@ -256,7 +256,7 @@ async def test_only_managers_trust_the_new_root_during_a_rotation(
     """A manager that misses the end must accept nodes that were renewed after it."""
     swarm = fleet.swarm
     away = await fleet.worker("away")
-    await fleet.swarm.until(lambda: _described(swarm, away))
+    await swarm.until(lambda: _described(swarm, away))
     await fleet.stop(away)
     await fleet.rotate()
     rotation = swarm.cluster.root_ca.root_rotation
@@ -282,19 +282,17 @@ async def test_only_managers_trust_the_new_root_during_a_rotation(
 async def test_the_next_leader_continues_a_rotation(fleet: Fleet) -> None:
     swarm = fleet.swarm
     away = await fleet.worker("away")
-    await fleet.swarm.until(lambda: _described(swarm, away))
+    await swarm.until(lambda: _described(swarm, away))
     await fleet.stop(away)
     await fleet.rotate()
     root = swarm.cluster.root_ca.root_rotation.ca_cert
     present = list(fleet._tasks)
-    await fleet.swarm.until(
-        lambda: all(_issuer(swarm, m.engine.node_id) == spki(root) for m in present)
-    )
+    await swarm.until(lambda: all(_issuer(swarm, m.engine.node_id) == spki(root) for m in present))
     await swarm.stop()
     await swarm.start()
     assert fleet.rotating()
     fleet.start(away)
-    await fleet.swarm.until(lambda: not fleet.rotating())
+    await swarm.until(lambda: not fleet.rotating())
     assert swarm.cluster.root_ca.ca_cert == root
     await swarm.stop()
     serial = certs.certificates_untrusted(
@@ -314,7 +312,7 @@ async def test_a_manager_that_crashed_before_it_stored_the_new_root(fleet: Fleet
     store = KeyStore(swarm.state_dir / "certificates")
     old = swarm.cluster.root_ca.ca_cert
     await fleet.rotate()
-    await fleet.swarm.until(lambda: not fleet.rotating())
+    await swarm.until(lambda: not fleet.rotating())
     await swarm.stop()
     found = store.load()
     assert found is not None
@@ -329,12 +327,12 @@ async def test_a_second_rotation_replaces_the_first(fleet: Fleet) -> None:
     """All nodes end with the second root."""
     swarm = fleet.swarm
     away = await fleet.worker("away")
-    await fleet.swarm.until(lambda: _described(swarm, away))
+    await swarm.until(lambda: _described(swarm, away))
     await fleet.stop(away)
     await fleet.rotate()
     first = swarm.cluster.root_ca.root_rotation.ca_cert
     worker = next(m for m in fleet._tasks if m.store is None)
-    await fleet.swarm.until(
+    await swarm.until(
         lambda: _issuer(swarm, worker.engine.node_id) == spki(first),
     )
     mine = new_root(datetime.now(UTC))
@@ -342,7 +340,7 @@ async def test_a_second_rotation_replaces_the_first(fleet: Fleet) -> None:
     assert swarm.cluster.root_ca.root_rotation.ca_cert == mine.cert_pem
     assert swarm.cluster.spec.ca_config.signing_ca_key == b"", "the key is kept in one place"
     fleet.start(away)
-    await fleet.swarm.until(lambda: not fleet.rotating())
+    await swarm.until(lambda: not fleet.rotating())
     assert swarm.cluster.root_ca.ca_cert == mine.cert_pem
 
 
@@ -350,13 +348,13 @@ async def test_a_rotation_can_be_cancelled(fleet: Fleet) -> None:
     """The current root and its key cancel it, and all nodes can still connect."""
     swarm = fleet.swarm
     away = await fleet.worker("away")
-    await fleet.swarm.until(lambda: _described(swarm, away))
+    await swarm.until(lambda: _described(swarm, away))
     await fleet.stop(away)
     before = swarm.cluster.root_ca
     await fleet.rotate()
     key = spki(swarm.cluster.root_ca.root_rotation.ca_cert)
     worker = next(m for m in fleet._tasks if m.store is None)
-    await fleet.swarm.until(lambda: _issuer(swarm, worker.engine.node_id) == key)
+    await swarm.until(lambda: _issuer(swarm, worker.engine.node_id) == key)
     await fleet.rotate(signing_ca_cert=before.ca_cert, signing_ca_key=before.ca_key)
     assert not fleet.rotating()
     assert swarm.cluster.root_ca.join_tokens == before.join_tokens
