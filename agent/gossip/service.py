@@ -139,14 +139,17 @@ class Gossip:
         """Wait until the sockets are bound."""
         await self._ready.wait()
 
-    async def leave(self, timeout: float) -> None:  # noqa: ASYNC109  # it is divided here
+    async def leave(self, timeout: float, *, last_seed: bool = False) -> None:  # noqa: ASYNC109  # it is divided here
         """Announce that this node leaves, and wait until others know or ``timeout`` seconds have passed.
 
-        The node still answers until :meth:`run` is cancelled.
+        The node still answers until :meth:`run` is cancelled. The ``last_seed`` leaves only the membership protocol, so
+        that engines count it as failed and keep calling its address. A manager that follows it there knows no other
+        node, and depends on these calls.
         """
         start = self._now()
-        self._act(lambda: self._node.db.publisher.announce_node(joining=False))
-        await self._wait(lambda: self._node.db.publisher.leave_sent, start + timeout * 0.6)
+        if not last_seed:
+            self._act(lambda: self._node.db.publisher.announce_node(joining=False))
+            await self._wait(lambda: self._node.db.publisher.leave_sent, start + timeout * 0.6)
         self._act(self._node.swim.leave)
         await self._wait(lambda: self._node.swim.leave_sent, start + timeout)
         if self._node.swim.members.living():

@@ -285,7 +285,7 @@ class RunningMember:
         await self._plugins.withdraw()
         if self.networks is not None:
             await self.networks.leave(DETACH_TIMEOUT)
-        await self.leave_gossip()
+        await self.leave_gossip(last_seed=self._info.manager and not self._other_managers())
         if self.dataplane is not None:
             await self.dataplane.destroy()
 
@@ -417,10 +417,10 @@ class RunningMember:
         addresses = self._info.addresses
         return addresses.listen_host or ("::" if ":" in addresses.advertise else "0.0.0.0")
 
-    async def leave_gossip(self) -> None:
+    async def leave_gossip(self, *, last_seed: bool = False) -> None:
         """Tell the other nodes that this one is no longer at its address; cancel ``run`` afterwards."""
         if self.gossip is not None:
-            await self.gossip.leave(GOSSIP_LEAVE_TIMEOUT)
+            await self.gossip.leave(GOSSIP_LEAVE_TIMEOUT, last_seed=last_seed)
 
     async def _run_gossip(self, networks: Networks) -> None:
         """Run gossip until cancelled; try again while its port is taken, unless this node just joined."""

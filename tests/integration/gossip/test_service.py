@@ -37,6 +37,15 @@ async def services_share_entries_until_they_leave() -> None:
         assert "undecryptable" not in first.gossip.stats().refused
 
 
+async def our_nodes_see_that_the_last_seed_has_left() -> None:
+    async with cluster("127.0.0.1", "127.0.0.2") as (first, second):
+        second.put("k", b"v")
+        await until(lambda: first.entries() == {"k": b"v"})
+        await second.gossip.leave(0.6, last_seed=True)
+        await until(lambda: not first.entries())
+        assert first.state_of(second) is MemberState.LEFT
+
+
 async def entries_of_a_dead_service_are_hidden() -> None:
     async with cluster("127.0.0.1", "127.0.0.2", timing=FAST_DETECTION) as (first, second):
         second.put("k", b"v")
@@ -101,6 +110,7 @@ async def member_of_the_other_address_family_does_no_harm() -> None:
     "scenario",
     [
         services_share_entries_until_they_leave,
+        our_nodes_see_that_the_last_seed_has_left,
         entries_of_a_dead_service_are_hidden,
         restarted_service_replaces_the_former_one,
         address_in_use_is_reported,
