@@ -93,6 +93,11 @@ RETRY_AFTER_KEY: Final = "overswarm-retry-after"
 
 # Labels and driver options
 
+ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
+"""Engine label of a node whose container engine is down: since when, and what to do."""
+ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
+"""Begins that text, which is also a part of the daemon's error."""
+
 AGENT_VERSION_LABEL: Final = "overswarm.version"
 """Engine label that distinguishes our agent from a Docker engine.
 

@@ -1,12 +1,16 @@
-"""Finds the container engine of this host.
+"""Finds and identifies the container engine of this host.
 
 Nothing here imports the HTTP library, so that a host without an engine never loads it.
 """
 
 from __future__ import annotations
 
+import os
+import socket
+import struct
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 DOCKER: Final = Path("/run/docker.sock")
 PODMAN: Final = Path("/run/podman/podman.sock")
@@ -20,6 +24,27 @@ TASK_OPTION: Final = "overswarm.task"
 """Driver option by which a task's container claims the task's addresses."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineVersion:
+    """Which engine a host has; ``api`` is the newest API version that it serves."""
+
+    api: tuple[int, ...]
+    podman: bool = False
+
+    @property
+    def has_start_interval(self) -> bool:
+        """Whether the engine runs health checks at their start interval."""
+        return not self.podman and self.api >= (1, 44)
+
+
+class Event(NamedTuple):
+    """Something that has happened to a ``container`` or a ``network``."""
+
+    kind: str
+    action: str
+    id: str
+
+
 def find_engine(chosen: Path | None = None) -> Path | None:
     """Return the socket of this host's engine, None if there is none now.
 
@@ -30,3 +55,23 @@ def find_engine(chosen: Path | None = None) -> Path | None:
     """
     candidates = SOCKETS if chosen is None else (chosen,)
     return next((path for path in candidates if path.is_socket()), None)
+
+
+def root_of(path: Path) -> Path:
+    """Return the root directory of the process that serves a socket, as this process sees it.
+
+    Docker may run in a mount namespace of its own, for example as a snap.
+
+    Raises:
+        OSError: nobody serves it.
+    """
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
+        client.setblocking(False)  # an engine that hangs may have a full backlog
+        client.connect(str(path))
+        credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    pid, _, _ = struct.unpack("3i", credentials)
+    if pid == 0 or os.path.samestat(
+        Path(f"/proc/{pid}/ns/mnt").stat(), Path("/proc/self/ns/mnt").stat()
+    ):
+        return Path("/")
+    return Path(f"/proc/{pid}/root")

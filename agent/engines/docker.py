@@ -1,4 +1,4 @@
-"""Queries Docker for the containers on our networks and their names."""
+"""Docker: its events and labels, and the containers on our networks."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ import asyncio
 import contextlib
 import ipaddress
 import json
-import os
 import re
-import socket
-import struct
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from agent.engines.detect import TASK_LABEL
+from agent.engines.adapter import Adapter, Podman
+from agent.engines.detect import TASK_LABEL, EngineVersion, Event
+from agent.engines.facts import engine_facts
 from agent.engines.plugin import NAME
 from agent.networks.attachment import MAX_ALIASES, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
 from swarm.ip import IPNetwork
-from swarm.model import Driver, IPAMOptions, Network
+from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 
 JOIN_SECONDS: Final = 0.25
 """Time for questions from inside a call of dockerd. While it starts the containers of its last run, it answers none."""
@@ -37,6 +37,11 @@ SHORT_ID: Final = 12
 
 _ENDPOINT_SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
 """What a user can set when connecting a container."""
+
+_EVENTS: Final = {
+    "type": ["container", "network"],
+    "event": ["create", "destroy", "die", "health_status", "rename"],
+}
 
 T = TypeVar("T")
 
@@ -72,15 +77,57 @@ class EngineNetwork:
     subnets: frozenset[IPNetwork]
 
 
-class Docker:
-    """A Docker engine. Methods raise EngineError, or UnavailableError if it does not answer."""
+class Docker(Adapter):
+    """A Docker engine, or whatever :meth:`identify` finds behind the socket."""
 
-    def __init__(self, path: Path) -> None:
-        self._engine = Engine(path)
+    def __init__(self, api: Engine, plain: Engine) -> None:
+        super().__init__(api, plain, EngineVersion(api=()))
         self._labels: dict[str, Mapping[str, str]] = {}
 
+    @classmethod
+    def at(cls, path: Path) -> Docker:
+        return cls(Engine(path), Engine(path, chunked=False))
+
     async def close(self) -> None:
-        await self._engine.close()
+        await self.api.close()
+        await self.plain.close()
+
+    async def identify(self) -> Adapter:
+        """Ask for the engine's version, and return the adapter for it."""
+        self.version = await self._get("/version", _read_version, client=self.plain)
+        return Podman(self.api, self.plain, self.version) if self.version.podman else self
+
+    def ping_interval(self, *, has_tasks: bool) -> float:  # noqa: ARG002
+        return 0.0
+
+    async def events(self, since: float) -> AsyncIterator[Event]:
+        async for event in self.api.events(_EVENTS, since=since):
+            actor = event.get("Actor") or {}
+            yield Event(str(event.get("Type")), str(event.get("Action")), str(actor.get("ID")))
+
+    async def next_change(
+        self, container_id: str, events: asyncio.Queue[Event], health_interval: float
+    ) -> None:
+        del container_id, health_interval  # the events tell
+        await events.get()
+
+    async def describe(self) -> NodeDescription:
+        info = await self.api.call("GET", "/info")
+        facts = engine_facts(info, await self.api.call("GET", "/plugins") or ())
+        self.keeps_containers = bool(info.get("LiveRestoreEnabled"))
+        return facts
+
+    async def has_interrupted(self, finished_at: float) -> bool:
+        """Docker creates its default network at each start, after it has stopped the containers of its last run."""
+        if not self.keeps_containers:
+            try:
+                if finished_at < await self._get("/networks/bridge", _created, client=self.plain):
+                    return True
+            except UnavailableError:
+                return True  # it is stopping
+            except EngineError:
+                pass  # it runs without that network
+        return await super().has_interrupted(finished_at)
 
     async def _get(
         self,
@@ -88,11 +135,12 @@ class Docker:
         read: Callable[[Any], T],
         *,
         filters: Mapping[str, list[str]] | None = None,
+        client: Engine | None = None,
         timeout: float | None = None,  # noqa: ASYNC109  # the client enforces it
     ) -> T:
         """Return what ``read`` finds in an answer."""
         query = {"all": "1", "filters": json.dumps(filters)} if filters else None
-        answer = await self._engine.call("GET", path, query=query, timeout=timeout)
+        answer = await (client or self.api).call("GET", path, query=query, timeout=timeout)
         try:
             return read(answer)
         except (LookupError, TypeError, ValueError, AttributeError) as error:
@@ -177,23 +225,13 @@ class Docker:
 
     async def start(self, container_id: str) -> None:
         path = f"/containers/{container_id}/start"
-        await self._engine.call("POST", path, timeout=INSPECT_SECONDS)
-
-    async def events(self, since: float) -> AsyncIterator[tuple[str, str, str]]:
-        """Yield type, action and id of what happens to networks, and of containers that are renamed."""
-        wanted = {"type": ["container", "network"], "event": ["rename", "destroy", "create"]}
-        async for event in self._engine.events(wanted, since=since):
-            actor = event.get("Actor") or {}
-            yield str(event.get("Type")), str(event.get("Action")), str(actor.get("ID"))
+        await self.api.call("POST", path, timeout=INSPECT_SECONDS)
 
     # -- networks ------------------------------------------------------------------------------
 
     async def can_have_networks(self) -> bool:
         """Tell whether this is Docker, and not in swarm mode, where it has overlay networks of its own."""
-        components = await self._get(
-            "/version", lambda found: [each["Name"] for each in found["Components"]]
-        )
-        if "Engine" not in components:
+        if self.version.podman or not self.version.api:  # the latter: it has never answered
             return False
         state = await self._get("/info", lambda found: found["Swarm"]["LocalNodeState"])
         return bool(state == "inactive")
@@ -205,7 +243,7 @@ class Docker:
         """Make one of the swarm's networks known to Docker; return its id there."""
         request = _overlay_request(network) if is_overlay(network) else _local_request(network)
         request |= {"Name": name, "CheckDuplicate": True}
-        return str((await self._engine.call("POST", "/networks/create", request))["Id"])
+        return str((await self.api.call("POST", "/networks/create", request))["Id"])
 
     async def reconnect_stopped(self, name: str, network_id: str) -> None:
         """Move stopped containers to a network that was created again, as after ``docker network prune``.
@@ -218,19 +256,19 @@ class Docker:
                 continue
             kept = {key: settings.get(key) for key in _ENDPOINT_SETTINGS}
             path, request = f"/networks/{name}", {"Container": container["Id"]}
-            await self._engine.call("POST", f"{path}/disconnect", {**request, "Force": True})
-            await self._engine.call("POST", f"{path}/connect", {**request, "EndpointConfig": kept})
+            await self.api.call("POST", f"{path}/disconnect", {**request, "Force": True})
+            await self.api.call("POST", f"{path}/connect", {**request, "EndpointConfig": kept})
 
     async def disconnect_all(self, network_id: str) -> None:
         for container_id in (await self.endpoints(network_id)).values():
-            await self._engine.call(
+            await self.api.call(
                 "POST",
                 f"/networks/{network_id}/disconnect",
                 {"Container": container_id, "Force": True},
             )
 
     async def remove_network(self, network_id: str) -> None:
-        await self._engine.call("DELETE", f"/networks/{network_id}")
+        await self.api.call("DELETE", f"/networks/{network_id}")
 
 
 def _overlay_request(network: Network) -> dict[str, Any]:
@@ -282,6 +320,17 @@ def _local_request(network: Network) -> dict[str, Any]:
     }
 
 
+def _read_version(found: Any) -> EngineVersion:
+    return EngineVersion(
+        api=tuple(map(int, found["ApiVersion"].split("."))),
+        podman="Podman Engine" in [each["Name"] for each in found.get("Components") or ()],
+    )
+
+
+def _created(found: Any) -> float:
+    return datetime.fromisoformat(found["Created"]).timestamp()
+
+
 def _read_network(found: Any) -> EngineNetwork:
     ipam = found["IPAM"]
     subnets = filter(None, (config.get("Subnet") for config in ipam.get("Config") or ()))
@@ -308,22 +357,3 @@ def _read_container(found: Any) -> Container:
         )
     labels = dict(found["Config"]["Labels"] or {})
     return Container(id=container_id, name=name[:MAX_NAME], aliases=aliases, labels=labels)
-
-
-def root_of(path: Path) -> Path:
-    """Return the root directory of the process that serves a socket, as this process sees it.
-
-    Docker may run in a mount namespace of its own, for example as a snap.
-
-    Raises:
-        OSError: nobody serves it.
-    """
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
-        client.connect(str(path))
-        credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-    pid, _, _ = struct.unpack("3i", credentials)
-    if pid == 0 or os.path.samestat(
-        Path(f"/proc/{pid}/ns/mnt").stat(), Path("/proc/self/ns/mnt").stat()
-    ):
-        return Path("/")
-    return Path(f"/proc/{pid}/root")

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import time
 from pathlib import Path
 from typing import Final
 
 import structlog
 
 from agent.engines import plugin
-from agent.engines.docker import Docker, root_of
+from agent.engines.detect import root_of
+from agent.engines.docker import Docker
 from agent.engines.driver import Driver, check_docker_labels
+from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.networks import EngineNetworks
 from agent.engines.restarts import restart_failed
 from agent.networks import Networks, NetworksGate
@@ -32,19 +33,25 @@ class DockerPlugin:
     """Our networks in one Docker engine.
 
     Args:
-        path: path of the engine's socket.
+        engine: its state and events.
+        docker: its client.
         gate: provides this node's networks while they are running.
         state_dir: the daemon's state directory.
         inherited: the driver's socket, if systemd holds it.
     """
 
     def __init__(
-        self, path: Path, gate: NetworksGate, state_dir: Path, inherited: socket.socket | None
+        self,
+        engine: HostEngine,
+        docker: Docker,
+        gate: NetworksGate,
+        state_dir: Path,
+        inherited: socket.socket | None,
     ) -> None:
-        self._path = path
+        self._engine = engine
         self._gate = gate
         self._inherited = inherited
-        self._docker = Docker(path)
+        self._docker = docker
         self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks")
         self._group = asyncio.TaskGroup()
         self._driver = Driver(
@@ -60,18 +67,17 @@ class DockerPlugin:
 
     async def run(self) -> None:
         """Serve the driver until cancelled, also across restarts of the engine."""
-        try:
-            async with self._group:
-                if self._inherited is not None:
-                    self._serve(self._inherited, plugin.socket_path(Path("/")))
-                while True:
-                    with contextlib.suppress(SwarmError, OSError):
-                        await self._locate_engine()
-                        async for _ in self._docker.events(since=time.time()):
-                            pass  # the stream ends with the engine
-                    await asyncio.sleep(RETRY)
-        finally:
-            await self._docker.close()
+        async with self._group:
+            if self._inherited is not None:
+                self._serve(self._inherited, plugin.socket_path(Path("/")))
+            while True:
+                state = self._engine.state.value
+                pause: float | None = RETRY
+                with contextlib.suppress(SwarmError, OSError):
+                    await self._locate_engine()
+                    if self._engine.is_up and self._engine.state.value == state:
+                        pause = None
+                await self._engine.state.changed(pause)
 
     async def connect(self, networks: Networks, session: Session) -> None:
         """Follow the engine and the managers for as long as these networks run."""
@@ -86,11 +92,10 @@ class DockerPlugin:
             reason = ""
             while True:
                 try:
-                    await self._locate_engine()
                     await self._follow_engine(networks)
                 except (SwarmError, OSError) as error:
                     if str(error) != reason:
-                        log.info("engine.lost", reason=str(error))
+                        log.info("engine.unfollowed", reason=str(error))
                     reason = str(error)
                 await asyncio.sleep(RETRY)
 
@@ -100,7 +105,7 @@ class DockerPlugin:
         This does not wait for an answer, because dockerd starts the containers of its last run first.
         """
         async with self._binding:
-            self._driver.root = await asyncio.to_thread(root_of, self._path)
+            self._driver.root = await asyncio.to_thread(root_of, self._docker.path)
             path = plugin.socket_path(self._driver.root)
             with contextlib.suppress(FileNotFoundError):
                 if path.stat().st_ino == self._inode:
@@ -113,22 +118,26 @@ class DockerPlugin:
     def _serve(self, sock: socket.socket, path: Path) -> asyncio.Task[None]:
         with contextlib.suppress(FileNotFoundError):
             self._inode = path.stat().st_ino
-        log.info("engine.found", socket=str(self._path), plugin=str(path))
+        log.info("engine.found", socket=str(self._docker.path), plugin=str(path))
         return self._group.create_task(plugin.serve(sock, self._driver.calls))
 
     # -- containers ------------------------------------------------------------------------------
 
     async def _follow_engine(self, networks: Networks) -> None:
-        """Compare everything with the engine, and then follow its events until the connection ends."""
-        events = self._docker.events(since=time.time())
-        await self._reconcile(networks)
-        self.networks.changed.set()
-        self._driver.turned_away.set()  # perhaps before this agent ran
-        async for kind, action, item_id in events:
-            if kind == "network":
-                self.networks.changed.set()
-            elif action == "rename":
-                await self._learn(item_id)
+        """Follow the engine's events, and compare everything with it after each gap in them."""
+        await self._engine.up()
+        with self._engine.events() as events:
+            event = CONNECTED
+            while True:
+                if event is CONNECTED and self._engine.last is self._docker:
+                    await self._locate_engine()
+                    await self._reconcile(networks)
+                    self._driver.turned_away.set()  # perhaps before this agent ran
+                if event.kind != "container":
+                    self.networks.changed.set()
+                elif event.action == "rename":
+                    await self._learn(event.id)
+                event = await events.get()
 
     async def _reconcile(self, networks: Networks) -> None:
         """Detach endpoints that the engine no longer has, and learn what the others are called now."""

@@ -20,6 +20,7 @@ from agent.engines import plugin
 from agent.engines.cni.server import CniServer
 from agent.engines.cni.service import SOCKET, CniService
 from agent.engines.detect import DOCKER, PODMAN, find_engine
+from agent.engines.host import HostEngine
 from agent.networks import Networks, NetworksGate
 from agent.session.events import SessionPhase
 from agent.session.service import Session
@@ -45,7 +46,7 @@ class Plugins:
     Args:
         run_dir: the daemon's run directory.
         state_dir: the daemon's state directory.
-        engine: socket of the container engine; None to look for one.
+        engine: the host's container engine.
         problem: returns why the node's networks do not run, as the end of a sentence.
         no_traffic: returns why they cannot carry traffic although they run; empty if they can.
     """
@@ -54,13 +55,13 @@ class Plugins:
         self,
         run_dir: Path,
         state_dir: Path,
-        engine: Path | None,
+        engine: HostEngine,
         problem: Callable[[], str],
         no_traffic: Callable[[], str] = str,
     ) -> None:
         self._run_dir = run_dir
         self._state_dir = state_dir
-        self._engine = engine
+        self.engine = engine
         self._gate = NetworksGate(problem)
         self._docker: DockerPlugin | None = None
         self._docker_found = asyncio.Event()
@@ -88,14 +89,15 @@ class Plugins:
         waiting = select.poll()
         if inherited is not None:
             waiting.register(inherited, select.POLLIN)
-        while (path := find_engine(self._engine)) in {None, PODMAN}:
+        while (path := find_engine(self.engine.chosen)) in {None, PODMAN}:
             if waiting.poll(0):  # dockerd calls although its own socket is elsewhere
                 path = None
                 break
             await asyncio.sleep(ENGINE_PAUSE)
         service = await asyncio.to_thread(importlib.import_module, "agent.engines.docker_plugin")
+        docker = await self.engine.docker(path or self.engine.chosen or DOCKER)
         self._docker = service.DockerPlugin(
-            path or self._engine or DOCKER, self._gate, self._state_dir, inherited
+            self.engine, docker, self._gate, self._state_dir, inherited
         )
         self._docker_found.set()
         await self._docker.run()

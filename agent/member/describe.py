@@ -7,7 +7,8 @@ import platform
 from datetime import UTC, datetime
 from typing import Final
 
-from swarm.contract import AGENT_VERSION_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
+from agent.engines.host import HostEngine
+from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, tls_info
 from swarm.model import (
@@ -29,14 +30,19 @@ IMAGES: Final = PluginDescription(type=RUNTIME_PLUGIN, name="container")
 
 
 def describe(
-    hostname: str, credentials: Credentials, *, images: bool, facts: NodeDescription, routes: str
+    hostname: str,
+    credentials: Credentials,
+    *,
+    host_engine: HostEngine,
+    facts: NodeDescription,
+    routes: str,
 ) -> NodeDescription:
     """Describe this node. The result changes only with the issuer of the certificate, the hardware, the engine or the routes.
 
     Args:
         hostname: of this node.
         credentials: of this node.
-        images: whether it has a container engine to run images.
+        host_engine: its container engine.
         facts: what that engine says; see :mod:`agent.member.engine`.
         routes: the subnets that the host reaches; see :mod:`swarm.routes`.
 
@@ -44,7 +50,8 @@ def describe(
         CertificateError: the certificate was not issued under the trusted roots.
     """
     engine = facts.engine or EngineDescription()
-    plugins = (*PLUGINS, *((IMAGES,) if images else ()), *engine.plugins)
+    plugins = (*PLUGINS, *((IMAGES,) if host_engine.can_run else ()), *engine.plugins)
+    problem = host_engine.state.value.problem
     return NodeDescription(
         hostname=hostname,
         platform=Platform(architecture=platform.machine(), os=platform.system().lower()),
@@ -57,6 +64,7 @@ def describe(
             engine_version=version(),
             labels={
                 **engine.labels,
+                **({ENGINE_PROBLEM_LABEL: problem} if problem else {}),
                 ROUTES_LABEL: routes,
                 FEATURES_LABEL: SUPPORTED,
                 AGENT_VERSION_LABEL: version(),

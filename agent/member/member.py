@@ -13,6 +13,7 @@ import structlog
 
 from agent.dns.service import DnsService
 from agent.engines.cni.service import runtime_files
+from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.member import backup, follow
 from agent.member.address import Addresses, host_addresses, resolve, source_address
@@ -128,6 +129,7 @@ class Member:
         manager: manager process of this node; None on a worker.
         running: session, networks and gossip; None outside a cluster, and between a failure and the next
             attempt.
+        engine: the host's container engine.
         ready: set once calls can be served.
     """
 
@@ -140,10 +142,11 @@ class Member:
         self._companions: Sequence[Companion] = ()
         self._dns = dns
         self._runtime = runtime
+        self.engine = HostEngine(settings.engine)
         self._plugins = Plugins(
             settings.run_dir,
             settings.state_dir,
-            settings.engine,
+            self.engine,
             self._why_no_networks,
             lambda: self.problem,
         )
@@ -176,6 +179,7 @@ class Member:
             log.warning("member.damaged", reason=self._damage)
         async with asyncio.TaskGroup() as group:
             self._group = group
+            group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
             group.create_task(
                 follow_name_servers(lambda: self.running.networks if self.running else None)
@@ -216,7 +220,7 @@ class Member:
             found.append(self.running.session_error)
             if self.running.networks is not None:
                 found.append(self.running.networks.error)
-        found.append(self.manager_problem)
+        found += (self.manager_problem, self.engine.state.value.problem if self.info else "")
         return "; ".join(text for text in found if text)
 
     @property

@@ -137,7 +137,7 @@ class RunningMember:
         self._accepted = accepted
         self._address_problem = address_problem
         self._routes = routes_label()
-        self._engine = EngineWatcher(settings.engine, self._state_dir)
+        self._engine = EngineWatcher(plugins.engine, self._state_dir)
         saved = self._run_dir.load_session()
         self._node = saved.node
         self._dialer = TlsDialer(
@@ -166,7 +166,7 @@ class RunningMember:
             describe=lambda: describe(
                 settings.hostname,
                 self._renewer.credentials,
-                images=self._engine.present,
+                host_engine=plugins.engine,
                 facts=self._engine.facts,
                 routes=self._routes,
             ),
@@ -263,9 +263,9 @@ class RunningMember:
 
     async def _report_changes(self) -> None:
         """Tell the managers when this node's engine changes, or a problem begins or ends."""
-        known = None
+        engine, known = self._plugins.engine, None
         while True:
-            current = (self.problem, self._engine.present, self._engine.facts)
+            current = (self.problem, engine.can_run, self._engine.facts)
             if current != known:
                 if current[0] != (known[0] if known else ""):
                     log.warning(
@@ -273,7 +273,7 @@ class RunningMember:
                     )
                 known = current
                 self.session.update_description()
-            await asyncio.sleep(REPORT_INTERVAL)
+            await engine.state.changed(REPORT_INTERVAL)
 
     def _other_managers(self) -> list[str]:
         return [peer.addr for peer in self._info.others(self.session.managers)]
@@ -369,7 +369,7 @@ class RunningMember:
             session=self.session,
             networks=networks,
             plugins=self._plugins,
-            engine=self._settings.engine,
+            engine=self._plugins.engine,
         )
         tasks = TaskRunner(
             session=self.session, networks=networks, runtime=self._runtime, images=images

@@ -55,6 +55,9 @@ from swarm.model import (
 CANDIDATES_AFTER = 3
 """Failed attempts after which nodes that are not known as managers are tried, too."""
 
+DEFAULT_HEARTBEAT = 5.0
+"""Seconds, until a manager has named the period."""
+
 NO_MANAGER = (
     "no manager is known: run 'swarm node reconnect MANAGER' with the address of one, "
     "or leave the swarm and join it again"
@@ -112,6 +115,7 @@ class SessionCore:
         self.keys = keys
         self.peer: Peer | None = None
         self.last_error = ""
+        self.heartbeat_period = DEFAULT_HEARTBEAT
 
     @property
     def tasks(self) -> Mapping[str, Task]:
@@ -231,7 +235,7 @@ class SessionCore:
         if self._is_stale(epoch) or self.phase is not SessionPhase.ACTIVE:
             return
         period = min(max(period, self._config.min_heartbeat), self._config.max_heartbeat)
-        self._heartbeat_at = now + period
+        self._heartbeat_at, self.heartbeat_period = now + period, period
 
     def on_assignments(self, epoch: int, update: AssignmentsUpdate, now: float) -> None:
         """Handle a message of the Assignments stream; a gap ends the session."""

@@ -143,6 +143,10 @@ class Session:
         return self._core.last_error
 
     @property
+    def heartbeat_period(self) -> float:
+        return self._core.heartbeat_period
+
+    @property
     def source(self) -> str:
         """The IP address that the manager has recorded for this node; empty before the first session."""
         return "" if self._core.node is None else self._core.node.status.addr

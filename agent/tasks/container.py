@@ -10,6 +10,10 @@ from agent.runtime.spec import State
 from swarm.model import PortConfig, Task
 
 
+class ContainerLostError(Exception):
+    """The container was ended by its engine or its host, or can no longer be observed. That is not the task's fault."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
     """A snapshot of a container's state.
@@ -76,8 +80,8 @@ class TaskContainer(Protocol):
     def grace(self) -> float | None:
         """Seconds between the request to stop and the end by force; None for the default."""
 
-    async def observe(self) -> Observed | None:
-        """Look at the container, which an earlier agent may have created."""
+    async def observe(self, *, patient: bool = False) -> Observed | None:
+        """Look at the container, which an earlier agent may have created; if patient, wait for its runtime."""
 
     async def fetch(self) -> None:
         """Get what the container is made of. This may take long, and be cancelled."""
@@ -98,8 +102,14 @@ class TaskContainer(Protocol):
     async def resume(self) -> None:
         """Take over a running container from an earlier agent, which may have ended in :meth:`start`."""
 
+    async def healthy(self) -> None:
+        """Wait until the command is healthy, or :meth:`wait` would return. Raises as that."""
+
     async def wait(self) -> None:
-        """Wait until the command has ended, or is unhealthy."""
+        """Wait until the command has ended, or is unhealthy; raise ContainerLostError if it was interrupted."""
+
+    async def guard(self) -> None:
+        """Run beside the other methods until cancelled; raise ContainerLostError if the runtime fails for too long."""
 
     async def stop(self, grace: float) -> None:
         """Ask the command to end, and kill it after ``grace`` seconds."""

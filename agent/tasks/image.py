@@ -5,19 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime
 from functools import cached_property
 from typing import Any, Final
 
-from agent.engines.detect import SOCKETS, TASK_LABEL
+from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
 from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
-from agent.tasks.container import LogLine, LogOptions, Observed
+from agent.tasks.container import ContainerLostError, LogLine, LogOptions, Observed
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost
+from agent.tasks.outage import OutageGuard
 from agent.tasks.secrets import TaskFiles
 from agent.tasks.spec import workload_id
 from agent.tasks.wiring import Wiring
@@ -40,8 +41,9 @@ CREATE_TIMEOUT: Final = 300.0
 STOP_TIMEOUT: Final = 30.0
 """Seconds that an engine may take to stop a container, in addition to the grace period."""
 
+START_POLL: Final = 0.5
 MIN_HEALTH_INTERVAL: Final = 1.0
-"""Shortest time between two looks at the health of a Podman container, in seconds."""
+"""Seconds between two looks at a health that no event reports: until it is healthy, and at least afterwards."""
 
 _STATES: Final = {
     "created": State.CREATED,
@@ -63,29 +65,32 @@ class ImageContainer:
         self._id = ""  # of the container in the engine
         self._pause_id = ""
         self._wiring = Wiring(host, task)
-        self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
-        self._health: Health | None = None
+        self._secrets = TaskFiles(host.run_dir, self._key, self._read_file)
+        self._engine = host.engine
+        self._guard = OutageGuard(host, task)
+        self._health_interval = 0.0  # without a check
+        self._finished_at = ""
 
     @cached_property
     def _spec(self) -> specs_pb2.ContainerSpec:
-        settings = self._host.settings
-        spec = image_spec.container_spec(self._task, settings.hostname)
-        engines = [str(path) for path in (*SOCKETS, settings.engine) if path]
-        image_spec.redirect_sockets(spec, engines, settings.run_dir / DOCKER_SOCKET)
+        host = self._host
+        spec = image_spec.container_spec(self._task, host.hostname)
+        engines = [str(path) for path in (*SOCKETS, host.engine.chosen) if path]
+        image_spec.redirect_sockets(spec, engines, host.run_dir / DOCKER_SOCKET)
         return spec
 
     def _read_file(self, kind: str, file_id: str) -> bytes | None:
         """Return a secret or config as the container sees it."""
-        settings = self._host.settings
-        if (data := settings.session.file(kind, file_id)) is None:
+        host = self._host
+        if (data := host.session.file(kind, file_id)) is None:
             return None
         return expand_payload(
             data,
-            Driver(name=DRIVER) if settings.session.is_templated(kind, file_id) else None,
+            Driver(name=DRIVER) if host.session.is_templated(kind, file_id) else None,
             spec=specs.container_of(self._task.spec),
             task=self._task,
-            node=image_spec.node_description(settings.hostname),
-            read=settings.session.file,
+            node=image_spec.node_description(host.hostname),
+            read=host.session.file,
         )
 
     @property
@@ -95,7 +100,13 @@ class ImageContainer:
             return None
         return spec.stop_grace_period.ToNanoseconds() / 1e9
 
-    async def observe(self) -> Observed | None:
+    async def observe(self, *, patient: bool = False) -> Observed | None:
+        while patient:
+            await self._engine.up()
+            try:
+                return await self.observe()
+            except UnavailableError:  # the engine's state follows
+                await asyncio.sleep(RETRY_SECONDS)
         if not self._id and not self._pause_id:
             await self._find()
         if not self._id:
@@ -108,8 +119,9 @@ class ImageContainer:
                 raise
             self.observed = self._leftover  # somebody has removed it
             return self.observed
-        self._health = Health(found)
-        observed = _observed(found, self._health)
+        health, self._finished_at = Health(found), found["State"].get("FinishedAt", "")
+        self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
+        observed = _observed(found, health)
         if observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
             observed = replace(observed, healthy=await self._has_passed_start_check(found))
         self.observed = observed
@@ -122,9 +134,10 @@ class ImageContainer:
         return StartChecks(interval / 1e9, period / 1e9) if interval and period else None
 
     async def _has_passed_start_check(self, found: Mapping[str, Any]) -> bool:
-        if self._start_checks is None or (await self._host.version()).has_start_interval:
+        engine = await self._engine.require()
+        if self._start_checks is None or engine.version.has_start_interval:
             return False
-        return await self._start_checks.have_passed(self._host.engine(), found)
+        return await self._start_checks.have_passed(engine.api, found)
 
     @property
     def _leftover(self) -> Observed:
@@ -138,31 +151,33 @@ class ImageContainer:
 
     async def _find(self) -> None:
         """Look for containers that an earlier agent created."""
-        for found in await self._host.containers(f"{TASK_LABEL}={self._task.id}"):
+        engine = await self._engine.require()
+        for found in await engine.containers(f"{TASK_LABEL}={self._task.id}"):
             if PAUSE_LABEL in found["Labels"]:
                 self._pause_id = found["Id"]
             else:
                 self._id = found["Id"]
 
     async def fetch(self) -> None:
-        image_spec.check_supported(self._task, self._spec, await self._host.version())
-        await self._host.pull(self._spec.image, self._spec.pull_options.registry_auth)
+        engine = await self._engine.require()
+        image_spec.check_supported(self._task, self._spec, engine.version)
+        await engine.pull(self._spec.image, self._spec.pull_options.registry_auth)
 
     async def create(self) -> None:
-        engine, version = self._host.engine(), await self._host.version()
-        if version.podman:
+        engine = await self._engine.require()
+        if engine.version.podman:
             for volume in image_spec.volume_requests(self._spec):
-                await engine.call("POST", "/volumes/create", volume)
+                await engine.api.call("POST", "/volumes/create", volume)
         network = await self._wiring.prepare(self._spec)
         request = image_spec.container_request(
             self._task,
             self._spec,
-            engine=version,
+            engine=engine.version,
             network=network,
             secrets=await asyncio.to_thread(self._secrets.write, self._spec),
         )
         query = {"name": task_name(self._task)}
-        answer = await engine.call(
+        answer = await engine.api.call(
             "POST", "/containers/create", request, query=query, timeout=CREATE_TIMEOUT
         )
         self._id = str(answer["Id"])
@@ -189,49 +204,54 @@ class ImageContainer:
                 raise
 
     async def resume(self) -> None:
-        await self._host.version()
         await self._host.update_podman_networks()
         if not self._pause_id and self._task.status.state < TaskState.RUNNING:
             async with self._wiring.starting(self._id, self._spec):
                 pass
 
+    async def healthy(self) -> None:
+        await self._follow(until_healthy=True)
+
     async def wait(self) -> None:
-        while True:
-            try:
-                since = time.time()
-                if await self._is_over():
-                    return
-                if self._health is None or not self._health.command:
-                    await self._call("POST", "wait", timeout=0)
-                elif (await self._host.version()).podman:  # its events can be turned off
-                    limit = max(self._health.interval, MIN_HEALTH_INTERVAL)
-                    await self._call("POST", "wait", timeout=limit)
-                elif await self._is_over_after_event(since):
-                    return
-                else:
-                    await asyncio.sleep(RETRY_SECONDS)  # the engine is shutting down
-            except UnavailableError:
-                # The health has to be checked again, or the engine restarts. Then it knows later what has happened.
-                await asyncio.sleep(RETRY_SECONDS)
+        await self._follow(until_healthy=False)
 
-    async def _is_over(self) -> bool:
-        observed = await self.observe()
-        return observed is None or observed.state.over or observed.unhealthy
+    async def guard(self) -> None:
+        try:
+            await self._guard.run()
+        finally:
+            self._guard.forget_process()
 
-    async def _is_over_after_event(self, since: float) -> bool:
-        """Wait until the container ends or becomes unhealthy; False if the engine's events end first."""
-        filters = {"container": [self._id], "event": ["health_status", "die", "destroy"]}
-        async with contextlib.aclosing(self._host.engine().events(filters, since=since)) as events:
-            async for _ in events:
-                if await self._is_over():
-                    return True
-        return False
+    async def _follow(self, *, until_healthy: bool) -> None:
+        with self._engine.events(self._id) as events:
+            while (observed := await self.observe(patient=True)) and not observed.state.over:
+                engine = await self._engine.up()
+                self._guard.note_process(engine.root, observed.pid, self._id)
+                if observed.unhealthy or (observed.healthy and until_healthy):
+                    return
+                try:
+                    if until_healthy and self._has_silent_start(engine.version):
+                        await asyncio.sleep(START_POLL)
+                    else:
+                        await engine.next_change(self._id, events, self._health_interval)
+                except (
+                    SwarmError
+                ):  # the next look tells whether the container or the engine is gone
+                    await asyncio.sleep(RETRY_SECONDS)
+        if self._finished_at and observed is not None and observed.exit_code is not None:
+            finished_at, engine = datetime.fromisoformat(self._finished_at), await self._engine.up()
+            if finished_at.year > 1 and await engine.has_interrupted(finished_at.timestamp()):
+                raise ContainerLostError("the container was stopped with its engine or its host")
+
+    def _has_silent_start(self, version: EngineVersion) -> bool:
+        """Return whether no event will say that the container has become healthy."""
+        return version.podman or (self._start_checks is not None and not version.has_start_interval)
 
     async def stop(self, grace: float) -> None:
         if not self._id:
             return
         seconds = max(round(grace), 0)
         while self.observed is None or not self.observed.state.over:
+            await self._engine.up()
             try:
                 query = {"t": str(seconds)}
                 await self._call("POST", "stop", query=query, timeout=seconds + STOP_TIMEOUT)
@@ -250,12 +270,13 @@ class ImageContainer:
             return
         path = f"/containers/{self._pause_id}/kill"  # Podman does not remove it before the other
         with contextlib.suppress(EngineError):  # it has ended already
-            await self._host.engine().call("POST", path)
+            await (await self._engine.require()).api.call("POST", path)
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         if not self._id:
             await self._find()
-        details = not (await self._host.version()).podman
+        engine = await self._engine.require()
+        details = not engine.version.podman
         query = {
             "stdout": "1",
             "stderr": "1",
@@ -266,7 +287,7 @@ class ImageContainer:
             "since": f"{options.since:.9f}",
         }
         path, tty = f"/containers/{self._id}/logs", specs.container_of(self._task.spec).tty
-        async with self._host.engine(chunked=False).stream("GET", path, query=query) as content:
+        async with engine.plain.stream("GET", path, query=query) as content:
             async for lines in read_lines(content.iter_any(), tty=tty, details=details):
                 yield lines
 
@@ -276,7 +297,7 @@ class ImageContainer:
                 await self._find()
         for container_id in filter(None, (self._id, self._pause_id)):
             try:
-                await self._host.engine().call(
+                await (await self._engine.require()).api.call(
                     "DELETE",
                     f"/containers/{container_id}",
                     query={"force": "1", "v": "1"},
@@ -288,13 +309,13 @@ class ImageContainer:
         self._id = self._pause_id = ""
         self.observed = None
         await asyncio.to_thread(self._secrets.remove)
-        name_files = self._host.settings.state_dir / "tasks" / self._key  # of release 0.1.0
+        name_files = self._host.state_dir / "tasks" / self._key  # of release 0.1.0
         await asyncio.to_thread(shutil.rmtree, name_files, ignore_errors=True)
         await self._wiring.remove()
 
     async def _call(self, method: str, action: str, **options: Any) -> Any:
         path = f"/containers/{self._id}/{action}"
-        return await self._host.engine().call(method, path, **options)
+        return await (await self._engine.require()).api.call(method, path, **options)
 
 
 def _observed(found: Mapping[str, Any], health: Health) -> Observed:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from agent.engines.detect import EngineVersion
 from agent.tasks.spec import has_restricted_host_port, resource_variables, task_labels
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
@@ -27,19 +28,6 @@ _SUBPATH_SINCE: Final = (1, 45)
 _FORCE_RECURSIVE_SINCE: Final = (1, 44)
 _TMPFS_OPTIONS_SINCE: Final = (1, 46)
 """API versions. Older engines ignore these fields, which would mount something else than the user asked for."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EngineVersion:
-    """Which engine a host has; ``api`` is the newest API version that it serves."""
-
-    api: tuple[int, ...]
-    podman: bool = False
-
-    @property
-    def has_start_interval(self) -> bool:
-        """Whether the engine runs health checks at their start interval."""
-        return not self.podman and self.api >= (1, 44)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

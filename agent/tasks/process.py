@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections import deque
@@ -59,7 +60,7 @@ class ProcessContainer:
             message=container.message,
         )
 
-    async def observe(self) -> Observed | None:
+    async def observe(self, *, patient: bool = False) -> Observed | None:  # noqa: ARG002
         return self.observed
 
     async def fetch(self) -> None:
@@ -83,6 +84,13 @@ class ProcessContainer:
 
     async def start(self) -> None:
         await self._runtime.start(self._id)
+
+    async def healthy(self) -> None:
+        """Commands have no health check."""
+
+    async def guard(self) -> None:
+        """The runtime is a part of this process."""
+        await asyncio.get_running_loop().create_future()
 
     async def wait(self) -> None:
         await self._runtime.wait(self._id)

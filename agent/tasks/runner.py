@@ -24,7 +24,7 @@ log = structlog.get_logger(component="tasks")
 
 
 CLEANUP_SECONDS: Final = 60.0
-"""Interval at which containers of tasks that are gone are looked for. An engine may have been away when they ended."""
+"""Interval at which containers of tasks that are gone are looked for, and also when the engine returns."""
 
 
 class TaskRunner:
@@ -76,10 +76,9 @@ class TaskRunner:
                 group.create_task(publisher.run())
                 self._ready.set()
                 while True:
-                    await asyncio.sleep(CLEANUP_SECONDS)
+                    await self._images.engine.state.changed(CLEANUP_SECONDS)
                     await self._delete_orphans()
         finally:
-            await self._images.close()
             self._group = None
 
     async def ready(self) -> None:
@@ -151,6 +150,7 @@ class TaskRunner:
             networks=self._networks,
             container=runtime.container(task),
             timing=self._timing,
+            others=self._tasks.values,
         )
 
 

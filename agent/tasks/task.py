@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -13,14 +15,13 @@ from agent.networks import Networks, Stage
 from agent.networks.attachment import port_config
 from agent.runtime.spec import CommandError, State
 from agent.session.service import Session
+from agent.supervision import first_of
 from agent.tasks import spec
-from agent.tasks.container import Observed, TaskContainer
+from agent.tasks.container import ContainerLostError, Observed, TaskContainer
 from agent.tasks.listening import listening_versions
+from agent.watched import Changes, Watched
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskState, TaskStatus
-
-RETRY_SECONDS: Final = 1.0
-"""Between two questions to a container engine that does not answer."""
 
 _MESSAGES: Final = {
     TaskState.ACCEPTED: "accepted",
@@ -43,7 +44,7 @@ class TaskTiming:
     Attributes:
         listen: a task that does not listen is announced after this time. Less would announce slow
             commands too early, more would delay commands that never listen.
-        poll: between two checks whether it listens. Health is checked ten times less often.
+        poll: between two checks whether it listens.
         propagation: from the announcement that a backend drains until it is stopped, at least. Other nodes
             need this time to notice; Docker engines wait 2 s too.
         successor: how long a task that is the only backend waits to hear of another, while it still serves. With
@@ -61,11 +62,12 @@ class TaskTiming:
 
 
 class ServiceTask:
-    """Runs a task and reports its states.
+    """Runs a task and reports its states; ``others`` returns the node's tasks.
 
     Attributes:
         task: as last assigned.
         removed: the manager has removed the task.
+        is_stray: managers consider the task ended, but its command may still run.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class ServiceTask:
         networks: Networks,
         container: TaskContainer,
         timing: TaskTiming,
+        others: Callable[[], Iterable[ServiceTask]] = tuple,
     ) -> None:
         self.task = task
         self.removed = False
@@ -83,14 +86,16 @@ class ServiceTask:
         self._networks = networks
         self.container = container
         self._timing = timing
-        self._changed = asyncio.Event()
+        self._others = others
+        self.is_stray = Watched(task.status.state >= TaskState.COMPLETE)
+        self._changes = Changes()
         self._message = task.status.message
 
     def update(self, task: Task | None) -> None:
         """Handle a changed assignment; None if the manager has removed the task."""
         self.removed = task is None
         self.task = task or self.task
-        self._changed.set()
+        self._changes.notify()
 
     @property
     def _id(self) -> str:
@@ -104,10 +109,21 @@ class ServiceTask:
     async def run(self) -> None:
         """Run the task to its end, wait until the manager removes it, and delete it."""
         try:
+            if not self.is_stray.value:
+                await first_of(self._live(), self.container.guard())
+        except ContainerLostError as lost:
+            await self._give_up(str(lost))
+        if self.is_stray.value:
+            await self._stop_stray()
+        await self._changes.until(lambda: self.removed)
+        await self.delete()
+
+    async def _live(self) -> None:
+        try:
             if await self._start():
-                await self._announce()
+                await self._unless_stopping(self.container.healthy())
                 await self._finish()
-        except InvariantError:
+        except (InvariantError, ContainerLostError):
             raise
         except SwarmError as error:
             log.warning("task.failed", task=self.task.id, reason=str(error))
@@ -115,9 +131,30 @@ class ServiceTask:
         except Exception as error:  # a bug here must not end the other tasks
             log.exception("task.crashed", task=self.task.id)
             await self._abandon(f"internal error: {type(error).__name__}")
-        while not self.removed:
-            await self._next_change()
-        await self.delete()
+
+    async def _give_up(self, reason: str) -> None:
+        """Have the task replaced like one of a Down node: whatever its exit code, and without using up an attempt."""
+        log.warning("task.lost", task=self.task.id, reason=reason)
+        self.is_stray.set(True)
+        try:
+            await self._networks.detach_container(self._id)  # its addresses go to other tasks
+        except SwarmError as error:
+            log.warning("task.leftover", task=self.task.id, reason=str(error))
+        self._report(TaskState.SHUTDOWN, reason)
+
+    async def _stop_stray(self) -> None:
+        """Make sure that the command has ended, as soon as its runtime answers."""
+        try:
+            observed = await self.container.observe(patient=True)
+            if observed is not None and observed.state is State.CREATED:
+                await self._delete_container()
+            elif observed is not None:
+                if not observed.state.over:
+                    await self.container.stop(self._grace)
+                await self._disconnect()
+        except SwarmError as error:
+            log.warning("task.leftover", task=self.task.id, reason=str(error))
+        self.is_stray.set(False)
 
     async def _abandon(self, reason: str) -> None:
         """End the command after a failure that is not its own. Report that last, because managers then start a replacement."""
@@ -155,8 +192,10 @@ class ServiceTask:
             return False
         if not self._should_stop and not await self._prepare():
             return False
-        while self.task.desired_state < TaskState.RUNNING and not self.removed:
-            await self._next_change()
+        await self._changes.until(
+            lambda: self.task.desired_state >= TaskState.RUNNING or self.removed
+        )
+        await self._unless_stopping(self._strays_stopped())
         if self._should_stop:
             await self._delete_container()
             self._report(TaskState.SHUTDOWN)
@@ -180,20 +219,24 @@ class ServiceTask:
 
     async def _find_container(self) -> Observed | None:
         """Return the container of an earlier agent; wait for its engine if there must be one."""
-        while True:
-            try:
-                return await self.container.observe()
-            except UnavailableError:
-                if self.removed or self.task.status.state < TaskState.STARTING:
-                    return None
-                await asyncio.sleep(RETRY_SECONDS)
+        with contextlib.suppress(UnavailableError):
+            return await self.container.observe(
+                patient=self.task.status.state >= TaskState.STARTING
+            )
+        return None
+
+    async def _strays_stopped(self) -> None:
+        """Wait until no replaced task of the service runs here; it would have the same volumes and host ports."""
+        for other in list(self._others()):
+            while other.task.service_id == self.task.service_id and other.is_stray.value:
+                await other.is_stray.changed()
 
     async def _prepare(self) -> bool:
         """Fetch and create the container; reject the task and return False if that fails."""
         self._report(TaskState.ACCEPTED)
         try:
             self._report(TaskState.PREPARING)
-            if not await self._fetch():
+            if not await self._unless_stopping(self.container.fetch()):
                 return True
             await self.container.create()
         except SwarmError as error:
@@ -207,45 +250,31 @@ class ServiceTask:
         await self._delete_container()
         self._report(TaskState.REJECTED, str(error))
 
-    async def _fetch(self) -> bool:
-        """Get what the container is made of; return False if the task has to stop before that is done."""
-        fetching = asyncio.ensure_future(self.container.fetch())
-        fetching.add_done_callback(lambda _: self._changed.set())
-        try:
-            while not fetching.done() and not self._should_stop:
-                await self._next_change()
-            if fetching.done():
-                await fetching
-            return fetching.done()
-        finally:
-            fetching.cancel()
+    async def _unless_stopping(self, work: Awaitable[None]) -> bool:
+        """Do something that may take long; return False if the task has to stop before it is done."""
+        return await first_of(work, self._changes.until(lambda: self._should_stop)) == 0
 
     # -- running -------------------------------------------------------------------------------
 
-    async def _announce(self) -> None:
-        """Announce the task as a backend as soon as it is healthy and listens, and report that it runs."""
+    async def _announce(self, ended: asyncio.Future[None]) -> None:
+        """Announce a healthy task as a backend as soon as it listens, and report that it runs."""
         loop = asyncio.get_running_loop()
-        deadline = None
-        while not self._should_stop:
-            try:
-                observed = await self.container.observe()
-            except UnavailableError:
-                await asyncio.sleep(RETRY_SECONDS)
-                continue
-            if observed is None or observed.state.over or observed.unhealthy:
-                return
-            if not observed.healthy:
-                await asyncio.sleep(10 * self._timing.poll)
-                continue
+        deadline = loop.time() + self._timing.listen
+
+        def is_well() -> bool:
+            observed = self.container.observed
+            return observed is not None and not (observed.state.over or observed.unhealthy)
+
+        while is_well() and not ended.done() and not self._should_stop:
             if self._stage() is not Stage.STARTING:
                 break
-            deadline = deadline or loop.time() + self._timing.listen
             versions = await asyncio.to_thread(listening_versions, self._netns)
             if versions or loop.time() > deadline:
                 self._networks.set_stage(self._id, Stage.SERVING, ipv4_only=versions == {4})
                 break
-            await asyncio.sleep(self._timing.poll)
-        self.report_container()
+            await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
+        if is_well() and not ended.done():
+            self.report_container()
 
     @property
     def _netns(self) -> str:
@@ -256,12 +285,12 @@ class ServiceTask:
         return next((service.stage for service in services if service is not None), None)
 
     async def _finish(self) -> None:
-        """Wait until the command exits, or stop it when the manager says so or it is unhealthy."""
+        """Serve until the command exits, or stop it when the manager says so or it is unhealthy."""
         ended: asyncio.Future[None] = asyncio.ensure_future(self.container.wait())
-        ended.add_done_callback(lambda _: self._changed.set())
+        ended.add_done_callback(lambda _: self._changes.notify())
         try:
-            while not ended.done() and not self._should_stop:
-                await self._next_change()
+            await self._announce(ended)
+            await self._changes.until(lambda: ended.done() or self._should_stop)
             stopping = not ended.done()
             if ended.done():
                 await ended
@@ -329,10 +358,6 @@ class ServiceTask:
         """Give back what an ended command does not need; its log stays until managers remove the task."""
         await self._networks.detach_container(self._id)
         await self.container.disconnect()
-
-    async def _next_change(self) -> None:
-        await self._changed.wait()
-        self._changed.clear()
 
     # -- container and reports ------------------------------------------------------------------
 

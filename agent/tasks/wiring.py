@@ -42,7 +42,7 @@ class Wiring:
 
     def __init__(self, host: ImageHost, task: Task) -> None:
         self._host = host
-        self._networks = host.settings.networks
+        self._networks = host.networks
         self._task = task
         self._key = spec.workload_id(task.id)
         self._netns = ""  # if the agent has created it
@@ -82,9 +82,9 @@ class Wiring:
         """Create what the engine needs, and return the network settings for the container."""
         if not self._task.networks:
             return NetworkSettings()
-        if (await self._host.version()).podman:
+        if (await self._host.engine.require()).version.podman:
             return await self._prepare_podman(container)
-        plugins = self._host.settings.plugins
+        plugins = self._host.plugins
         settings = {
             await plugins.provide_docker(assigned): self._endpoint_settings(assigned)
             for assigned in self._through_engine
@@ -145,7 +145,7 @@ class Wiring:
 
     async def _podman_has_plugin(self, name: str) -> bool:
         try:
-            found = await self._host.engine().call("GET", f"/networks/{quote(name, safe='')}")
+            found = await self._call("GET", f"/networks/{quote(name, safe='')}")
         except EngineError:
             return False
         return bool(found["Driver"] == NAME)
@@ -155,14 +155,14 @@ class Wiring:
         for name, endpoint in list(settings.endpoints.items())[1:]:
             request = {"Container": container_id, "EndpointConfig": endpoint}
             path = f"/networks/{quote(name, safe='')}/connect"
-            await self._host.engine().call("POST", path, request)
+            await self._call("POST", path, request)
 
     @contextlib.asynccontextmanager
     async def starting(
         self, container_id: str, container: specs_pb2.ContainerSpec
     ) -> AsyncIterator[None]:
         """Connect a container that is started in the block; all its endpoints work when the block has ended."""
-        podman = (await self._host.version()).podman
+        podman = (await self._host.engine.require()).version.podman
         wanted = endpoints.task_endpoints(
             self._task,
             container_id,
@@ -193,6 +193,9 @@ class Wiring:
         )
         return replace(endpoint, request=request)
 
+    async def _call(self, method: str, path: str, body: object = None) -> Any:
+        return await (await self._host.engine.require()).api.call(method, path, body)
+
     async def _settled(self, container_id: str) -> None:
         try:
             async with asyncio.timeout(SETTLE_SECONDS):
@@ -207,5 +210,5 @@ class Wiring:
     async def remove(self) -> None:
         """Remove what :meth:`prepare` has created, unless other tasks need it."""
         await asyncio.to_thread(self._host.namespaces.remove, self._key)
-        self._host.settings.plugins.task_removed()
+        self._host.plugins.task_removed()
         await self._host.update_podman_networks()

@@ -17,7 +17,7 @@ from manager.cluster.service_spec import service_networks
 from manager.cluster.tasks import is_current, runtime_of, status_time
 from manager.scheduler.capacity import Capacity, host_ports
 from manager.store import View
-from swarm.contract import AGENT_VERSION_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.model import (
     GenericResource,
@@ -47,6 +47,7 @@ _NO_PLUGIN: Final = "missing plugin on {}"
 _CONSTRAINTS: Final = "scheduling constraints not satisfied on {}"
 _PLATFORM: Final = "unsupported platform on {}"
 _NO_ENGINE: Final = "no container engine on {}: install Docker or Podman there"
+_ENGINE_DOWN: Final = "the container engine is down on {}"
 _NO_RUNTIME: Final = "unsupported kind of task on {}"
 _PORT_IN_USE: Final = "host-mode port already in use on {}"
 _NO_POLICY: Final = "unsupported setting on {}: it "
@@ -62,6 +63,11 @@ Choice: TypeAlias = tuple[str, tuple[GenericResource, ...]]
 def runs_first_release(node: Node) -> bool:
     """Return whether a node runs Overswarm 0.1."""
     return engine_of(node.description).labels.get(AGENT_VERSION_LABEL, "").startswith("0.1.")
+
+
+def has_engine_outage(node: Node | None) -> bool:
+    """Return whether a node says that its container engine does not answer."""
+    return node is not None and ENGINE_PROBLEM_LABEL in engine_of(node.description).labels
 
 
 class NodeChooser:
@@ -230,7 +236,9 @@ class NodeChooser:
         if not has_platform(spec.placement, node):
             return _PLATFORM
         if not can_run(node.description, runtime_of(spec)):
-            return _NO_ENGINE if runtime_of(spec) == "container" else _NO_RUNTIME
+            if runtime_of(spec) != "container":
+                return _NO_RUNTIME
+            return _ENGINE_DOWN if has_engine_outage(node) else _NO_ENGINE
         limited = is_limited(self._service.spec)
         if reason := why_unfit(node.description, self._networks, limited=limited):
             return _NO_POLICY + reason

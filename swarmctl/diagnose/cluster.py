@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Final
 
+from swarm.contract import ENGINE_PROBLEM_LABEL
 from swarm.facts import NodeFacts, ProbeFacts
 from swarm.model import ClientCertificate, Node, NodeState, Reachability
 from swarmctl.diagnose.check import Check, Status, failed, passed, warning
@@ -120,6 +121,16 @@ def judge_problem(check: str, node: str, problem: str) -> Check:
     return failed(check, f"{node} gets no tasks: {cause}", remedy, "cut-off")
 
 
+def judge_engine(node: str, problem: str) -> Check:
+    """Return the failure of a node whose container engine is down."""
+    cause, _, remedy = problem.partition(". ")
+    return failed("engine", f"{node} runs no images: {cause}", remedy or "start the engine")
+
+
+def _engine_labels(node: Node) -> Mapping[str, str]:
+    return node.description.engine.labels if node.description and node.description.engine else {}
+
+
 def _problem(node: Node) -> str:
     return node.status.message if node.status.state is NodeState.DISCONNECTED else ""
 
@@ -158,6 +169,8 @@ def _judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
                 f"{name} is {node.status.state.name.lower()}: {node.status.message or 'no heartbeat'}",
                 f"on {name}: systemctl start swarm. If it will not return: swarm node rm --force {name}",
             )
+        elif problem := _engine_labels(node).get(ENGINE_PROBLEM_LABEL, ""):
+            yield judge_engine(name, problem)
 
 
 def _judge_managers(nodes: Sequence[Node], *, has_etcd: bool) -> Check:

@@ -9,7 +9,7 @@ from typing import Final
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
-from swarm.contract import GOSSIP_PORT, MANAGER_PORT
+from swarm.contract import ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, MANAGER_PORT
 from swarm.errors import SwarmError
 from swarm.facts import (
     ConnectQuestion,
@@ -22,7 +22,13 @@ from swarm.facts import (
 )
 from swarm.net.sockets import split_target
 from swarmctl.diagnose.check import Check, failed, passed, warning
-from swarmctl.diagnose.cluster import ClusterFacts, Connection, judge_cluster, judge_problem
+from swarmctl.diagnose.cluster import (
+    ClusterFacts,
+    Connection,
+    judge_cluster,
+    judge_engine,
+    judge_problem,
+)
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.text import natural
@@ -77,6 +83,9 @@ def examine(
     else:
         yield passed("daemon", f"version {info.version} is running and connected to a manager")
     nodes = Nodes(client)
+    for text in info.error.split("; ") if nodes.limit else ():  # else the managers tell
+        if text.startswith(ENGINE_PROBLEM_PREFIX):
+            yield judge_engine("this node", text)
     if nodes.limit and info.manager:
         yield failed("cluster", nodes.limit, "start the other managers, or see docs/managers.md")
     elif nodes.limit:

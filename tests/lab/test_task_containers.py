@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.docker_clients import DockerLab, docker_lab
+from support.docker_clients import DockerLab
+from support.labs import clean_lab
 from support.releases import LAST, Release, upgrade
 
+from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
 from swarmctl.lab.image import IMAGE, busybox_image
 from swarmctl.lab.processes import wait_until
 
@@ -26,11 +28,13 @@ pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 
 WEB = (IMAGE, "httpd", "-f", "-p", "80", "-h", "/www")
 HOSTS = ("m1", "w1")
+TASKS = ("service", "ps", "--no-trunc", "--format", "{{.Node}} {{.CurrentState}} {{.Error}}")
 
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
     hosts: DockerLab
+    engines: dict[str, DockerEngine]
 
     def docker(self, *words: str, host: str = "m1", stdin: str | None = None) -> str:
         return self.hosts.docker(host, *words, stdin=stdin)
@@ -73,12 +77,18 @@ class Swarm:
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Swarm]:
-    with docker_lab("task", *HOSTS) as hosts:
-        hosts.form(*HOSTS)
-        swarm = Swarm(hosts)
-        swarm.docker("network", "create", "-d", "overlay", "--subnet", "10.66.0.0/24", "front")
-        swarm.docker("network", "create", "-d", "overlay", "--internal", "back")
-        yield swarm
+    require_engine()
+    with clean_lab("task") as lab:
+        lab.build(HOSTS)
+        engines = start_engines(lab, HOSTS, "--label=disk=ssd", "--node-generic-resource=GPU=first")
+        try:
+            swarm = Swarm(DockerLab(lab), engines)
+            swarm.hosts.form(*HOSTS)
+            swarm.docker("network", "create", "-d", "overlay", "--subnet", "10.66.0.0/24", "front")
+            swarm.docker("network", "create", "-d", "overlay", "--internal", "back")
+            yield swarm
+        finally:
+            destroy_engines(engines.values())
 
 
 @pytest.fixture
@@ -100,6 +110,7 @@ def names(swarm: Swarm, host: str) -> list[str]:
     return swarm.engine(host, "network", "ls", "--format", "{{.Name}}").stdout.split()
 
 
+@pytest.mark.distribution
 def test_a_task_is_one_container_with_its_networks_ports_and_names(swarm: Swarm) -> None:
     db = swarm.create(
         "db", "--network", "front", "--network", "back", "--hostname", "db{{.Task.Slot}}",
@@ -218,6 +229,68 @@ def test_a_stopped_container_starts_after_its_network_was_pruned(swarm: Swarm) -
     swarm.eventually("bin", "start", "-a", "box", host="w1")
     assert "10.69.0.9" in swarm.docker("inspect", "box", host="w1")
     swarm.docker("rm", "box", host="w1")
+
+
+def test_a_task_gets_the_gpu_of_a_labelled_engine(swarm: Swarm) -> None:
+    wishes = ("--generic-resource=GPU=1", "--constraint=engine.labels.disk==ssd")
+    container = swarm.create("gpu", *wishes, *WEB)
+    assert "DOCKER_RESOURCE_GPU=first" in swarm.inspect(container)["Config"]["Env"]
+    engine = swarm.inspect("m1")["Description"]["Engine"]
+    plugins = {(each["Type"], each["Name"]) for each in engine["Plugins"]}
+    assert {("Volume", "local"), ("Log", "json-file"), ("Network", "macvlan")} <= plugins
+
+
+def on_w1(swarm: Swarm, name: str, *words: str) -> str:
+    """Create a service whose task runs on w1, but may move; return its container."""
+    swarm.docker("node", "update", "--availability", "pause", "m1")
+    try:
+        swarm.docker("service", "create", "-d", "--name", name, "--no-resolve-image", *words)
+        swarm.eventually("^w1 Running", *TASKS, name)
+    finally:
+        swarm.docker("node", "update", "--availability", "active", "m1")
+    return swarm.docker("ps", "-q", "-f", f"name=^{name}\\.", host="w1")
+
+
+@pytest.mark.distribution
+def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
+    """The command exits with 0 on SIGTERM, which on-failure must not take for the end of its work."""
+    script = "trap 'exit 0' TERM; sleep 1000 & wait"
+    policy = ("--restart-condition", "on-failure", "--restart-delay", "1s")
+    on_w1(swarm, "web", *policy, IMAGE, "sh", "-c", script)
+    swarm.engines["w1"].stop()
+    try:
+        tasks = swarm.eventually("^m1 Running", *TASKS, "web")
+        assert re.search("w1 Shutdown.*the container (ended while|was stopped with) its", tasks)
+        swarm.docker("service", "update", "-d", "--constraint-add", "node.hostname==w1", "web")
+        swarm.eventually("the container engine is down on 1 node", *TASKS, "web")
+        assert "has not answered since" in swarm.docker("node", "inspect", "w1")
+        for host, name in (("m1", "w1"), ("w1", "this node")):
+            assert f"{name} runs no images" in swarm.hosts.lab.run(host, "swarm", "doctor").stdout
+    finally:
+        swarm.engines["w1"].start()
+    swarm.eventually("^w1 Running", *TASKS, "web")
+
+
+def test_live_restore_outlasts_a_restart_but_not_an_engine_that_hangs(swarm: Swarm) -> None:
+    engine = swarm.engines["w1"]
+    engine.stop()
+    engine.start("--live-restore")
+    try:
+        options = ("--network", "front", "--stop-signal", "KILL", "--restart-delay", "1s")
+        container = on_w1(swarm, "web", *options, *WEB)
+        client = swarm.create("client", "--network", "front", *WEB)
+        engine.stop()
+        engine.start("--live-restore")
+        swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://web/")
+        assert re.fullmatch("w1 Running.*", swarm.docker(*TASKS, "web"))
+        engine.signal(signal.SIGSTOP)
+        tasks = swarm.eventually("^m1 Running", *TASKS, "web", seconds=90)
+        assert re.search("w1 Shutdown.*the container engine did not answer", tasks)
+        swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://web/")
+        engine.signal(signal.SIGCONT)
+        swarm.eventually("^exited", "inspect", "-f", "{{.State.Status}}", container, host="w1")
+    finally:
+        engine.signal(signal.SIGCONT)
 
 
 def etcd_image() -> bytes:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from agent.engines.docker import _read_container, root_of
+from agent.engines.detect import root_of
+from agent.engines.docker import _read_container
 from agent.networks.attachment import MAX_ALIASES
 
 ID = "c" * 64

@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import AsyncIterator
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from aiohttp import web
 from support.networks import World
+from support.waiting import until
 
+from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
-from agent.networks import Networks
 from agent.runtime.spec import CommandError, State
+from agent.session.events import SessionPhase
 from agent.tasks.container import TaskContainer
 from agent.tasks.images import Images
+from agent.tasks.task import ServiceTask, TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError, UnavailableError
-from swarm.model import Task, TaskSpec
+from swarm.model import Task, TaskSpec, TaskState, TaskStatus
 
 
 def task(image: str = "nginx", **fields: Any) -> Task:
@@ -37,7 +44,10 @@ class FakeEngine:
         self.pull_error = ""
         self.start_error = ""
         self.container: dict[str, Any] = {}
-        self.ended = asyncio.Event()
+        self.started_at = datetime.now(UTC)
+        self.answering = asyncio.Event()
+        self.answering.set()
+        self.is_stopped = False
         self.events: asyncio.Queue[str] = asyncio.Queue()
         self.listening = asyncio.Event()
 
@@ -51,10 +61,21 @@ class FakeEngine:
             web.post("/containers/create", self.create),
             web.post("/containers/{id}/start", self.start),
             web.get("/containers/{id}/json", self.inspect),
-            web.post("/containers/{id}/wait", self.wait),
+            web.get("/_ping", self.version),
+            web.get("/networks/bridge", self.bridge),
             web.post("/containers/{id}/stop", self.stop),
             web.delete("/containers/{id}", self.remove),
         ]
+
+    @web.middleware
+    async def availability(self, request: web.Request, handler: Any) -> web.StreamResponse:
+        await self.answering.wait()
+        if self.is_stopped:
+            request.transport.abort()
+        return await handler(request)
+
+    async def bridge(self, _: web.Request) -> web.Response:
+        return web.json_response({"Created": self.started_at.isoformat()})
 
     async def version(self, _: web.Request) -> web.Response:
         return web.json_response({"ApiVersion": "1.41"})
@@ -64,7 +85,8 @@ class FakeEngine:
         await response.prepare(request)
         self.listening.set()
         while True:
-            await response.write(json.dumps({"Action": await self.events.get()}).encode() + b"\n")
+            event = {"Type": "container", "Action": await self.events.get(), "Actor": {"ID": "c1"}}
+            await response.write(json.dumps(event).encode() + b"\n")
 
     async def pull(self, request: web.Request) -> web.StreamResponse:
         self.pulled.append((request.query["fromImage"], request.headers["X-Registry-Auth"]))
@@ -105,10 +127,6 @@ class FakeEngine:
             return web.json_response({"message": "No such container"}, status=404)
         return web.json_response(self.container)
 
-    async def wait(self, _: web.Request) -> web.Response:
-        await self.ended.wait()
-        return web.json_response({"StatusCode": 0})
-
     async def stop(self, _: web.Request) -> web.Response:
         if self.container["State"]["Status"] == "created":
             return web.Response(status=304)
@@ -121,7 +139,8 @@ class FakeEngine:
 
     def end(self, code: int) -> None:
         self.container["State"] = {"Status": "exited", "ExitCode": code, "Pid": 0}
-        self.ended.set()
+        self.container["State"]["FinishedAt"] = datetime.now(UTC).isoformat()
+        self.events.put_nowait("die")
 
     def report_health(self, health: str, failures: int) -> None:
         self.container["State"]["Health"] = {"Status": health, "FailingStreak": failures}
@@ -129,9 +148,10 @@ class FakeEngine:
 
 @pytest.fixture
 async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
-    engine, application = FakeEngine(), web.Application()
+    engine = FakeEngine()
+    application = web.Application(middlewares=[engine.availability])
     application.add_routes(engine.routes())
-    runner = web.AppRunner(application, shutdown_timeout=0.1)
+    runner = web.AppRunner(application, shutdown_timeout=0.01, handler_cancellation=True)
     await runner.setup()
     await web.UnixSite(runner, str(tmp_path / "docker.sock")).start()
     yield engine
@@ -139,24 +159,25 @@ async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
 
 
 @pytest.fixture
-async def images(tmp_path: Path) -> AsyncIterator[Images]:
+async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Images]:
+    for name in ("engines.host.RETRY", "engines.host.CHECK_INTERVAL", "tasks.outage.POLL"):
+        monkeypatch.setattr(f"agent.{name}", 0.01)
+    monkeypatch.setattr("agent.tasks.image.RETRY_SECONDS", 0.01)
+    engine = HostEngine(tmp_path / "docker.sock")
+    following = asyncio.create_task(engine.run())
     async with World(tmp_path).start() as networks:
-        made = _images(tmp_path, networks)
-        yield made
-        await made.close()
-
-
-def _images(tmp_path: Path, networks: Networks) -> Images:
-    return Images(
-        run_dir=tmp_path,
-        state_dir=tmp_path,
-        node_id="n1",
-        hostname="w1",
-        session=None,
-        networks=networks,
-        plugins=Plugins(tmp_path, tmp_path, None, str),
-        engine=tmp_path / "docker.sock",
-    )
+        yield Images(
+            run_dir=tmp_path,
+            state_dir=tmp_path,
+            node_id="n1",
+            hostname="w1",
+            session=SimpleNamespace(heartbeat_period=5.0, phase=SessionPhase.ACTIVE),
+            networks=networks,
+            plugins=Plugins(tmp_path, tmp_path, engine, str),
+            engine=engine,
+        )
+    following.cancel()
+    await asyncio.wait({following})
 
 
 async def started(container: TaskContainer) -> TaskContainer:
@@ -255,7 +276,6 @@ async def test_failures_of_the_command_and_of_users(engine: FakeEngine, images: 
     container = await started(images.container(task()))
     await container.observe()
     engine.container = {}  # docker rm -f
-    engine.ended.set()
     await container.wait()
     assert container.observed is not None
     assert (container.observed.state, container.observed.message) == (
@@ -276,3 +296,72 @@ async def test_without_an_engine(images: Images) -> None:
     assert await images.task_ids() == ()
     with pytest.raises(UnavailableError, match="Install Docker or Podman"):
         await images.container(task()).fetch()
+
+
+@contextlib.asynccontextmanager
+async def running(images: Images) -> AsyncIterator[list[TaskStatus]]:
+    """Run a task, and provide what it reports after it has started."""
+    reports: list[TaskStatus] = []
+    service_task = ServiceTask(
+        replace(task(), desired_state=TaskState.RUNNING),
+        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        networks=images.networks,
+        container=images.container(task()),
+        timing=TaskTiming(),
+    )
+    async with asyncio.TaskGroup() as group:
+        run = group.create_task(service_task.run())
+        await until(lambda: reports and reports[-1].state is TaskState.RUNNING)
+        reports.clear()
+        yield reports
+        run.cancel()
+
+
+async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: Images) -> None:
+    async with running(images) as reports:
+        engine.is_stopped = True
+        await until(lambda: not images.engine.can_run)
+        assert "has not answered since" in images.engine.state.value.problem
+        engine.is_stopped = False
+        await images.engine.up()
+        assert reports == []
+        engine.end(0)
+        await until(lambda: reports)
+        assert [each.state for each in reports] == [TaskState.COMPLETE]
+
+
+async def test_a_task_is_given_up_if_its_engine_hangs_and_stopped_when_that_returns(
+    engine: FakeEngine, images: Images, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(images) as reports:
+        with monkeypatch.context() as patch:
+            patch.setattr("agent.engines.host.ANSWER_TIMEOUT", 0.01)
+            patch.setattr("agent.tasks.outage.MIN_OUTAGE", 0)
+            images.session.heartbeat_period, images.session.phase = 0, SessionPhase.WAITING
+            engine.answering.clear()
+            await until(lambda: not images.engine.can_run)
+            with pytest.raises(TimeoutError):  # without a manager, nothing would replace it
+                await until(lambda: reports, seconds=0.1)
+            images.session.phase = SessionPhase.ACTIVE
+            await until(lambda: reports)
+        engine.answering.set()
+        await until(lambda: engine.container["State"]["Status"] == "exited")
+        (report,) = reports
+        assert report.state is TaskState.SHUTDOWN
+        assert "the container engine did not answer" in report.err
+
+
+@pytest.mark.parametrize("ended_with", ["engine", "host"])
+async def test_an_exit_code_of_zero_is_no_success_after_a_restart(
+    engine: FakeEngine, images: Images, ended_with: str
+) -> None:
+    async with running(images) as reports:
+        engine.end(0)
+        if ended_with == "engine":
+            engine.started_at = datetime.now(UTC)
+        else:
+            images.engine.last.keeps_containers = True
+            engine.container["State"]["FinishedAt"] = "2001-01-01T00:00:00.123456789Z"
+        await until(lambda: reports)
+        assert reports[0].state is TaskState.SHUTDOWN
+        assert reports[0].err == "the container was stopped with its engine or its host"

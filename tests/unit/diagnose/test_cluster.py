@@ -7,8 +7,18 @@ from typing import Any
 
 import pytest
 
+from swarm.contract import ENGINE_PROBLEM_LABEL
 from swarm.facts import NodeFacts, ProbeFacts
-from swarm.model import ClientCertificate, ManagerStatus, Node, NodeState, NodeStatus, Reachability
+from swarm.model import (
+    ClientCertificate,
+    EngineDescription,
+    ManagerStatus,
+    Node,
+    NodeDescription,
+    NodeState,
+    NodeStatus,
+    Reachability,
+)
 from swarmctl.diagnose.check import Check, Status
 from swarmctl.diagnose.cluster import DAY, SECOND, ClusterFacts, Connection, judge_cluster
 
@@ -205,3 +215,10 @@ def test_each_reason_for_the_ordinary_path_is_named_once() -> None:
         (Status.OK, "the fast path is off on w3, w5: it is IPv6", ""),
         (Status.WARNING, "the fast path is off on w4: no library", "install it"),
     ]
+
+
+def test_a_node_whose_engine_is_down() -> None:
+    engine = EngineDescription(labels={ENGINE_PROBLEM_LABEL: "it has not answered. Start it"})
+    worker = replace(node(), description=NodeDescription(engine=engine))
+    (found,) = problems(replace(HEALTHY, nodes={**HEALTHY.nodes, "w1": worker}))
+    assert (found.text, found.fix) == ("w1 runs no images: it has not answered", "Start it")

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from agent.member.engine import EngineWatcher, engine_facts
+from agent.engines.facts import engine_facts
+from agent.engines.host import HostEngine
+from agent.member.engine import EngineWatcher
 from agent.member.state import StateDirectory
+from agent.supervision import first_of
 from swarm.errors import WireError
 
 INFO = {
@@ -55,6 +58,7 @@ def test_malformed_answer(info):
 async def test_labels_are_kept_while_the_engine_is_away(tmp_path):
     state = StateDirectory(tmp_path)
     state.save_engine(engine_facts(INFO, []))
-    watcher = EngineWatcher(tmp_path / "no.sock", state)
-    assert not await watcher.refresh()
+    engine = HostEngine(tmp_path / "no.sock")
+    watcher = EngineWatcher(engine, state)
+    await first_of(engine.run(), watcher.refresh())
     assert watcher.facts == engine_facts(INFO, [])

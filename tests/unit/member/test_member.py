@@ -81,7 +81,7 @@ class FakeRunningMember:
         self.install: Callable[[Credentials], Any] = install
         self.session = SimpleNamespace(phase=SessionPhase.ACTIVE)
 
-    async def run(self) -> None:
+    async def run(self, *_: Any) -> None:
         if self.failures:
             raise HostError(self.failures.pop())
         await asyncio.get_running_loop().create_future()
@@ -106,7 +106,9 @@ async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> Asyn
         (state.path / "raft").mkdir()
     if role is not None:
         KeyStore(state.certificates).save(credentials(role))
-    settings = MemberSettings(state_dir=state.path, run_dir=tmp_path / "run", hostname="h1")
+    settings = MemberSettings(
+        state_dir=state.path, run_dir=tmp_path / "run", hostname="h1", engine=tmp_path / "no.sock"
+    )
     member = Member(settings, dns=None, runtime=None)  # type: ignore[arg-type]  # only passed on
     async with asyncio.timeout(10), asyncio.TaskGroup() as group:
         running = group.create_task(member.run())
@@ -234,7 +236,7 @@ async def test_only_the_member_reports_a_lost_address(
         credentials(Role.WORKER),
         dns=None,
         runtime=None,
-        plugins=None,
+        plugins=SimpleNamespace(engine=None),
         install=None,
         address_problem=lambda: reason,
     )

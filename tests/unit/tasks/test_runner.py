@@ -13,6 +13,7 @@ import pytest
 from google.protobuf.any_pb2 import Any as Packed
 from support.waiting import until
 
+from agent.engines.host import EngineState, HostEngine, Phase
 from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
@@ -201,6 +202,8 @@ class World:
         self.networks = FakeNetworks(self.events)
         self.runtime = FakeRuntime(self.events)
         nowhere = Path("/nowhere")
+        engine = HostEngine(nowhere)
+        engine.state.set(EngineState(phase=Phase.ABSENT, since=float("inf")))
         self.images = Images(
             run_dir=nowhere,
             state_dir=nowhere,
@@ -208,8 +211,8 @@ class World:
             hostname="w1",
             session=self.session,
             networks=self.networks,
-            plugins=Plugins(nowhere, nowhere, nowhere, str),
-            engine=nowhere,
+            plugins=Plugins(nowhere, nowhere, engine, str),
+            engine=engine,
         )
 
     @contextlib.asynccontextmanager
@@ -482,6 +485,31 @@ async def test_a_task_that_did_not_survive_a_reboot_has_failed(world: World) -> 
         await world.reached("FAILED")
         assert "restarted" in world.session.log[-1].err
         assert world.events == []
+
+
+async def test_a_task_waits_until_a_replaced_one_of_its_service_has_stopped(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world.start() as runner:
+        world.assign(runner, task())
+        await world.reached("RUNNING")
+    may_end, stop = asyncio.Event(), ProcessContainer.stop
+
+    async def stop_slowly(container: ProcessContainer, grace: float) -> None:
+        await may_end.wait()
+        await stop(container, grace)
+
+    monkeypatch.setattr(ProcessContainer, "stop", stop_slowly)
+    world.session.known["t1"] = task(status=TaskStatus(state=TaskState.SHUTDOWN))
+    async with world.start() as runner:
+        world.session.log.clear()
+        world.assign(runner, task(id="t2"))
+        await world.reached("READY")
+        with pytest.raises(TimeoutError):
+            await until(lambda: "STARTING" in world.session.states, seconds=0.05)
+        may_end.set()
+        await world.reached("RUNNING")
+        assert world.runtime.get(ID).state is State.EXITED
 
 
 async def test_workloads_of_unknown_tasks_are_removed(world: World) -> None:

@@ -1,0 +1,62 @@
+"""Converts what Docker says about itself into a node's labels, plugins and generic resources. Pure.
+
+Source: moby ``daemon/cluster/executor/container/executor.go``, ``Describe``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from swarm.errors import WireError
+from swarm.model import (
+    DiscreteGenericResource,
+    EngineDescription,
+    GenericResource,
+    NamedGenericResource,
+    NodeDescription,
+    PluginDescription,
+    Resources,
+)
+
+_PLUGIN_TYPES: Final = ("Volume", "Network", "Authorization", "Log")
+_CAPABILITIES: Final = {"volumedriver": "Volume", "networkdriver": "Network", "logdriver": "Log"}
+
+
+def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) -> NodeDescription:
+    """Convert Docker's answers to ``/info`` and ``/plugins``; raise WireError if they are malformed."""
+    try:
+        labels = dict(each.split("=", 1) for each in info.get("Labels") or () if "=" in each)
+        found = sorted(set(_plugins(info, plugins)))
+        generic = tuple(map(_generic, info.get("GenericResources") or ()))
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise WireError(f"the engine's description is malformed: {error!r}") from error
+    return NodeDescription(
+        resources=Resources(generic=generic),
+        engine=EngineDescription(
+            labels=labels,
+            plugins=tuple(PluginDescription(type=kind, name=name) for kind, name in found),
+        ),
+    )
+
+
+def _plugins(
+    info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]
+) -> Iterator[tuple[str, str]]:
+    for kind in _PLUGIN_TYPES:
+        for name in (info.get("Plugins") or {}).get(kind) or ():
+            yield kind, str(name)
+    for plugin in plugins:
+        for interface in plugin["Config"]["Interface"]["Types"] or ():
+            prefix, _, capability = interface.partition("/")[0].rpartition(".")
+            if prefix == "docker" and plugin["Enabled"]:
+                yield _CAPABILITIES.get(capability, capability), str(plugin["Name"])
+
+
+def _generic(resource: Mapping[str, Any]) -> GenericResource:
+    if named := resource.get("NamedResourceSpec"):
+        spec = NamedGenericResource(kind=str(named["Kind"]), value=str(named["Value"]))
+        return GenericResource(named_resource_spec=spec)
+    counted = resource["DiscreteResourceSpec"]
+    amount = DiscreteGenericResource(kind=str(counted["Kind"]), value=int(counted.get("Value", 0)))
+    return GenericResource(discrete_resource_spec=amount)

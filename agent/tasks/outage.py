@@ -1,0 +1,76 @@
+"""Decides when a task is lost because its container engine does not answer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from pathlib import Path
+from typing import Final
+
+from agent.session.events import SessionPhase
+from agent.tasks.container import ContainerLostError
+from agent.tasks.host import ImageHost
+from swarm.model import Task
+from swarm.specs import restart_policy_of
+
+MISSED_HEARTBEATS: Final = 3
+"""After this many heartbeat periods, managers give up a silent node, and a node gives up a silent engine."""
+
+MIN_OUTAGE: Final = 12.0
+"""Seconds that an engine gets with any heartbeat period; more than one unanswered check takes."""
+
+POLL: Final = 0.25
+
+
+class OutageGuard:
+    """Watches one task while the engine cannot say what becomes of its container."""
+
+    def __init__(self, host: ImageHost, task: Task) -> None:
+        self._host = host
+        self._task = task
+        self._process: int | None = None  # a file in /proc, which outlives the engine and its pid
+
+    def note_process(self, root: Path, pid: int, container_id: str) -> None:
+        """Remember the container's first process; ``pid`` counts in the namespace of the engine with this root."""
+        if self._process is None:
+            with contextlib.suppress(OSError), (root / f"proc/{pid}/cgroup").open("rb") as file:
+                if container_id.encode() in file.read():
+                    self._process = os.dup(file.fileno())
+
+    def forget_process(self) -> None:
+        if self._process is not None:
+            os.close(self._process)
+            self._process = None
+
+    async def run(self) -> None:
+        """Raise ContainerLostError when the container ends during an outage, or the outage has taken too long."""
+        engine, session, loop = self._host.engine, self._host.session, asyncio.get_running_loop()
+        while True:
+            await engine.state.until(lambda: not engine.is_up)
+            await asyncio.sleep(POLL)  # there is no notification for another namespace's process
+            if not engine.is_up and self._has_ended() and not self._needs_exit_code():
+                raise ContainerLostError("the container ended while its engine was down")
+            limit = max(MISSED_HEARTBEATS * session.heartbeat_period, MIN_OUTAGE)
+            is_over = not engine.can_run and loop.time() >= engine.state.value.since + limit
+            if is_over and session.phase is SessionPhase.ACTIVE:  # else nothing would replace it
+                raise ContainerLostError(
+                    f"the container engine did not answer for {limit:.0f} s: the container was "
+                    "disconnected, and is stopped when the engine returns"
+                )
+
+    def _has_ended(self) -> bool:
+        try:
+            if self._process is not None:
+                os.pread(self._process, 1, 0)
+        except OSError as error:
+            return isinstance(error, ProcessLookupError)
+        return False
+
+    def _needs_exit_code(self) -> bool:
+        """Return whether the command may have finished its work, so that it must not run again."""
+        task, engine = self._task, self._host.engine.last
+        may_finish = (
+            task.job_iteration is not None or not restart_policy_of(task.spec).after_success
+        )
+        return may_finish and engine is not None and engine.keeps_containers
