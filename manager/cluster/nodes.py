@@ -16,7 +16,7 @@ from manager.cluster.cluster import refuse_certificate
 from manager.cluster.node_move import overrule
 from manager.raft import MAX_VOTERS
 from manager.store import Transaction
-from swarm.contract import AGENT_VERSION_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
+from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
 from swarm.errors import ExhaustedError, PreconditionError
 from swarm.model import (
     Certificate,
@@ -102,7 +102,8 @@ def register_node(
     """
     node = tx.nodes.require(node_id)
     state = NodeState.DISCONNECTED if problem else NodeState.READY
-    status = NodeStatus(state=state, message=problem, addr=address)
+    message = problem or engine_of(description).labels.get(ENGINE_PROBLEM_LABEL, "")
+    status = NodeStatus(state=state, message=message, addr=address)
     if node.status != status or node.description != description:
         tx.update(replace(node, description=description, status=status))
     assign_ingress_address(tx, node_id)

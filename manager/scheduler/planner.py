@@ -24,7 +24,7 @@ from manager.cluster.tasks import (
     status_time,
 )
 from manager.scheduler.capacity import Capacity
-from manager.scheduler.nodes import NodeChooser, runs_first_release
+from manager.scheduler.nodes import NodeChooser, has_engine_outage, runs_first_release
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import after_restart
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
@@ -318,6 +318,8 @@ class _Planner:
         if not policy.after_failure and has_started and not slot.is_outdated:
             return None
         if is_active(head) and head.status.state is TaskState.SHUTDOWN:  # its node stopped it
+            if has_engine_outage(self._view.nodes.get(head.node_id)):  # as if it were down
+                return slot.state
             return replace(slot.state, start_at=status_time(head) + policy.delay)
         return replace(slot.state, vacated=False)
 

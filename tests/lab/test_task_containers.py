@@ -263,7 +263,7 @@ def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
         assert re.search("w1 Shutdown.*the container (ended while|was stopped with) its", tasks)
         swarm.docker("service", "update", "-d", "--constraint-add", "node.hostname==w1", "web")
         swarm.eventually("the container engine is down on 1 node", *TASKS, "web")
-        assert "has not answered since" in swarm.docker("node", "inspect", "w1")
+        assert "has not answered since" in swarm.inspect("w1")["Status"]["Message"]
         for host, name in (("m1", "w1"), ("w1", "this node")):
             assert f"{name} runs no images" in swarm.hosts.lab.run(host, "swarm", "doctor").stdout
     finally:
@@ -291,6 +291,7 @@ def test_live_restore_outlasts_a_restart_but_not_an_engine_that_hangs(swarm: Swa
         swarm.eventually("^exited", "inspect", "-f", "{{.State.Status}}", container, host="w1")
     finally:
         engine.signal(signal.SIGCONT)
+        engine._dockerd.send_signal(signal.SIGCONT)  # nsenter stops itself with its child
 
 
 def etcd_image() -> bytes:
