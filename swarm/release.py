@@ -12,8 +12,11 @@ import re
 
 from swarm.errors import PreconditionError
 
-VERSION = "0.2.0"
+VERSION = "0.3.0"
 """The package gets its version from here. Reading it from the package would cost every process 1 MiB."""
+
+_OLDEST = {(0, 3): 1}
+"""The oldest minor release that a release accepts, where that is not the one before it. 0.3 has the protocol of 0.2."""
 
 
 def version() -> str:
@@ -30,7 +33,7 @@ def require_compatible(who: str, theirs: str, ours: str = "") -> None:
     ours = ours or version()
     major, minor = _release_untrusted(ours)
     other_major, other_minor = _release_untrusted(theirs)
-    if other_major == major and abs(other_minor - minor) <= 1:
+    if other_major == major and _OLDEST.get((major, minor), minor - 1) <= other_minor <= minor + 1:
         return
     older = min((major, minor), (other_major, other_minor))
     raise PreconditionError(

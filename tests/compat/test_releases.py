@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
-from support.releases import FIRST, LAST, Release, source_of, upgrade
+from support.releases import FIRST, LAST, SECOND, Release, source_of, upgrade
 
 from swarmctl.lab.processes import processes_of, wait_until
 
@@ -116,6 +116,9 @@ def populate(release: Release, lab) -> dict:
         "x=y",
         *SERVER,
     )
+    if release.commit == LAST:  # these settings change the log to format 1
+        old("network", "update", "--policy", "audit", "blue")
+        old("service", "update", "--detach", "--allow-add", "8000 from any", "web")
     release.swarm(
         lab, "w1", "run", "-d", "--name", "box", "--network", "blue", "-p", "9000:8000", *SERVER
     )
@@ -184,21 +187,24 @@ def shims(lab) -> list[int]:
     return [pid for host in ("m1", "w1") for pid in processes_of(lab.state, host) if is_shim(pid)]
 
 
-def test_the_last_releases_state_and_backup(tmp_path):
-    last = Release.extract(LAST, tmp_path / LAST)
+@pytest.mark.parametrize("commit", [SECOND, LAST])
+def test_state_and_backup(commit, tmp_path):
+    release = Release.extract(commit, tmp_path / commit)
     (tmp_path / "passphrase").write_text("correct horse battery\n")
     backup = (str(tmp_path / "backup"), "--passphrase-file", str(tmp_path / "passphrase"))
     with clean_lab("rel2") as lab:
-        with last.daemons():
+        with release.daemons():
             lab.build(["m1", "w1", "new"])
-            before = populate(last, lab)
-        last.swarm(lab, "m1", "backup", *backup)
+            before = populate(release, lab)
+        release.swarm(lab, "m1", "backup", *backup)
         cluster = Cluster(lab)
         for host in ("m1", "w1", "new"):
             upgrade(lab, host)
         lab.await_ready("m1", 2)
         assert cluster.eventually_fetches("m1", "blue", "http://box:8000/hostname")
         assert stored(partial(cluster.swarm, "m1")) == before
+        if commit == SECOND:  # it has no fast path, and starting one could drop packets
+            assert "that ran before the upgrade" in cluster.swarm("w1", "info")
 
         lab.kill("m1")
         cluster.swarm("new", "restore", *backup)

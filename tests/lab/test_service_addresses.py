@@ -12,10 +12,11 @@ from support.cluster import PROGRAM, Cluster
 from support.discovery import NETWORK_SETTINGS
 from support.docker_clients import docker_lab
 from support.labs import clean_lab
-from support.releases import LAST, Release, upgrade
+from support.releases import SECOND, Release, downgrade, upgrade
 from support.waiting import eventually
 
 from swarm.errors import SwarmError
+from swarm.release import VERSION
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -315,33 +316,21 @@ def test_a_fixed_address_leaves_a_lost_node(hosts):
 
 
 @pytest.mark.timeout(400)
-def test_the_previous_release(tmp_path):
-    release = Release.extract(LAST, tmp_path / LAST)
+def test_a_worker_that_lacks_the_features(tmp_path):
+    release = Release.extract(SECOND, tmp_path / SECOND)
     create = ("service", "create", "-d", "--name", "web", "-p", "127.0.0.1:8080:8080", *WEB)
     with clean_lab("gate") as lab:
         with release.daemons():
-            lab.up(managers=2, workers=1)
+            lab.up(managers=1, workers=1)
         cluster = Cluster(lab)
 
         def nodes():
-            return lab.run("m2", "swarm", "node", "ls").stdout
+            return lab.run("m1", "swarm", "node", "ls").stdout
 
-        def downgrade(host):
-            lab.kill(host)
-            with release.daemons():
-                lab.start(host)
-
-        upgrade(lab, "m2")
-        eventually(
-            lambda: "m1 runs Overswarm 0.1.0" in cluster.attempt("m2", *create).stderr,
-            True,
-        )
-        policy = ("network", "create", "--policy", "enforce", "guarded")
-        assert "m1 runs Overswarm 0.1.0" in cluster.refused("m2", *policy)
         upgrade(lab, "m1")
-        eventually(lambda: (nodes().count("Ready"), nodes().count("0.2.0")), (3, 2))
-        assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *create)
-        cluster.swarm("m2", "network", "create", "--subnet", "10.71.0.0/24", "plain")
+        eventually(lambda: (nodes().count("Ready"), nodes().count(VERSION)), (2, 1))
+        assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m1", *create)
+        cluster.swarm("m1", "network", "create", "--subnet", "10.71.0.0/24", "plain")
         for flags in (
             ("--vip", "10.71.0.9"),
             ("--slot-address", "1=10.71.0.9"),
@@ -349,23 +338,23 @@ def test_the_previous_release(tmp_path):
             ("--srv", "pg=80"),
         ):
             service = ("service", "create", "-d", "--network", "plain", *flags, *WEB)
-            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *service), flags
+            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m1", *service), flags
         for flags in NETWORK_SETTINGS:
             network = ("network", "create", "--subnet", "10.72.0.0/24", *flags, "new")
-            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m2", *network), flags
+            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m1", *network), flags
         upgrade(lab, "w1")
-        eventually(lambda: nodes().count("0.2.0"), 3)
-        cluster.swarm("m2", *create)
+        eventually(lambda: nodes().count(VERSION), 2)
+        cluster.swarm("m1", *create)
         await_open(lab, "w1", "127.0.0.1:8080")
 
         public = [f"{host.address}:8080" for host in lab.state.hosts.values()]
         with never_open(lab, "m1", public, tmp_path / "probes"):
-            downgrade("w1")
+            downgrade(lab, "w1", release)
             reason = "w1 runs Overswarm 0.1.0, which does not support label overswarm.publish.8080/tcp of service web"
             eventually(lambda: reason in nodes(), True)
-            await_open(lab, "m2", "127.0.0.1:8080")
+            await_open(lab, "m1", "127.0.0.1:8080")
             with contextlib.suppress(SwarmError):  # its daemon may give up at once
-                downgrade("m1")
+                downgrade(lab, "m1", release)
             eventually(
                 lambda: (
                     "a newer release has written the managers' log"

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from support.docker_clients import DockerLab
 from support.labs import clean_lab
-from support.releases import LAST, Release, upgrade
+from support.releases import SECOND, Release, upgrade
 
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
 from swarmctl.lab.image import IMAGE, busybox_image
@@ -389,7 +389,7 @@ def test_tasks_of_the_last_release_keep_running(swarm: Swarm, tmp_path: Path) ->
     swarm.docker("swarm", "leave", host="w1")
     swarm.docker("node", "rm", "-f", "w1")
     lab.kill("w1", number=signal.SIGTERM)
-    with Release.extract(LAST, tmp_path / "old").daemons():
+    with Release.extract(SECOND, tmp_path / "old").daemons():
         lab.start("w1")
     lab.join("w1", swarm.address("m1"), lab.tokens("m1")["worker"])
     swarm.docker(

@@ -18,10 +18,10 @@ from swarmctl.lab import processes
 from swarmctl.lab.cluster import Lab
 
 PROJECT = Path(__file__).resolve().parents[2]
-FIRST, LAST = "f8a804e", "b3cab31"
-"""Commits of releases. Both are 0.1.0."""
+FIRST, SECOND, LAST = "f8a804e", "b3cab31", "bd1c1e4"
+"""Commits of releases. The first two are 0.1.0, and the last is 0.2.0."""
 
-_UNKNOWN_OPTIONS = {FIRST: ("--engine", "--api-addr", "--share"), LAST: ()}
+_UNKNOWN_OPTIONS = {FIRST: ("--engine", "--api-addr", "--share")}
 """What the lab passes to daemons, and a release does not know."""
 
 
@@ -42,7 +42,8 @@ class Release:
             )
         directory.mkdir()
         subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-        subprocess.run([sys.executable, "deploy/build_stubs.py"], cwd=directory, check=True)
+        for script in sorted(directory.glob("deploy/build_*.py")):
+            subprocess.run([sys.executable, script], cwd=directory, check=True)
         return cls(commit, directory)
 
     @property
@@ -52,16 +53,16 @@ class Release:
 
     def swarm(self, lab: Lab, host: str, *words: str) -> str:
         """Run this release's ``swarm`` command, which must succeed."""
-        result = lab.run(
-            host, *self.python, "-c", "from swarm.cli.main import main; main()", *words
-        )
+        package = "swarmctl" if (self.source / "swarmctl").is_dir() else "swarm"
+        main = f"from {package}.cli.main import main; main()"
+        result = lab.run(host, *self.python, "-c", main, *words)
         assert result.returncode == 0, result.stderr
         return result.stdout
 
     @contextmanager
     def daemons(self) -> Iterator[None]:
         """Make the daemons that labs start in this block run this release."""
-        current, unknown = processes.command, _UNKNOWN_OPTIONS[self.commit]
+        current, unknown = processes.command, _UNKNOWN_OPTIONS.get(self.commit, ())
 
         def command(lab, host: str, argv: Sequence[str]) -> list[str]:
             if "agent" in argv:
@@ -87,6 +88,17 @@ def source_of(lab: Lab, host: str) -> Path:
 
 def upgrade(lab: Lab, host: str) -> None:
     """Do what the package does: stop the old daemon, and start the new one."""
+    _restart(lab, host)
+    assert source_of(lab, host) == PROJECT
+
+
+def downgrade(lab: Lab, host: str, release: Release) -> None:
+    with release.daemons():
+        _restart(lab, host)
+    assert source_of(lab, host) == release.source
+
+
+def _restart(lab: Lab, host: str) -> None:
     stopped = lab.kill(host, number=signal.SIGTERM)
     processes.wait_until(
         lambda: not any(map(processes.start_time, stopped)),
@@ -94,4 +106,3 @@ def upgrade(lab: Lab, host: str) -> None:
         what=f"the daemon of {host} does not end",
     )
     lab.start(host)
-    assert source_of(lab, host) == PROJECT

@@ -29,3 +29,9 @@ def test_garbage_is_refused(text: str) -> None:
 
 def test_this_release_works_with_itself() -> None:
     require_compatible("m1", version())
+
+
+def test_this_release_accepts_every_earlier_one() -> None:
+    """A manager checks the release that wrote its log, so a refusal would keep stored data from opening."""
+    for theirs in ("0.1.0", "0.2.0"):
+        require_compatible("m1", theirs)
