@@ -11,11 +11,12 @@ from support.docker_clients import DockerLab, docker_lab
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 
 FILE = """
-version: "3"
+version: "3.7"
 services:
   web:
     image: busybox
     command: httpd -f -p 80 -h /www
+    init: true
     networks:
       blue:
         aliases: [www]
@@ -23,10 +24,12 @@ services:
   db:
     image: busybox
     command: httpd -f -p 80 -h /www
+    init: true
     networks: [default, green]
   client:
     image: busybox
     command: sleep 1000
+    init: true
     depends_on: [web]
     networks: [blue, default]
 networks:

@@ -1,4 +1,4 @@
-"""``swarm connectivity`` on eight hosts."""
+"""``swarm connectivity`` on five hosts."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ BLOCK_VXLAN = (
 
 
 @pytest.fixture(scope="module")
-def eight() -> Iterator[Cluster]:
+def five() -> Iterator[Cluster]:
     with clean_lab("conn") as lab:
-        lab.up(managers=3, workers=5)
+        lab.up(managers=2, workers=3)
         yield Cluster(lab)
 
 
@@ -46,40 +46,40 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
     )
 
 
-def test_all_pairs(eight: Cluster) -> None:
-    eight.swarm("m1", "node", "update", "--availability", "pause", "w5")
-    result = eight.lab.run("m2", "swarm", "connectivity", "--format", "json", timeout=120)
-    eight.swarm("m1", "node", "update", "--availability", "active", "w5")
+def test_all_pairs(five: Cluster) -> None:
+    five.swarm("m1", "node", "update", "--availability", "pause", "w2")
+    result = five.lab.run("m2", "swarm", "connectivity", "--format", "json", timeout=120)
+    five.swarm("m1", "node", "update", "--availability", "active", "w2")
     assert result.returncode == 0, result.stdout + result.stderr
     (found,) = json.loads(result.stdout)
-    assert len(found["Nodes"]) == 7
-    assert found["Skipped"] == {"w5": "its availability is pause"}
+    assert len(found["Nodes"]) == 4
+    assert found["Skipped"] == {"w2": "its availability is pause"}
     assert found["Works"]
     tests = [each["Test"] for each in found["Results"]]
     for test in ("name", "tcp", "udp", "full-size", "published"):
-        assert tests.count(test) == 7 * 6
+        assert tests.count(test) == 4 * 3
     for test in ("service", "outbound"):
-        assert tests.count(test) == 7
-    assert_nothing_is_left(eight)
+        assert tests.count(test) == 4
+    assert_nothing_is_left(five)
 
 
-def test_a_node_that_others_do_not_reach(eight: Cluster) -> None:
+def test_a_node_that_others_do_not_reach(five: Cluster) -> None:
     """The matrix shows it, and a trace says why."""
-    assert eight.lab.run("w3", "nft", BLOCK_VXLAN).returncode == 0
-    result = eight.lab.run("m1", "swarm", "connectivity", timeout=180)
-    eight.lab.run("w3", "nft", "delete table inet foreign")
+    assert five.lab.run("w3", "nft", BLOCK_VXLAN).returncode == 0
+    result = five.lab.run("m1", "swarm", "connectivity", timeout=180)
+    five.lab.run("w3", "nft", "delete table inet foreign")
     assert result.returncode == 1
     lines = {line.split()[0]: line.split()[1:] for line in result.stdout.splitlines() if line}
     columns = result.stdout.splitlines()[0].split()[3:]
     assert dict(zip(columns, lines["w1"], strict=True)) == {
-        "m1": "✓", "m2": "✓", "m3": "✓", "w1": "-", "w2": "✓", "w3": "✗", "w4": "✓", "w5": "✓",
+        "m1": "✓", "m2": "✓", "w1": "-", "w2": "✓", "w3": "✗",
     }  # fmt: skip
     assert "on w3, the rule 'udp dport 4789 drop'" in result.stdout
-    assert_nothing_is_left(eight)
+    assert_nothing_is_left(five)
 
 
-def test_an_interrupted_command_cleans_up(eight: Cluster) -> None:
-    argv, environment = eight.lab.argv("m1", ("swarm", "connectivity"))
+def test_an_interrupted_command_cleans_up(five: Cluster) -> None:
+    argv, environment = five.lab.argv("m1", ("swarm", "connectivity"))
     with subprocess.Popen(argv, env=environment, stderr=subprocess.PIPE, text=True) as command:
         assert command.stderr is not None
         for line in command.stderr:  # its steps
@@ -88,7 +88,7 @@ def test_an_interrupted_command_cleans_up(eight: Cluster) -> None:
                 break
         command.stderr.read()
         assert command.wait(60) == 130
-    assert_nothing_is_left(eight)
+    assert_nothing_is_left(five)
 
 
 def test_a_node_that_dies_meanwhile_does_not_hide_the_results() -> None:

@@ -147,5 +147,6 @@ def test_what_the_engine_answers_passes_unchanged(hosts: DockerLab) -> None:
     archive = hosts.lab.run("m1", "sh", "-c", "docker save busybox | docker load")
     assert "Loaded image: busybox:latest" in archive.stdout, archive.stderr
     about = json.loads(hosts.docker("m1", "info", "--format", "{{json .}}"))
-    assert about["Driver"] == "vfs"
+    engine = ("-H", f"unix://{hosts.lab.state.engine_socket('m1')}")
+    assert about["Driver"] == hosts.docker("m1", *engine, "info", "--format", "{{.Driver}}")
     assert about["Swarm"]["ControlAvailable"] is True

@@ -8,6 +8,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 import pytest
@@ -16,6 +17,7 @@ from support.etcd import Etcd, lab_etcd
 from support.labs import clean_lab
 from support.majority import await_managers, await_writes
 from support.managers.histories import Call, Step, check
+from support.waiting import eventually
 from support.writer import Writer
 from support.writer import check as check_ledger
 
@@ -30,13 +32,13 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 MANAGERS = ("m1", "m2", "m3")
 MEMBERS = ("e1", "e2", "e3")
-WRITES = 2000
+WRITES = 70
+"""After each fault and each repair."""
+
 NAMES = [f"net{number}" for number in range(12)]
 """Few, so that clients meet each other's networks."""
 
 CALL_SECONDS = 20.0
-PAUSE = 2.0
-"""After each fault of etcd, which elects a leader meanwhile."""
 
 
 @pytest.fixture
@@ -126,14 +128,14 @@ class History:
         return next((each.id for each in answer.networks), None)
 
 
-def write_on(lab: Lab, host: str, history: History, seed: int) -> None:
-    """Write through one host until there are enough writes."""
+def write_on(lab: Lab, host: str, history: History, seed: int, stop: threading.Event) -> None:
+    """Write through one host. Random pauses leave CPU time for the managers that start."""
     dice = random.Random(seed)
-    while history.outcomes["done"] < WRITES:
+    while not stop.is_set():
         try:
             with lab.client(host) as client:
                 node_id = client.info().node_id
-                while history.outcomes["done"] < WRITES:
+                while not stop.wait(dice.choice([0, 0, 0.3])):
                     history.write(client, node_id, dice.choice(NAMES))
         except SwarmError as error:
             history.outcomes["failed"] += 1
@@ -141,36 +143,39 @@ def write_on(lab: Lab, host: str, history: History, seed: int) -> None:
             time.sleep(0.05)
 
 
-def disturb(lab: Lab, etcd: Etcd, stop: Callable[[], bool]) -> Counter[str]:
-    """Kill a member of etcd and a manager in turn, and let them come back."""
-    killed: Counter[str] = Counter()
-    for member, manager in zip(itertools.cycle(etcd.members), itertools.cycle(MANAGERS)):
+def disturb(lab: Lab, etcd: Etcd, history: History) -> None:
+    """Kill each member of etcd and each manager in turn; writes succeed after every step."""
+
+    def await_progress() -> None:
+        wanted = history.outcomes["done"] + WRITES
+        eventually(lambda: history.outcomes["done"], lambda done: done >= wanted)
+
+    for member, manager in zip(etcd.members, MANAGERS, strict=True):
         member.stop()
-        time.sleep(PAUSE)
+        await_progress()
         member.start()
-        time.sleep(PAUSE)
+        await_progress()
         lab.kill(manager, manager_only=True)  # its agent starts another one
-        killed.update(["etcd", "manager"])
+        await_progress()
         await_managers(lab, "m1", 3)
-        if stop():
-            return killed
-    raise AssertionError
 
 
 @pytest.mark.timeout(900)  # on a busy machine a manager takes long to start
 def test_no_write_is_lost_or_repeated(hosts: tuple[Lab, Etcd]) -> None:
-    """What all clients saw while 2000 writes went on is linearisable."""
+    """What all clients saw is linearisable."""
     lab, etcd = hosts
-    history = History()
-    writers = [
-        threading.Thread(target=write_on, args=(lab, host, history, seed), daemon=True)
-        for seed, host in enumerate((*MANAGERS, *MANAGERS))
-    ]
+    history, stop = History(), threading.Event()
+    with ThreadPoolExecutor(2 * len(MANAGERS)) as pool:
+        writers = [
+            pool.submit(write_on, lab, host, history, seed, stop)
+            for seed, host in enumerate(2 * MANAGERS)
+        ]
+        try:
+            disturb(lab, etcd, history)
+        finally:
+            stop.set()
     for writer in writers:
-        writer.start()
-    killed = disturb(lab, etcd, lambda: not any(writer.is_alive() for writer in writers))
-    for writer in writers:
-        writer.join()
+        writer.result()
     await_managers(lab, "m1", 3)
     with lab.client("m1") as client:
         for name in NAMES:
@@ -179,10 +184,9 @@ def test_no_write_is_lost_or_repeated(hosts: tuple[Lab, Etcd]) -> None:
             history._add(
                 name, start, f"last read {found}", lambda s, f=found: (s,) if s == f else ()
             )
-    print(killed, history.outcomes, *history.failures, sep="\n")  # noqa: T201  # shown if it fails
+    print(history.outcomes, *history.failures, sep="\n")  # noqa: T201  # shown if it fails
     for name, calls in history.calls.items():
         check(name, calls, None)
-    assert killed["manager"] >= 3
 
 
 def test_managers_move_to_their_own_disks_and_back_while_clients_write(

@@ -15,6 +15,8 @@ from swarm.errors import NotFoundError, SwarmError
 from swarmctl.lab.cluster import Lab
 
 CALL_SECONDS = 20.0
+PAUSE = 0.02
+"""Without it, the writer and the managers would use all CPU time."""
 
 
 @dataclass(slots=True)
@@ -63,7 +65,7 @@ class Writer:
 
     def _run(self) -> None:
         for number, host in zip(itertools.count(), itertools.cycle(self.hosts)):
-            if self._stop.is_set():
+            if self._stop.wait(PAUSE):
                 return
             name = f"{self.prefix}{number}"
             try:
