@@ -9,6 +9,7 @@ from support.stranger import attack
 pytestmark = pytest.mark.lab
 
 
+@pytest.mark.long
 def test_nodes_are_served_during_the_attack(cluster: Cluster) -> None:
     cluster.network("slots")
     with attack(cluster, "w3", "calls", 40_000):

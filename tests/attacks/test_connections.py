@@ -9,6 +9,7 @@ from support.stranger import attack
 pytestmark = pytest.mark.lab
 
 
+@pytest.mark.long
 def test_others_can_join_during_the_attack(cluster: Cluster) -> None:
     address = cluster.lab.state.require("m1").address
     token = cluster.swarm("m1", "join-token", "--quiet", "worker").strip()

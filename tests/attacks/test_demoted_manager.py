@@ -35,6 +35,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_it_gets_neither_join_tokens_nor_the_unlock_key() -> None:
     with clean_lab("demot") as lab:
         lab.up(managers=2, workers=0)

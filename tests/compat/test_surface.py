@@ -27,6 +27,7 @@ def test_commands_routes_protos_metrics_labels_and_modules():
     assert [item for item in listed.stdout.splitlines() if not REMOVED.match(item)] == []
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_loss_of_each_kind_is_noticed():
     lost = [

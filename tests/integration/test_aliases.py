@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from swarm import aliases
 
 
@@ -43,6 +45,7 @@ def test_modules_and_renamed_classes_can_be_imported_from_their_old_packages():
     assert "<string>:1: DeprecationWarning: swarm.turns is deprecated" in result.stderr
 
 
+@pytest.mark.long
 def test_old_paths_run_as_programs():
     assert "service" in _python("-m", "swarm.cli.main", "--help").stdout
     assert "--daemon" in _python("-m", "swarm.engineapi", "--help").stdout

@@ -24,6 +24,7 @@ def refusal(lab: Lab, host: str, *words: str) -> str:
     return result.stderr.strip()
 
 
+@pytest.mark.long
 def test_a_swarm_from_init_to_leave() -> None:
     with clean_lab("dcli") as lab:
         lab.build(["m1", "w1"])

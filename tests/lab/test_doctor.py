@@ -67,6 +67,7 @@ def test_a_cluster_is_healthy_and_the_bundle_has_no_secrets(
             assert each not in text, name
 
 
+@pytest.mark.long
 def test_a_tunnel_between_two_other_nodes_is_blocked(cluster: Cluster) -> None:
     address = cluster.lab.state.require("w1").address
     rule = f"ip saddr {address} udp dport 4789 drop"

@@ -11,6 +11,7 @@ from swarmctl.lab.leftovers import find_leftovers
 pytestmark = pytest.mark.lab
 
 
+@pytest.mark.long
 def test_running_containers_go_with_the_lab() -> None:
     """Their monitors have namespaces and an environment of their own, and are found all the same."""
     with clean_lab("left") as lab:

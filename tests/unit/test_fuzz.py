@@ -18,8 +18,9 @@ MODULES = (docker_api, docker_files, host, manager, node, rpc)
 TARGETS = [each for module in MODULES for each in module.TARGETS]
 
 
+@pytest.mark.parametrize("rounds", [3, pytest.param(30, marks=pytest.mark.long)])
 @pytest.mark.parametrize("target", TARGETS)
-def test_bad_input_is_refused(target: Callable[[bytes], None]) -> None:
+def test_bad_input_is_refused(target: Callable[[bytes], None], rounds: int) -> None:
     rng = random.Random(5)
     module = importlib.import_module(target.__module__)
     name = module.__name__.rpartition(".")[2]
@@ -27,7 +28,7 @@ def test_bad_input_is_refused(target: Callable[[bytes], None]) -> None:
         target(path.read_bytes())
     for example in getattr(module, "EXAMPLES", {}).get(target.__name__, ()):
         target(example)
-        for _ in range(30):
+        for _ in range(rounds):
             damaged = bytearray(example)
             damaged[rng.randrange(len(damaged))] = rng.randrange(256)
             target(bytes(damaged))

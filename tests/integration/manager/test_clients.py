@@ -125,6 +125,7 @@ async def test_names_are_unique_and_free_again_after_revocation(swarm: Any, code
     assert len(cluster.blacklisted_certificates) == 1
 
 
+@pytest.mark.long
 async def test_the_command_line_writes_what_the_library_reads(swarm: Any, short_dir: Path) -> None:
     socket = f"unix://{swarm.run_dir}/manager/control.sock"
 

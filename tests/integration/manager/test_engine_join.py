@@ -7,6 +7,8 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from manager.cluster.network_keys import rotate_network_keys
 from manager.cluster.nodes import remove_node
 from manager.dispatcher.assignments import ADDRESS_DELAY
@@ -161,6 +163,7 @@ async def test_a_restart_of_the_manager_keeps_everything(
     assert swarm.view.nodes.require(engine.node_id).status.state is NodeState.READY
 
 
+@pytest.mark.long
 async def test_assignments_never_have_a_gap_under_many_changes(swarm: Any) -> None:
     for number in range(4):
         await swarm.network(f"net{number}")
@@ -215,6 +218,7 @@ async def test_network_keys_reach_every_session_one_generation_at_a_time(swarm: 
         assert len([key for key in new if key in old]) >= 4
 
 
+@pytest.mark.long
 async def test_the_keys_of_a_removed_node_are_rotated_at_once(swarm: Any) -> None:
     engine = await swarm.worker()
     known = {key.lamport_time for key in swarm.cluster.network_bootstrap_keys}

@@ -157,6 +157,7 @@ def slots(swarm: Any) -> list[int]:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("which", ["example", "built-in"])
 async def test_replicas_live_on_through_the_loss_of_a_node(
     stopped_swarm: Any, nodes: list[Node], example: ModuleType, which: str
@@ -196,6 +197,7 @@ async def test_replicas_live_on_through_the_loss_of_a_node(
     assert len(set(addresses)) == len(addresses)
 
 
+@pytest.mark.long
 async def test_a_scheduler_killed_and_started_again_loses_and_doubles_nothing(
     stopped_swarm: Any, nodes: list[Node], example: ModuleType
 ) -> None:

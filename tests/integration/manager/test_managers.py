@@ -99,6 +99,7 @@ async def test_every_manager_answers_every_call(three: Group) -> None:
         assert {each.reachability for each in statuses.values()} == {reachable}
 
 
+@pytest.mark.long
 async def test_a_worker_can_use_a_follower(three: Group) -> None:
     """Certificates, sessions, heartbeats and attachments are forwarded in the worker's name."""
     follower = three.followers[0]
@@ -130,6 +131,7 @@ async def back(engine: Any, session_id: str) -> Any:
                 await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_a_session_moves_to_the_new_leader(three: Group) -> None:
     """The last session message names the managers, and the new leader sends the same tasks."""
     leader, follower = three.leader(), three.followers[0]
@@ -157,6 +159,7 @@ async def test_calls_continue_while_leadership_is_transferred(three: Group) -> N
     assert {f"n{number}" for number in range(30)} <= await names(follower)
 
 
+@pytest.mark.long
 @only_raft
 async def test_without_a_majority_every_call_fails(three: Group, code_of: Code) -> None:
     """With Docker's message. Calls work again when the majority is back."""
@@ -172,6 +175,7 @@ async def test_without_a_majority_every_call_fails(three: Group, code_of: Code) 
     await last.network("after")  # what was refused above may take effect now, too
 
 
+@pytest.mark.long
 async def test_a_repeated_request_is_carried_out_once(three: Group) -> None:
     """The same request id returns the same network on every manager."""
     request = control_pb2.CreateNetworkRequest()
@@ -204,6 +208,7 @@ class TestRoles:
         await until(lambda: leader.view.nodes.require(node).role is NodeRole.WORKER)
         assert node not in leader.manager.managers()
 
+    @pytest.mark.long
     async def test_a_demoted_leader_transfers_its_leadership_first(self, three: Group) -> None:
         leader = three.leader()
         node = node_id(leader)
@@ -213,6 +218,7 @@ class TestRoles:
         await until(lambda: rest.view.nodes.require(node).role is NodeRole.WORKER)
         await rest.network("web")
 
+    @pytest.mark.long
     async def test_a_worker_is_promoted_at_once(self, group: Group) -> None:
         """Its next certificate is a manager's."""
         first = group.managers[0]
@@ -227,6 +233,7 @@ class TestRoles:
         assert engine.credentials.identity.role.value == "swarm-manager"
         await session.close()
 
+    @pytest.mark.long
     @only_raft
     async def test_a_demotion_that_loses_the_quorum_is_refused(
         self, three: Group, code_of: Code
@@ -252,6 +259,7 @@ class TestRoles:
         await set_role(leader, gone_id, NodeRole.WORKER)
         await until(lambda: gone_id not in leader.manager.managers())
 
+    @pytest.mark.long
     async def test_a_manager_cannot_be_removed_as_a_node(self, three: Group, code_of: Code) -> None:
         request = control_pb2.RemoveNodeRequest(node_id=node_id(three.followers[0]), force=True)
         code, text = await code_of(three.leader().control.RemoveNode(request))
@@ -259,6 +267,7 @@ class TestRoles:
 
 
 class TestMembership:
+    @pytest.mark.long
     async def test_a_leader_that_leaves_transfers_its_leadership_first(self, three: Group) -> None:
         for leaving in (three.leader(), three.followers[0]):
             stub = membership_pb2_grpc.RaftMembershipStub(leaving.local)
@@ -268,6 +277,7 @@ class TestMembership:
         assert len(last.manager.managers()) == 1
         await last.network("web")
 
+    @pytest.mark.long
     async def test_no_manager_removes_another(self, three: Group, code_of: Code) -> None:
         one, other = three.running[:2]
         stub = membership_pb2_grpc.RaftMembershipStub(one.local)
@@ -276,6 +286,7 @@ class TestMembership:
         )
         assert (await code_of(stub.Leave(request)))[0] == "PERMISSION_DENIED"
 
+    @pytest.mark.long
     async def test_a_manager_that_lost_its_disk_comes_back_as_another_member(
         self, three: Group
     ) -> None:
@@ -291,6 +302,7 @@ class TestMembership:
         assert old not in members
         assert len(members) == 3
 
+    @pytest.mark.long
     async def test_an_unreachable_manager_cannot_join(self, group: Group, code_of: Code) -> None:
         made = await group.admit()
         first = group.managers[0]
@@ -308,6 +320,7 @@ class TestMembership:
         code, text = await code_of(stub.Join(membership_pb2.JoinRequest(addr=made.target)))
         assert (code, "worker token" in text) == ("FAILED_PRECONDITION", True)
 
+    @pytest.mark.long
     async def test_a_manager_of_a_distant_release_is_refused(
         self, group: Group, code_of: Code
     ) -> None:
@@ -320,6 +333,7 @@ class TestMembership:
         code, text = await code_of(join)
         assert (code, "does not work with" in text) == ("FAILED_PRECONDITION", True)
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("addr", "claim", "wanted"),
         [
@@ -339,6 +353,7 @@ class TestMembership:
         assert (await code_of(call))[0] == wanted
         assert len(group.managers[0].manager.managers()) == 1
 
+    @pytest.mark.long
     async def test_a_manager_can_restart_with_another_address(
         self, three: Group, other_port: Callable[[], int]
     ) -> None:
@@ -371,6 +386,7 @@ async def test_only_managers_reach_raft(group: Group, role: str) -> None:
     assert (connection.received == 0) is (role == "manager")
 
 
+@pytest.mark.long
 @only_raft
 async def test_a_demoted_manager_does_not_reach_raft(
     three: Group, monkeypatch: pytest.MonkeyPatch
@@ -397,6 +413,7 @@ async def test_a_demoted_manager_does_not_reach_raft(
     assert not await reaches_raft()
 
 
+@pytest.mark.long
 @only_raft
 async def test_raft_falls_back_to_grpc(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     """Managers of an earlier release do not know the name of Raft's protocol."""
@@ -424,6 +441,7 @@ class TestLock:
         await restarted.start(unlock_key=key)
         await restarted.network("web")
 
+    @pytest.mark.long
     @only_raft
     async def test_a_new_manager_ignores_the_time_before_autolock(
         self, group: Group, monkeypatch: pytest.MonkeyPatch
@@ -444,6 +462,7 @@ class TestLock:
         await until(lambda: keys)
         assert None not in keys
 
+    @pytest.mark.long
     async def test_a_manager_joins_a_locked_swarm_locked(self, group: Group) -> None:
         key = await autolock(group.managers[0], True)
         made = await group.add()
@@ -480,6 +499,7 @@ async def autolock(manager: Any, wanted: bool) -> bytes:
     return bytes((await stub.GetUnlockKey(ca_pb2.GetUnlockKeyRequest())).unlock_key)
 
 
+@pytest.mark.long
 async def test_a_follower_renews_its_certificate_at_the_leader(three: Group) -> None:
     follower = three.followers[0]
     node = node_id(follower)
@@ -495,6 +515,7 @@ async def test_a_follower_renews_its_certificate_at_the_leader(three: Group) -> 
     assert certificates_untrusted(stored())
 
 
+@pytest.mark.long
 async def test_a_forced_new_cluster_keeps_the_state(three: Group) -> None:
     """The other managers become workers."""
     await three.leader().network("web")
@@ -536,6 +557,7 @@ async def test_a_state_marked_as_unusable_stays_unusable(stopped_swarm: Any) -> 
         stopped_swarm._task = None
 
 
+@pytest.mark.long
 @only_raft
 async def test_a_follower_without_state_rejects_requests(group: Group, code_of: Code) -> None:
     """It has a Raft state but no log entries yet."""

@@ -125,6 +125,7 @@ async def test_the_state_survives_sigkill_and_sigterm_exits_cleanly(process: Pro
     assert "Traceback" not in errors
 
 
+@pytest.mark.long
 async def test_an_engine_reconnects_after_its_manager_was_killed(
     process: Process, make_engine: Callable[[str], Any]
 ) -> None:
@@ -160,6 +161,7 @@ def front_of(process: Process) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 
 
+@pytest.mark.long
 async def test_the_front_ends_with_the_manager(process: Process) -> None:
     await process.start()
     await process.said()
@@ -171,6 +173,7 @@ async def test_the_front_ends_with_the_manager(process: Process) -> None:
     os.close(front)
 
 
+@pytest.mark.long
 async def test_a_manager_without_its_front_ends_and_says_why(process: Process) -> None:
     await process.start()
     await process.said()
@@ -180,6 +183,7 @@ async def test_a_manager_without_its_front_ends_and_says_why(process: Process) -
     assert "the process that serves the manager's port has ended" in errors.splitlines()[-1]
 
 
+@pytest.mark.long
 async def test_only_root_can_open_the_sockets(process: Process) -> None:
     await process.start()
     await process.said()
@@ -188,6 +192,7 @@ async def test_only_root_can_open_the_sockets(process: Process) -> None:
     assert (directory / "control.sock").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.long
 async def test_a_listen_port_in_use_is_reported_before_the_swarm_is_created(
     process: Process,
 ) -> None:
@@ -213,6 +218,7 @@ async def test_an_invalid_configuration_is_reported_in_one_line(process: Process
     assert (await process.ended())[0] == 1
 
 
+@pytest.mark.long
 async def test_a_locked_manager_exits_with_its_own_code(process: Process) -> None:
     from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
     from swarm.identity.unlock import format_unlock_key

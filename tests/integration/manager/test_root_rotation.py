@@ -217,6 +217,7 @@ async def test_a_rotation_from_end_to_end(fleet: Fleet, code_of: Any) -> None:
         await newcomer.renew()
 
 
+@pytest.mark.long
 async def test_a_node_that_is_down_delays_the_rotation_and_can_return(fleet: Fleet) -> None:
     """A removed node does not delay it."""
     swarm = fleet.swarm
@@ -250,6 +251,7 @@ async def test_a_node_that_is_down_delays_the_rotation_and_can_return(fleet: Fle
     assert len(set(away.serials)) == 2
 
 
+@pytest.mark.long
 async def test_only_managers_trust_the_new_root_during_a_rotation(
     fleet: Fleet,
 ) -> None:
@@ -279,6 +281,7 @@ async def test_only_managers_trust_the_new_root_during_a_rotation(
     assert len(chain) == 2, "a way to the old root comes along"
 
 
+@pytest.mark.long
 async def test_the_next_leader_continues_a_rotation(fleet: Fleet) -> None:
     swarm = fleet.swarm
     away = await fleet.worker("away")
@@ -306,6 +309,7 @@ async def test_the_next_leader_continues_a_rotation(fleet: Fleet) -> None:
     assert certs.certificates_untrusted(found.cert_pem or b"")[0].serial_number == serial
 
 
+@pytest.mark.long
 async def test_a_manager_that_crashed_before_it_stored_the_new_root(fleet: Fleet) -> None:
     """Its certificate is valid, and only the stored root is replaced."""
     swarm = fleet.swarm
@@ -323,6 +327,7 @@ async def test_a_manager_that_crashed_before_it_stored_the_new_root(fleet: Fleet
     assert (again.root_pem, again.cert_pem) == (swarm.cluster.root_ca.ca_cert, found.cert_pem)
 
 
+@pytest.mark.long
 async def test_a_second_rotation_replaces_the_first(fleet: Fleet) -> None:
     """All nodes end with the second root."""
     swarm = fleet.swarm
@@ -344,6 +349,7 @@ async def test_a_second_rotation_replaces_the_first(fleet: Fleet) -> None:
     assert swarm.cluster.root_ca.ca_cert == mine.cert_pem
 
 
+@pytest.mark.long
 async def test_a_rotation_can_be_cancelled(fleet: Fleet) -> None:
     """The current root and its key cancel it, and all nodes can still connect."""
     swarm = fleet.swarm

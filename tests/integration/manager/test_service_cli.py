@@ -125,6 +125,7 @@ async def test_create_show_change_and_remove(swarm: Any, cli: Cli) -> None:
     assert len((await cli("ls")).splitlines()) == 1
 
 
+@pytest.mark.long
 async def test_tasks_are_listed_with_their_history(swarm: Any, cli: Cli) -> None:
     engine = await swarm.worker("w7")
     session = await engine.register()
@@ -196,6 +197,7 @@ async def test_refusals_are_one_line(
     assert err.count("\n") == 1
 
 
+@pytest.mark.long
 async def test_a_command_keeps_its_settings_through_updates(swarm: Any, cli: Cli) -> None:
     mount = "type=bind,src=/srv,dst=/data,ro"
     await cli(
@@ -225,6 +227,7 @@ async def test_a_command_keeps_its_settings_through_updates(swarm: Any, cli: Cli
     assert "Pids" not in json.dumps(task)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["secret", "config"])
 async def test_secrets_and_configs(
     swarm: Any, attempt: Any, cli: Cli, tmp_path: Any, kind: str
@@ -243,6 +246,7 @@ async def test_secrets_and_configs(
     assert (await attempt(kind, "rm", "pw"))[:2] == (0, "pw\n")
 
 
+@pytest.mark.long
 async def test_scaling_does_not_restart_the_tasks(swarm: Any, cli: Cli) -> None:
     """Clients send back the whole spec, but do not see all of it."""
     await cli("create", "--name", "web", "--image", "nginx", "--limit-pids", "9")
@@ -267,6 +271,7 @@ async def test_scaling_does_not_restart_the_tasks(swarm: Any, cli: Cli) -> None:
         assert each.spec.task == before[each.id].task
 
 
+@pytest.mark.long
 async def test_tokens_keys_and_settings(
     swarm: Any, attempt: Callable[..., Awaitable[tuple[int, str, str]]]
 ) -> None:

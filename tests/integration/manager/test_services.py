@@ -359,6 +359,7 @@ async def test_the_size_of_a_job_is_limited(swarm: Any, field: str) -> None:
         await create(swarm, made)
 
 
+@pytest.mark.long
 async def test_a_bug_with_one_service_does_not_end_the_manager(
     swarm: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

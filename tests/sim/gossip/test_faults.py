@@ -74,6 +74,7 @@ def test_late_and_duplicate_datagrams_have_no_effect(seed: int) -> None:
     assert all(host.node.rejects["replayed"] for host in hosts)
 
 
+@pytest.mark.long
 def test_suspected_members_refute_in_time(seed: int) -> None:
     sim = Simulation(seed)
     hosts = sim.start_hosts(8, "net")
@@ -93,6 +94,7 @@ def test_suspected_members_refute_in_time(seed: int) -> None:
 # -- partitions ---------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [4, 5, 12])
 def test_one_minute_partition_heals_within_10_seconds(seed: int, size: int) -> None:
     sim = Simulation(seed, timing=LAN)
@@ -105,6 +107,7 @@ def test_one_minute_partition_heals_within_10_seconds(seed: int, size: int) -> N
     sim.converge(10.0)
 
 
+@pytest.mark.long
 def test_five_minute_partition_heals_within_10_seconds(seed: int) -> None:
     sim = Simulation(seed, timing=LAN)
     hosts = sim.start_hosts(5, "net")
@@ -267,6 +270,7 @@ def test_entry_that_two_hosts_publish_returns_to_the_living_one(seed: int) -> No
         assert watcher.entries("net")["shared"] == b"first"
 
 
+@pytest.mark.long
 def test_quickly_leaving_and_joining_a_network_leaves_no_old_entries(seed: int) -> None:
     sim = Simulation(seed, loss=0.05)
     hosts = sim.start_hosts(5, "net")
@@ -322,6 +326,7 @@ def test_random_faults(seed: int) -> None:
 # -- clocks and keys ----------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_stopped_process_and_clock_jumps_kill_nobody(seed: int) -> None:
     sim = Simulation(seed)
     hosts = sim.start_hosts(5, *NETS)

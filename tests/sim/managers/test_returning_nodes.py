@@ -149,6 +149,7 @@ def make() -> Iterator[MakeFleet]:
         fleet.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engines", [False, True], ids=["agents", "engines"])
 def test_all_return_and_none_is_declared_down(make: MakeFleet, engines: bool) -> None:
     fleet = make(seconds=0.3, engines=engines)  # 53 sessions per second
@@ -182,6 +183,7 @@ def test_nobody_is_down_after_the_manager_stood_still(make: MakeFleet) -> None:
     assert len(fleet.sessions) == NODES
 
 
+@pytest.mark.long
 def test_tasks_for_many_nodes_do_not_keep_others_waiting(make: MakeFleet) -> None:
     """Between the messages for two nodes, Raft can send its heartbeats."""
     fleet, nodes = make(seconds=0.001, engines=False), 100
@@ -219,6 +221,7 @@ def test_tasks_for_many_nodes_do_not_keep_others_waiting(make: MakeFleet) -> Non
     assert at_once == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("busy", [True, False])
 def test_nodes_that_cannot_connect_are_down_unless_the_managers_port_is_busy(
     make: MakeFleet, busy: bool

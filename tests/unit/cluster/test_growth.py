@@ -63,6 +63,7 @@ def subnets(replicas: Replicas, network_id: str) -> tuple[list[str], str]:
     return [each.subnet for each in network.ipam.configs], network.driver_state.options[VNI_OPTION]
 
 
+@pytest.mark.long
 def test_the_ingress_network_has_an_address_for_each_of_1200_nodes(replicas: Replicas) -> None:
     """It doubles when it is full. Both replicas, and one restored from a snapshot, agree.
 

@@ -27,6 +27,7 @@ def test_short_passphrases_and_other_files_are_rejected() -> None:
         backup.unseal(backup.seal(STATE, "correct horse")[:40], "correct horse")
 
 
+@pytest.mark.long
 def test_a_state_that_expands_too_much_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     sealed = backup.seal(STATE, "correct horse")
     monkeypatch.setattr(backup, "MAX_STATE", 100)
@@ -39,6 +40,7 @@ def test_what_cannot_be_seen_is_not_part_of_the_passphrase() -> None:
     assert backup.unseal(sealed, "caf\u00e9 au lait") == STATE
 
 
+@pytest.mark.long
 def test_backup_with_a_byte_order_mark_in_its_passphrase_opens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

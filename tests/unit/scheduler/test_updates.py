@@ -65,8 +65,9 @@ def test_the_delay_and_the_monitoring_period_outlast_the_leader(world):
     ("settings", "state", "left"),
     [
         ({}, "paused", 2),
-        ({"ratio": 0.4}, "paused", 1),
-        ({"action": "continue"}, "completed", 0),
+        # These replace failed tasks for the whole minute.
+        pytest.param({"ratio": 0.4}, "paused", 1, marks=pytest.mark.long),
+        pytest.param({"action": "continue"}, "completed", 0, marks=pytest.mark.long),
         ({"action": "rollback"}, "rollback_completed", 3),
         ({"action": "rollback", "ratio": 0.4}, "rollback_completed", 3),
         ({"start_first": True}, "paused", 3),
