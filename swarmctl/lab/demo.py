@@ -23,10 +23,10 @@ from swarmctl.lab.processes import TIMEOUT_FACTOR, wait_until
 
 PROGRAM: Final = (sys.executable, "-P", "-m", "swarmctl.lab.workloads")
 STEP_TIMEOUT: Final = 30.0
-INIT_ATTEMPTS: Final = 4
 SERVICE_PORT: Final = 8090
 TRANSFER_SECONDS: Final = 6.0
-TRANSFER_RATE: Final = 20_000_000
+TRANSFER_RATE: Final = round(20_000_000 / TIMEOUT_FACTOR**2)
+"""Bytes per second. On a slow machine the transfer lasts longer, and must leave CPU time for the restart."""
 TRANSFER_PACKETS: Final = 50
 """Packets after which the transfer is certainly in progress; the kernel counts large packets as one."""
 
@@ -93,12 +93,7 @@ class Demo:
     def create_swarm(self) -> None:
         hosts = self.lab.build(["m1", "w1", "w2"]).hosts
         manager = hosts["m1"].address
-        init = ["init", *_address_flags(manager)]
-        # In an emulated machine, the first attempts may take too long.
-        if TIMEOUT_FACTOR == 1 or not any(
-            self.attempt("m1", *init).returncode == 0 for _ in range(INIT_ATTEMPTS)
-        ):
-            self.swarm("m1", *init)
+        self.swarm("m1", "init", *_address_flags(manager))
         token = self.swarm("m1", "join-token", "-q", "worker", show=False).strip()
         for name in ("w1", "w2"):
             flags = _address_flags(hosts[name].address)

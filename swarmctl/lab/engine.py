@@ -14,7 +14,7 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -30,6 +30,7 @@ __all__ = [
     "DockerEngine",
     "busybox_image",
     "destroy_engines",
+    "installed_version",
     "missing_programs",
     "require_engine",
     "start_engines",
@@ -71,6 +72,19 @@ def missing_programs() -> list[str]:
     if not BUSYBOX.exists() or _run(["ldd", str(BUSYBOX)], timeout=10).returncode == 0:
         missing.append(f"a static {BUSYBOX}")
     return missing
+
+
+@functools.cache
+def installed_version(program: str = "dockerd") -> str:
+    """Return the version of an engine's program, such as ``28.5.2``.
+
+    Raises:
+        HostError: it prints none.
+    """
+    result = _run([program, "--version"], timeout=START_TIMEOUT)
+    if found := re.search(r"\d+(\.\d+)+", result.stdout):
+        return found[0]
+    raise HostError(f"'{program} --version' prints no version: {result.stderr.strip()}")
 
 
 def require_engine() -> None:
@@ -204,6 +218,19 @@ class DockerEngine:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
 
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Suspend ``dockerd`` while the block runs. Its containers and their traffic continue."""
+        if (parent := self._dockerd) is None:
+            raise HostError(f"the engine of {self.host} is not running")
+        self.signal(signal.SIGSTOP)
+        # nsenter stops when its child does, and wakes the child when it continues.
+        os.waitid(os.P_PID, parent.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        try:
+            yield
+        finally:
+            parent.send_signal(signal.SIGCONT)
+
     def destroy(self) -> None:
         """Kill the engine and its containers, and remove its files."""
         try:
@@ -248,6 +275,11 @@ class DockerEngine:
     def within(self, argv: Sequence[str]) -> list[str]:
         """Return the arguments that run a command in the engine's mount and PID namespaces."""
         return ["nsenter", "--target", str(self._init_pid()), "--mount", "--pid", *argv]
+
+    def process_directory(self, container: str) -> Path:
+        """Return the ``/proc`` directory of a container's first process, which exists only while it runs."""
+        pid = self.docker("inspect", "--format", "{{.State.Pid}}", container).strip()
+        return Path(f"/proc/{self._init_pid()}/root/proc/{pid}")
 
     def run_in(
         self, container: str, *argv: str, timeout: float = 60
@@ -304,11 +336,9 @@ class DockerEngine:
         )
 
 
-@functools.cache
 def _storage_flags(program: str) -> tuple[str, ...]:
     """Use the containerd image store, Docker 29's default, from version 28 on; else vfs, which works on every file system."""
-    version = re.search(r"\d+", _run([program, "--version"], timeout=START_TIMEOUT).stdout)
-    if version and int(version[0]) >= 28:
+    if int(installed_version(program).partition(".")[0]) >= 28:
         return ("--feature", "containerd-snapshotter=true")
     return ("--storage-driver", "vfs")
 

@@ -7,7 +7,6 @@ the floor mean anything there, the figures themselves are those of an emulator.
 from __future__ import annotations
 
 import json
-import os
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -127,7 +126,7 @@ def _enter_task(child: Child, engine: DockerEngine) -> str:
     running = partial(engine.docker, "ps", "-q")
     processes.wait_until(running, seconds=30, what=lambda: f"no task on {engine.host}", pause=5)
     (shown,) = json.loads(engine.docker("inspect", running().strip()))
-    child.call("enter", f"/proc/{engine._init_pid()}/root/proc/{shown['State']['Pid']}/ns/net")
+    child.call("enter", str(engine.process_directory(shown["Id"]) / "ns/net"))
     return str(shown["NetworkSettings"]["Networks"]["secret"]["IPAddress"])
 
 
@@ -142,13 +141,6 @@ def _in_guest(folder: Path) -> list[Row]:
         [sys.executable, str(Path(__file__)), "/run/out/rows.json"],
         cache=cache,
         share=share,
-        environment={
-            "PATH": os.environ["PATH"] + ":/usr/sbin:/sbin",
-            "HOME": "/run",
-            "PYTHONPATH": f"{machine.ROOT}:{machine.ROOT / 'tests'}",
-            "PYTHONDONTWRITEBYTECODE": "1",
-        },
-        keep=(Path(sys.prefix),),
         timeout=TIMEOUT,
         cores=2,
     )
@@ -163,10 +155,9 @@ def _in_guest(folder: Path) -> list[Row]:
 def main() -> None:
     """Measure in the guest and leave the rows in a file."""
     from kernel.conftest import Forked
-    from kernel.test_engine import PATIENCE, prepare_kernel
+    from kernel.test_engine import prepare_kernel
 
     prepare_kernel()
-    processes.TIMEOUT_FACTOR = PATIENCE  # type: ignore[misc]  # it was read at the import
     Child.spawn = staticmethod(Forked)  # type: ignore[assignment]  # starting Python anew takes seconds here
     traffic.ROUNDS, traffic.SECONDS, traffic.PINGS = GUEST_ROUNDS, GUEST_SECONDS, GUEST_PINGS
     rows = measure(Path("/tmp/bench"))

@@ -8,6 +8,7 @@ which runs all that were selected; the others read their outcome from its report
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
 import xml.etree.ElementTree as ET
@@ -22,7 +23,9 @@ from netns.dataplane.conftest import Child, Node, World, network_of
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 2000
-"""Seconds after which a guest counts as hung. Beside the other tests, it needs about 800."""
+"""Seconds after which a guest counts as hung."""
+LAST = ("test_demo", "test_engine")
+"""These start gRPC's threads in pytest, which the other tests fork."""
 
 Results = dict[str, list[tuple[str, str]]]
 _RESULTS = pytest.StashKey[Results | BaseException]()
@@ -60,13 +63,8 @@ class GuestItem(pytest.Item):
 
 
 def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
-    """Make a name of a test function, unless we are the guest or its module stays outside."""
-    if (
-        INSIDE
-        or getattr(collector.obj, "OUTSIDE", False)
-        or not name.startswith("test_")
-        or not callable(obj)
-    ):
+    """Make a name of a test function, unless we are the guest."""
+    if INSIDE or not name.startswith("test_") or not callable(obj):
         return None
     item = GuestItem.from_parent(collector, name=name)
     item.line = obj.__code__.co_firstlineno
@@ -89,25 +87,28 @@ def _boot(session: pytest.Session) -> Results:
     except machine.UnavailableError as error:
         pytest.skip(f"needs an emulated kernel with ESP: {error}")
     items = [item for item in session.items if isinstance(item, GuestItem)]
-    items.sort(key=lambda item: (item.path, item.line))
+    items.sort(key=lambda item: (item.path.stem in LAST, item.path, item.line))
     factory: Any = session.config._tmp_path_factory  # type: ignore[attr-defined]  # public as a fixture
     share = factory.mktemp("guest")
     result = machine.run(
         [
             sys.executable,
-            *("-m", "pytest", "-p", "no:cacheprovider", "-p", "no:randomly", "-q"),
-            *("--junitxml=/run/out/report.xml", "-o", "junit_family=xunit1", "--durations=0"),
+            *("-m", "pytest", "-v", "-p", "no:cacheprovider"),
+            # Imports are slow here, so load only the plugins that pyproject.toml configures.
+            *("-p", "pytest_timeout", "-p", "pytest_asyncio.plugin"),
+            f"--confcutdir={Path(__file__).parent}",
+            *(
+                "--junitxml=/run/out/report.xml",
+                "-o",
+                "junit_family=xunit1",
+                "-o",
+                "junit_logging=system-out",
+            ),
             *[f"{item.path}::{item.name}" for item in items],
         ],
         cache=cache,
         share=share,
-        environment={
-            "PATH": os.environ["PATH"] + ":/usr/sbin:/sbin",
-            "HOME": "/run",
-            "PYTHONDONTWRITEBYTECODE": "1",
-            "OVERSWARM_GUEST": "1",
-        },
-        keep=(Path(sys.prefix),),
+        environment={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OVERSWARM_GUEST": "1"},
         timeout=TIMEOUT,
     )
     figures = [f"guest: {result.seconds:.0f} s"]
@@ -125,6 +126,7 @@ def _boot(session: pytest.Session) -> Results:
             if (node := case.find(kind)) is not None:
                 verdict = (kind, f"{case.get('name')}: {node.text or node.get('message', '')}")
         found.setdefault(name, []).append(verdict)
+        figures.append(f"{case.get('name')}: {float(case.get('time', 0)):.0f} s")
         figures += [
             f"{case.get('name')}: {item.get('name')} {item.get('value')}"
             for item in case.iter("property")
@@ -143,6 +145,12 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 
 
 # --- in the guest ----------------------------------------------------------------------------
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector all that was imported. In a fork, its passes would copy every page."""
+    if INSIDE:
+        gc.freeze()
 
 
 class Forked:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -13,34 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from kernel import machine
 
 TIMEOUT = 2000
-"""Seconds after which the guest counts as hung. With one core, beside other tests, it needs about 800."""
-PATIENCE = 15
-"""How many times slower than usual things may be there."""
-
-
-def run(share: Path, say: Callable[[str], None] | None = None, cores: int = 1) -> machine.Result:
-    """Run ``swarm lab demo --encrypted`` in the guest.
-
-    Raises:
-        machine.UnavailableError: the machine cannot be had here; the text says why.
-    """
-    cache = machine.prepare()
-    return machine.run(
-        [sys.executable, str(Path(__file__).with_name("quick.py"))],
-        cache=cache,
-        share=share,
-        environment={
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin",
-            "HOME": "/run",
-            "PYTHONDONTWRITEBYTECODE": "1",
-            "PYTHONUNBUFFERED": "1",
-            "SWARM_LAB_TIMEOUT_FACTOR": str(PATIENCE),
-        },
-        keep=(Path(sys.prefix),),
-        timeout=TIMEOUT,
-        cores=cores,
-        say=say,
-    )
+"""Seconds after which the guest counts as hung."""
 
 
 def main() -> int:
@@ -48,7 +20,14 @@ def main() -> int:
     _say("booting Debian's stock kernel under emulation; this takes some minutes\n")
     with tempfile.TemporaryDirectory(prefix="swarm-kernel-") as folder:
         try:
-            done = run(Path(folder), _say, cores=min(2, os.cpu_count() or 1))
+            done = machine.run(
+                [sys.executable, "-m", "kernel.quick"],
+                cache=machine.prepare(),
+                share=Path(folder),
+                timeout=TIMEOUT,
+                cores=min(2, os.cpu_count() or 1),
+                say=_say,
+            )
         except machine.UnavailableError as error:
             sys.stderr.write(f"Error: {error}\n")
             return 1

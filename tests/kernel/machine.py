@@ -14,6 +14,7 @@ import os
 import shlex
 import shutil
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -26,9 +27,14 @@ PACKAGES = ("agent", "manager", "swarm", "swarmctl", "tests")
 PREPARE_SECONDS = 300
 MEMORY = 2048
 """MiB."""
+PATIENCE = 15
+"""How many times slower than usual things may be in the guest."""
 
 KERNEL_OPTIONS = (
-    *("console=ttyS0", "loglevel=5", "panic=-1", "mitigations=off", "init_on_alloc=0"),
+    *("console=ttyS0", "loglevel=5", "panic=-1"),
+    # Hardening and self-tests only cost time here.
+    *("mitigations=off", "init_on_alloc=0", "hardened_usercopy=off", "randomize_kstack_offset=off"),
+    *("cryptomgr.notests", "nowatchdog", "audit=0", "psi=0", "transparent_hugepage=never"),
     # Otherwise the kernel takes an emulator on a busy host for broken hardware.
     *("no_timer_check", "tsc=reliable"),
     # The emulator translates a program again whenever it is loaded at another address.
@@ -152,8 +158,7 @@ def run(
     *,
     cache: Path,
     share: Path,
-    environment: Mapping[str, str],
-    keep: Sequence[Path] = (),
+    environment: Mapping[str, str] | None = None,
     timeout: float = 600,
     cores: int = 1,
     say: Callable[[str], None] | None = None,
@@ -164,15 +169,23 @@ def run(
         command: what to run, as root.
         cache: from :func:`prepare`.
         share: an empty directory; the guest sees it as /run/out and may write to it.
-        environment: exported before.
-        keep: directories to show even if the guest's own /tmp or /run would hide them.
+        environment: further variables for the command.
         timeout: seconds; then the emulator is killed.
         cores: more than one only on an idle host. On a busy one, each waits for the others in a busy loop.
         say: called with what the command prints, while it does.
     """
     for package in PACKAGES:  # the guest cannot write them, and compiles slowly
         compileall.compile_dir(ROOT / package, quiet=2)
-    (share / "initramfs").write_bytes(_initramfs(cache, (ROOT, cache, *keep)))
+    (share / "initramfs").write_bytes(_initramfs(cache, (ROOT, cache, Path(sys.prefix))))
+    environment = {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin",
+        "HOME": "/run",
+        "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}",
+        "PYTHONDONTWRITEBYTECODE": "1",
+        "PYTHONUNBUFFERED": "1",
+        "SWARM_LAB_TIMEOUT_FACTOR": str(PATIENCE),
+        **(environment or {}),
+    }
     exports = "\n".join(f"export {key}={shlex.quote(value)}" for key, value in environment.items())
     text = _RUN.format(environment=exports, directory=ROOT, command=shlex.join(command))
     (share / "run.sh").write_text(text, encoding="utf-8")

@@ -8,6 +8,7 @@ import pytest
 from netns.dataplane.test_docker import Engine, introduce
 from support import wire
 from support.nat import translate
+from support.waiting import eventually
 
 from agent.dataplane import IpsecKey, WantedState
 from agent.dataplane.ipsec_keys import spi
@@ -234,10 +235,7 @@ def test_unencrypted_packets_of_a_third_member_are_dropped(
 
 def wait_for(node: Any, dropped: int) -> None:
     """Wait until a node has dropped this many frames."""
-    for _ in range(300):
-        if node.plane("encryption").dropped_in >= dropped:
-            return
-    pytest.fail("the frames have not arrived")
+    eventually(lambda: node.plane("encryption").dropped_in, lambda count: count >= dropped)
 
 
 def mac_of(node: Any) -> str:
@@ -317,12 +315,10 @@ def test_removed_rules_are_restored_at_once(watching: None, world: Any, network:
     world.gossip()
     for command in ("nft flush ruleset", "ip xfrm policy flush", "ip xfrm state flush"):
         site.one.sh(command)
-        for _ in range(200):
-            shown = site.one.plane("encryption")
-            if (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 7):
-                break
-        else:
-            pytest.fail(f"{command} was not repaired: {shown}")
+        eventually(
+            lambda: site.one.plane("encryption"),
+            lambda shown: (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 7),
+        )
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     assert site.one.plane("check").drift == 0
 
@@ -388,12 +384,14 @@ def test_a_docker_engine_and_a_node_understand_each_other(
     introduce(world, ours, engine)
     theirs.call("capture_start", "eth0")
     if short:  # 29.0 to 29.2 accept only their own form, so packets pass in one direction
-        for _ in range(20):  # the first waits for the other node's ARP
+
+        def senders() -> list[str]:
             a.call("udp_count_start", "10.0.1.2")
             c.call("send_udp", "10.0.1.4", "10.0.1.2")
-            if seen := a.call("finish", "count"):
-                break
-        assert seen == ["10.0.1.4"]
+            return a.call("finish", "count")
+
+        # The first datagram waits for the other node's ARP.
+        assert set(eventually(senders, bool)) == {"10.0.1.4"}
     else:
         assert c.ping("10.0.1.2", count=3, timeout=SLOW) == 3
         assert a.ping("10.0.1.4", count=3, size=1424, timeout=SLOW) == 3

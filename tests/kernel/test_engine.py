@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from kernel.machine import PATIENCE
 from support.cluster import Cluster
 from support.mixed import engine_lab, engines_in
 from support.services import Service, make, process, scheduler
@@ -23,8 +24,7 @@ from support.services import Service, make, process, scheduler
 from agent.dataplane.path_probe import PROBE_VNI
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
-from swarm.errors import NotFoundError, SwarmError
-from swarmctl.lab import processes
+from swarm.errors import NotFoundError
 from swarmctl.lab.capture import Capture
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import BUSYBOX, IMAGE, DockerEngine
@@ -32,8 +32,6 @@ from swarmctl.lab.processes import wait_until
 
 pytestmark = pytest.mark.timeout(1200)
 
-PATIENCE = 15.0
-"""How many times slower than usual things may be under emulation."""
 CALL_SECONDS = 20 * PATIENCE
 CGROUPS = Path("/sys/fs/cgroup")
 MODPROBE = Path("/proc/sys/kernel/modprobe")
@@ -82,11 +80,13 @@ class Sides:
     ) -> subprocess.CompletedProcess[str]:
         """Run one of busybox's programs in a container."""
         if host in self.engines:
-            return self.engines[host].attempt("exec", name, *argv, timeout=timeout)
-        with self.lab.client(host) as client:
-            query = local_pb2.ListContainersRequest(all=True, container=name)
-            (found,) = client.local.ListContainers(query, timeout=CALL_SECONDS).containers
-        enter = ("nsenter", "--target", str(found.pid), "--mount", "--net", "--uts")
+            process = self.engines[host].process_directory(name)
+        else:
+            with self.lab.client(host) as client:
+                query = local_pb2.ListContainersRequest(all=True, container=name)
+                (found,) = client.local.ListContainers(query, timeout=CALL_SECONDS).containers
+            process = Path(f"/proc/{found.pid}")
+        enter = ("nsenter", f"--mount={process}/ns/mnt", f"--net={process}/ns/net")
         return subprocess.run(
             [*enter, str(BUSYBOX), *argv],
             capture_output=True, text=True, check=False, timeout=timeout,
@@ -127,9 +127,7 @@ class Sides:
 def lab() -> Iterator[Lab]:
     """An empty lab that waits long, in a machine with control groups."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(processes, "TIMEOUT_FACTOR", PATIENCE)
         patch.setattr("swarm.client.CALL_TIMEOUT", CALL_SECONDS)
-        patch.setenv("SWARM_LAB_TIMEOUT_FACTOR", str(PATIENCE))
         prepare_kernel()
         with engine_lab("kern") as made:
             yield made
@@ -159,17 +157,8 @@ def ours(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sides]:
     request = local_pb2.InitRequest(
         listen_addr=listen, advertise_addr=address, dispatcher_heartbeat_ns=int(5e9 * PATIENCE)
     )
-
-    def initialized() -> bool:
-        try:
-            with lab.client("m1") as client:
-                client.local.Init(request, timeout=CALL_SECONDS)
-        except SwarmError as error:  # a manager has to start in time, which is hard here
-            show(str(error))
-            return False
-        return True
-
-    wait_until(initialized, seconds=20, what=lambda: "no cluster")
+    with lab.client("m1") as client:
+        client.local.Init(request, timeout=CALL_SECONDS)
     show("cluster of ours")
     with engines_in(lab, ("d1",), tmp_path_factory.mktemp("ours")) as engines:
         show("d1 answers")
@@ -231,7 +220,8 @@ def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
     address = sides.address(them, "they", name)
     with Capture(sides.lab.state, them) as capture:
         for host, own, other in pairs:
-            assert "can't" not in sides.page(host, own, f"http://{other}:8080/")
+            fetched = sides.attempt(host, own, "wget", "-qO-", f"http://{other}:8080/")
+            assert fetched.returncode == 0, fetched.stderr
         # A full packet: 1500 less 50 of VXLAN and 26 of ESP, rounded down to 4, as every engine does it.
         big = sides.attempt(us, "we", "ping", "-c1", "-W20", "-s", str(1424 - 28), address)
         assert big.returncode == 0, big.stdout
