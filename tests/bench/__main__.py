@@ -27,6 +27,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # for ``support`` and ``benc
 
 from bench.table import Row, SkippedError, render
 from swarm.log import configure
+from swarmctl.lab.engine import installed_version, missing_programs
 
 INTERRUPTED = 128 + signal.SIGINT
 
@@ -59,6 +60,8 @@ def main() -> int:
     # Measurements own processes, namespaces and files; they let go of them when this unwinds.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     configure(level="warning")  # to standard error
+    if not chosen.json and (peer := _docker_version()):
+        print(f"Comparisons with Docker use dockerd {peer}.\n")
     results: dict[str, Any] = {}
     failed = False
     for name in chosen.name or known:
@@ -97,12 +100,17 @@ def _measured(name: str) -> Sequence[Row]:
     return rows
 
 
+def _docker_version() -> str | None:
+    return None if missing_programs() else installed_version()
+
+
 def _machine() -> dict[str, Any]:
     """Describe where the numbers come from."""
     load = 0.0
     with contextlib.suppress(OSError):
         load = os.getloadavg()[0]
     return {
+        "docker": _docker_version(),
         "kernel": platform.release(),
         "load": round(load, 2),
         "processors": os.cpu_count(),

@@ -40,7 +40,7 @@ async def _measure() -> list[Row]:
             kills,
             floor=floor,
             floor_name="an ordinary write",
-            goal="<= 1500 ms (dockerd 16-22 s)",
+            goal="<= 1500 ms",
         ),
         of_times(
             "graceful handover",

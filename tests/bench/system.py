@@ -27,13 +27,12 @@ from bench import traffic
 from bench.table import Row, progress
 from swarm.api.overswarm.v1 import local_pb2
 from swarmctl.lab.cluster import Lab
-from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
+from swarmctl.lab.engine import IMAGE, DockerEngine, installed_version, missing_programs
 
 TURNS = 30
 ENGINE_TURNS = 10
 RATES = 10
 TCP = "TCP between two containers on two hosts"
-ENGINE = "dockerd 20.10, same machine"
 FIRST = "attach call to the first answer across hosts"
 OURS = "Overswarm"
 
@@ -51,8 +50,10 @@ def run() -> Sequence[Row]:
         streams = {traffic.BRIDGED: _by_hand(lab, stack)}
         ours, streams[OURS] = stack.enter_context(_ours(lab))
         theirs: Times = {}
+        peer = ""
         if not missing_programs():
-            theirs, streams[ENGINE] = stack.enter_context(_theirs(lab, Path(folder)))
+            peer = f"dockerd {installed_version()}, same machine"
+            theirs, streams[peer] = stack.enter_context(_theirs(lab, Path(folder)))
         speeds = _speeds(streams)
     goals = {"attach": "<= 20 ms", FIRST: "<= 60 ms", "detach": "<= 10 ms"}
     return [
@@ -66,7 +67,7 @@ def run() -> Sequence[Row]:
                 count=len(took),
                 unit="ms",
                 floor=1000 * statistics.median(theirs[what]) if what in theirs else None,
-                floor_name=ENGINE if what in theirs else "",
+                floor_name=peer if what in theirs else "",
                 goal=goals.get(what, ""),
             )
             for what, took in ours.items()

@@ -45,7 +45,7 @@ def run() -> list[Row]:
                 measured.at_leader,
                 floor=median,
                 floor_name="one synced transaction",
-                goal="<= 18 (dockerd 7-18 ms)" if count == 3 else "",
+                goal="<= 18 ms" if count == 3 else "",
             )
         )
         if measured.elsewhere:
