@@ -251,11 +251,12 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
     networks = running.networks
     if networks is None:
         return found
-    found.append(
-        _counter(
-            "balancer_drift", "Tables restored after foreign changes.", networks.balancer.drift
-        )
-    )
+    repairs, text = dataplane.table_repairs, "Tables restored after foreign changes."
+    found += [
+        _counter("balancer_drift", text, repairs["balancer"]),
+        _counter("policy_drift", text, repairs["policy"]),
+        _counter("dns_drift", text, repairs["dns"]),
+    ]
     packets: dict[tuple[str, ...], float] = {}
     octets: dict[tuple[str, ...], float] = {}
     dropped: dict[tuple[str, ...], float] = {}

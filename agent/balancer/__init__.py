@@ -7,7 +7,6 @@ A connection keeps its backend, and the backend sees the client's own address.
 - :mod:`agent.balancer.backends`: which backends a service has, and which receive new connections.
 - :mod:`agent.balancer.rules`: the nftables tables for virtual addresses and for published ports.
 - :mod:`agent.balancer.planner`: which changes a table needs.
-- :mod:`agent.balancer.nft_tables`: nft commands, and detection of external changes.
 - :mod:`agent.balancer.hostports`: ports that are published on this host only.
 - :mod:`agent.balancer.mesh`: the routing mesh, for ports that are published on every node, with
   :mod:`agent.balancer.mesh_rules`, :mod:`agent.balancer.mesh_links` and :mod:`agent.balancer.ipv6_relay`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
@@ -21,23 +21,18 @@ from agent.balancer.backends import (
     Slots,
 )
 from agent.balancer.host_addresses import HostAddresses
-from agent.balancer.nft_tables import Elements, find_drift
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
+from agent.dataplane.names import HOST
 from agent.linux import conntrack
+from agent.nft.keeper import Keeper
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
 
-HOST: Final = ""
-"""Stands in for a network id for the published ports of this host."""
-
 RETRY_DELAY: Final = 1.0
 """Seconds after which a failed change is tried again."""
-
-CHECK_INTERVAL: Final = 60.0
-"""Seconds between periodic checks for external changes to our tables. Notifications trigger additional checks."""
 
 log = structlog.get_logger(component="balancer")
 
@@ -52,7 +47,6 @@ class _Network:
         routed: the virtual addresses that the network's router accepts packets for.
         serving: the published ports that have a backend in the kernel.
         ready: the router exists.
-        check_due: another program may have changed the table.
     """
 
     table: ServiceTable = field(default_factory=lambda: ServiceTable(VIRTUAL_ADDRESSES))
@@ -60,7 +54,6 @@ class _Network:
     routed: set[IPAddress] = field(default_factory=set)
     serving: set[PublishedPort] = field(default_factory=set)
     ready: bool = False
-    check_due: bool = False
 
     @property
     def dirty(self) -> bool:
@@ -77,15 +70,13 @@ class _Network:
 class Balancer:
     """Distributes connections to virtual addresses and published ports among backends."""
 
-    def __init__(self, dataplane: Dataplane, *, check_interval: float = CHECK_INTERVAL) -> None:
+    def __init__(self, dataplane: Dataplane) -> None:
         self._dataplane = dataplane
-        self._check_interval = check_interval
         self._networks = {HOST: _Network(table=ServiceTable(PUBLISHED_PORTS))}
         self._wake = asyncio.Event()
         self._host_watchers: list[Callable[[], None]] = []
+        self._repairs = 0
         self.host_addresses = HostAddresses()
-        self.drift = 0
-        """Number of times that a table was rewritten after an external change."""
 
     def put_backend(self, network_id: str, key: str, backend: Backend) -> None:
         """Add or replace a backend."""
@@ -152,18 +143,17 @@ class Balancer:
         """Restore a sysctl of one of the host's interfaces whenever another program changes it."""
         self._dataplane.keep_sysctls(HOST, {path: value})
 
-    def _changed_by_others(self, network_id: str) -> None:
-        if network_id in self._networks:
-            self._edit(network_id).check_due = True
-        for callback in self._host_watchers if network_id == HOST else ():
+    def _changed_by_others(self, place: str) -> None:
+        if place != HOST:
+            return
+        before, self._repairs = self._repairs, self._dataplane.table_repairs["balancer"]
+        if before != self._repairs:
+            # UDP flows that began while the rules were missing would never be translated.
+            ports = self._edit(HOST)
+            ports.backends.changed.update(ports.serving)
+            ports.serving.clear()
+        for callback in self._host_watchers:
             callback()
-
-    async def _check(self, *, everything: bool) -> None:
-        for network_id, network in tuple(self._networks.items()):
-            due, network.check_due = everything or network.check_due, False
-            exists = network.ready and network.table.exists
-            if due and exists and await self.has_drifted(network_id, *network.table.contents()):
-                network.rewrite()
 
     async def run(self) -> None:
         """Write changes until cancelled; the tables stay."""
@@ -173,16 +163,12 @@ class Balancer:
             await self._write_changes()
 
     async def _write_changes(self) -> None:
-        next_check = _now() + self._check_interval
         while True:
             expiries = [network.backends.next_expiry() for network in self._networks.values()]
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(min([next_check, *filter(None, expiries)])):
+                async with asyncio.timeout_at(min(filter(None, expiries), default=None)):
                     await self._wake.wait()
             self._wake.clear()
-            if periodic := _now() >= next_check:
-                next_check = _now() + self._check_interval
-            await self._check(everything=periodic)
             failed = False
             for network_id, network in tuple(self._networks.items()):
                 network.backends.expire(_now())
@@ -224,10 +210,14 @@ class Balancer:
         self, network_id: str, network: _Network, services: Mapping[Frontend, Slots | None]
     ) -> set[Frontend]:
         """Write services into a table; return those that the kernel rejects, which must not block the others."""
-        commands = network.table.update(services, network.backends.gateways)
+        update = network.table.update(services, network.backends.gateways)
         try:
-            if commands:
-                await self._dataplane.run_in_router(network_id, lambda nft: nft.run(commands))
+            if update is not None and update.table is None:
+                await self._dataplane.tables(Keeper.remove, network_id, network.table.name)
+            elif update is not None and update.table is not None:
+                await self._dataplane.tables(
+                    Keeper.put, network_id, update.table, update.elements, update.replaced
+                )
         except NftablesError as error:
             network.table.undo()
             if not services:
@@ -266,22 +256,6 @@ class Balancer:
         if new := opened - network.serving:
             await run(network_id, lambda _: stale_connections.delete_unbalanced(new))
         network.serving = network.serving.difference(ports) | opened
-
-    async def has_drifted(
-        self, network_id: str, commands: Sequence[str], elements: Elements
-    ) -> bool:
-        """Return whether another program has changed the tables that these commands create."""
-        try:
-            changed = await self._dataplane.run_in_router(
-                network_id, lambda nft: find_drift(nft, commands, elements)
-            )
-        except SwarmError as error:
-            log.warning("balancer.check.failed", network=network_id, reason=str(error))
-            return False
-        if changed:
-            self.drift += 1
-            log.warning("balancer.drifted", network=network_id, changed=changed)
-        return bool(changed)
 
     def _edit(self, network_id: str) -> _Network:
         """Return a network that is about to change."""

@@ -10,12 +10,13 @@ from collections.abc import Iterable
 from ipaddress import ip_address
 from typing import Final
 
-from agent.balancer.balancer import CHECK_INTERVAL
 from agent.linux.sockets import Listener
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.ip import IPAddress
 
-MEMORY: Final = 2 * CHECK_INTERVAL
+INTERVAL: Final = 60.0
+"""Seconds between two looks at the listeners."""
+MEMORY: Final = 2 * INTERVAL
 """Seconds for which a port stays the host's after its program has stopped listening: it may be restarting."""
 
 _LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1", "::ffff:127.0.0.1")))

@@ -22,8 +22,9 @@ from typing import Final, Self
 import structlog
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
-from agent.balancer.balancer import HOST, Balancer
+from agent.balancer.balancer import Balancer
 from agent.dataplane import names
+from agent.dataplane.names import HOST
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RouteSocket, append_loopback_route
 from swarm.addressing import parse_prefixes

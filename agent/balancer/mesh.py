@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from ipaddress import IPv4Interface, IPv6Interface
@@ -19,21 +20,21 @@ import structlog
 
 from agent.balancer import mesh_links, mesh_rules
 from agent.balancer.backends import LINGER, Backend, PublishedPort
-from agent.balancer.balancer import CHECK_INTERVAL, HOST, RETRY_DELAY, Balancer
-from agent.balancer.host_listeners import HostListeners
+from agent.balancer.balancer import RETRY_DELAY, Balancer
+from agent.balancer.host_listeners import INTERVAL, HostListeners
 from agent.balancer.ipv6_relay import Ipv6Relay
 from agent.balancer.mesh_rules import IngressTask, MeshNode, Prefixes
-from agent.balancer.nft_tables import Elements, delete_commands, element_commands
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
 from agent.dataplane.features import has_egress_hook
 from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
+from agent.dataplane.names import HOST
 from agent.gossip.records import EndpointRecord, PeerRecord
 from agent.linux import conntrack
 from agent.linux.sockets import listeners
+from agent.nft.keeper import Keeper
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress, IPNetwork
-from swarm.linux.nftables import Nftables
 
 log = structlog.get_logger(component="mesh")
 
@@ -49,8 +50,7 @@ class _Ingress:
         tasks: by key.
         published: the backends that the balancer has, by key.
         ignored: ports in records that have another use on this host.
-        elements: what the tables in the router contain; None: they have to be created.
-        host_elements: likewise for the host's table.
+        connected: the data plane has the link to the host.
         nodes: the other nodes that the router knows.
     """
 
@@ -60,8 +60,7 @@ class _Ingress:
     tasks: dict[str, IngressTask] = field(default_factory=dict)
     published: dict[str, Backend] = field(default_factory=dict)
     ignored: frozenset[tuple[str, int]] = frozenset()
-    elements: Elements | None = None
-    host_elements: Elements | None = None
+    connected: bool = False
     nodes: frozenset[MeshNode] = frozenset()
 
     @property
@@ -84,13 +83,6 @@ class _Ingress:
     @property
     def subnets(self) -> list[IPNetwork]:
         return [subnet.cidr for subnet in self.network.subnets]
-
-    def create_commands(self, *, egress_hook: bool) -> list[str]:
-        return mesh_rules.create(
-            self.subnets,
-            [address.ip for address in self.addresses],
-            self.devices.values() if egress_hook else (),
-        )
 
     def other_nodes(self, peers: Iterable[RemoteEndpoint]) -> Iterator[MeshNode]:
         """Yield the other nodes that run this agent."""
@@ -118,7 +110,6 @@ class RoutingMesh:
         routers: directory of the routers' network namespaces.
         vtep: this node's tunnel address.
         taken: returns whether a port (protocol, number) is published on this host only.
-        check_interval: seconds between periodic checks for external changes; notifications trigger additional checks.
 
     Attributes:
         error: why published ports do not work; empty if they do.
@@ -132,7 +123,6 @@ class RoutingMesh:
         routers: Path,
         vtep: IPAddress,
         taken: Callable[[str, int], bool] = lambda _, __: False,
-        check_interval: float = CHECK_INTERVAL,
     ) -> None:
         self._dataplane = dataplane
         self._balancer = balancer
@@ -140,11 +130,9 @@ class RoutingMesh:
         self._vtep = vtep
         self._taken = taken
         self._listeners = HostListeners()
-        self._check_interval = check_interval
         self._ingress: _Ingress | None = None
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()  # held while the kernel is changed
-        self._check_due = False
         # Where nodes use IPv4, published ports are not opened to IPv6 clients unless the ingress network has IPv6.
         self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1")
         self.error = ""
@@ -168,7 +156,7 @@ class RoutingMesh:
     def network_changed(self, network: OverlayNetwork) -> None:
         """Adapt to further subnets of the ingress network."""
         if (ingress := self._edit(network.id)) is not None:
-            ingress.network, ingress.elements, ingress.host_elements = network, None, None
+            ingress.network, ingress.connected = network, False
 
     async def leave(self) -> None:
         """Remove the services' ports from this host: it is no longer on the ingress network."""
@@ -179,8 +167,7 @@ class RoutingMesh:
             for key in ingress.published:
                 self._balancer.remove_backend(HOST, key)
             self.error = ""
-            await self._relay.set_ports(())
-            await self._dataplane.run_in_router(HOST, _disconnect_host)
+            await self._disconnect()
         log.info("mesh.left", network=ingress.network.id)
 
     def peer_record(self) -> tuple[str, str, bytes] | None:
@@ -235,32 +222,21 @@ class RoutingMesh:
 
     async def run(self) -> None:
         """Write changes into the kernel until cancelled; tables and links stay."""
-        self._dataplane.watch(self._changed_by_others)
         self._balancer.host_addresses.watch(self._wake.set)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._relay.run())
-            group.create_task(self._check_periodically())
             while True:
-                await self._wake.wait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(INTERVAL):
+                        await self._wake.wait()
                 self._wake.clear()
                 await self._try_update()
 
-    async def _check_periodically(self) -> None:
-        while True:
-            await asyncio.sleep(self._check_interval)
-            self._changed_by_others(HOST)
-
-    def _changed_by_others(self, network_id: str) -> None:
-        if self._ingress is not None and network_id in {HOST, self._ingress.network.id}:
-            self._check_due = True
-            self._wake.set()
-
     async def _try_update(self) -> None:
-        check, self._check_due = self._check_due, False
         try:
             async with self._lock:
                 if self._ingress is not None:
-                    await self._update(self._ingress, check=check)
+                    await self._update(self._ingress)
             self.error = ""
         except NotFoundError:
             return  # the network was removed
@@ -268,68 +244,43 @@ class RoutingMesh:
             log.warning("mesh.failed", reason=str(error))
             self.error = str(error)
             if self._ingress is not None:
-                self._ingress.elements = self._ingress.host_elements = None
+                self._ingress.connected = False
             await asyncio.sleep(RETRY_DELAY)
             self._wake.set()
 
-    async def _update(self, ingress: _Ingress, *, check: bool) -> None:
-        """Write tables, links and routes, and pass the backends of published ports to the balancer.
-
-        With ``check``, external changes are repaired.
-        """
+    async def _update(self, ingress: _Ingress) -> None:
+        """Pass tables, links and routes to the data plane, and the backends of published ports to the balancer."""
         egress_hook = await self._dataplane.run_in_router(HOST, lambda _: has_egress_hook())
         network, peers = ingress.network, list(ingress.peers())
         nodes = frozenset(ingress.other_nodes(peers))
         vteps = {node.vtep for node in nodes}
         engines = {peer.ip for peer in peers if peer.vtep not in vteps}
+        tasks, own = dict(ingress.tasks), [address.ip for address in ingress.addresses]
         elements = {
             **mesh_rules.node_elements(nodes),
-            **mesh_rules.task_elements(ingress.tasks.values(), engines),
+            **mesh_rules.task_elements(tasks.values(), engines),
         }
-        host_elements = mesh_rules.host_elements(ingress.tasks.values())
-        tasks, created = dict(ingress.tasks), ingress.elements is None
-        in_router = ingress.create_commands(egress_hook=egress_hook)
-        await self._write(network.id, in_router, ingress.elements, elements, check=check)
-        on_host = mesh_rules.create_on_host(ingress.subnets)
-        await self._write(HOST, on_host, ingress.host_elements, host_elements, check=check)
-        if created or check or (nodes != ingress.nodes and not egress_hook):
+        egress = mesh_rules.egress_table(ingress.devices.values() if egress_hook else ())
+        for place, table, contents in (
+            (network.id, egress, mesh_rules.egress_elements(nodes)),
+            (network.id, mesh_rules.router_table(ingress.subnets, own), elements),
+            (
+                HOST,
+                mesh_rules.host_table(ingress.subnets),
+                mesh_rules.host_elements(tasks.values()),
+            ),
+        ):
+            await self._dataplane.tables(Keeper.put, place, table, contents)
+        if not ingress.connected or (nodes != ingress.nodes and not egress_hook):
             # Only now that the rules protect the host.
-            changes = await self._connect(ingress, None if egress_hook else nodes)
-            if created:
-                log.info(
-                    "mesh.joined", network=network.id, addresses=list(map(str, ingress.addresses))
-                )
-            elif changes and nodes == ingress.nodes:
-                self._balancer.drift += 1
-                log.warning("mesh.drifted", operations=changes)
+            await self._connect(ingress, None if egress_hook else nodes)
+        if not ingress.connected:
+            log.info("mesh.joined", network=network.id, addresses=list(map(str, ingress.addresses)))
         left = {each.number for each in ingress.nodes} - {each.number for each in nodes}
         await self._forget_nodes(ingress, left)
         ingress.nodes = nodes
-        if ingress.network is network:  # otherwise it has grown meanwhile, and needs new tables
-            ingress.elements, ingress.host_elements = elements, host_elements
+        ingress.connected = ingress.network is network  # otherwise it has grown meanwhile
         await self._publish(ingress, tasks, {peer.ip for peer in peers}, engines)
-
-    async def _write(
-        self,
-        network_id: str,
-        create: list[str],
-        before: Elements | None,
-        after: Elements,
-        *,
-        check: bool,
-    ) -> None:
-        """Change the elements of tables; create these first if their contents are unknown or wrong."""
-        if (
-            check
-            and before is not None
-            and await self._balancer.has_drifted(network_id, create, before)
-        ):
-            before = None
-        commands = [*(create if before is None else ()), *element_commands(before or {}, after)]
-        if commands:
-            await self._dataplane.run_in_router(
-                network_id, lambda nft: nft.run("\n".join(commands))
-            )
 
     async def _publish(
         self,
@@ -399,45 +350,30 @@ class RoutingMesh:
             )
             log.info("mesh.nodes.removed", nodes=len(numbers), connections=count)
 
-    async def _connect(self, ingress: _Ingress, nodes: frozenset[MeshNode] | None) -> int:
-        """Connect the host with the router of the ingress network; return the number of changes."""
-        network, mtu, run = (
-            ingress.network,
-            ingress.network.mtu or 1450,
-            self._dataplane.run_in_router,
-        )
-        router = self._routers / names.router_name(network.id)
+    async def _connect(self, ingress: _Ingress, nodes: frozenset[MeshNode] | None) -> None:
+        """Connect the host with the router of the ingress network."""
+        network, mtu = ingress.network, ingress.network.mtu or 1450
+        router = str(self._routers / names.router_name(network.id))
         versions = sorted({subnet.version for subnet in ingress.subnets})
-        host_end = mesh_links.host_end(ingress.subnets, mtu)
-        router_end = mesh_links.router_end(ingress.devices, mtu, versions, nodes)
-
-        if not await run(network.id, lambda _: mesh_links.has_router_end()):
-            await run(
-                HOST, lambda _: mesh_links.disconnect_host()
-            )  # it may lead to an earlier router
         await self._dataplane.enable_forwarding(versions)
-        changes = await run(HOST, lambda _: mesh_links.connect_host(router, host_end))
-        self._dataplane.keep_sysctls(HOST, host_end.sysctls)
-        changes += await run(network.id, lambda _: mesh_links.connect_router(router_end))
+        await self._dataplane.connect_mesh(
+            network.id,
+            mesh_links.host_end(ingress.subnets, mtu, router),
+            mesh_links.router_end(ingress.devices, mtu, versions, nodes),
+        )
         await self._dataplane.change_vips(network.id, [each.ip for each in ingress.addresses], ())
         self._balancer.start_ports()
-        return changes
+
+    async def _disconnect(self) -> None:
+        await self._relay.set_ports(())
+        await self._dataplane.disconnect_mesh()
+        await self._dataplane.tables(Keeper.remove, HOST, mesh_rules.TABLE)
 
     async def destroy(self) -> None:
         """Remove everything from the host, because this node leaves the cluster."""
-
-        def destroy(nft: Nftables) -> None:
-            _disconnect_host(nft)
-            nft.run("\n".join(delete_commands(PUBLISHED_PORTS.table)))
-
         async with self._lock:
             self._ingress = None
             self._balancer.stop_ports()
-            await self._relay.set_ports(())
-            await self._dataplane.run_in_router(HOST, destroy)
+            await self._disconnect()
+            await self._dataplane.tables(Keeper.remove, HOST, PUBLISHED_PORTS.table.name)
             await self._dataplane.disable_forwarding()
-
-
-def _disconnect_host(nft: Nftables) -> None:
-    mesh_links.disconnect_host()
-    nft.run("\n".join(delete_commands(mesh_rules.TABLE)))

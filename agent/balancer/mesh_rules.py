@@ -34,17 +34,14 @@ from ipaddress import ip_address
 from typing import Final
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort, backend_of_record
-from agent.balancer.nft_tables import Elements, create_commands, delete_commands
 from agent.balancer.rules import MARK
 from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
 from agent.gossip.records import EndpointRecord
+from agent.nft.table import Chain, Elements, Table, with_rules
 from swarm.ip import IPAddress, IPNetwork
 from swarm.model import PortConfig
 
 TABLE: Final = f"inet {MESH_MARK_TABLE}"
-EGRESS_TABLE: Final = f"netdev {MESH_MARK_TABLE}"
-MACS: Final = f"{EGRESS_TABLE} macs"
-"""The map from a node's mark to its MAC."""
 
 NODE_MARK: Final = 0x10000
 """This bit of a packet mark means that the others are the number of a node."""
@@ -105,16 +102,8 @@ def node_number(address: IPAddress, position: int) -> int:
     return position << 24 | int(address) & 0xFFFF
 
 
-def create(
-    subnets: Collection[IPNetwork], addresses: Collection[IPAddress], devices: Collection[str]
-) -> list[str]:
-    """Return the commands that create both tables, without elements.
-
-    Args:
-        subnets: of the ingress network.
-        addresses: this node's own on it, one for each IP version.
-        devices: the router's VXLAN devices; none if the kernel has no egress hook.
-    """
+def router_table(subnets: Collection[IPNetwork], addresses: Collection[IPAddress]) -> Table:
+    """Return the router's table, given this node's ingress address in each IP version."""
     sets = {"nodes": "ether_addr : mark", "zones": "typeof ether saddr : ct zone"}
     for version in (4, 6):
         address = f"ipv{version}_addr"
@@ -152,37 +141,30 @@ def create(
         'forward oifname "vx-*" accept',  # the other node decides
         "forward drop",
     ]
-    marked = f"meta mark & {NODE_MARK:#x} == {NODE_MARK:#x}"
-    return [
-        *delete_commands(TABLE),
-        *create_commands(
-            TABLE,
-            chains={
-                "in-zone": "type filter hook prerouting priority -290",
-                "in-mark": "type filter hook prerouting priority -150",
-                "in-target": "type nat hook prerouting priority -100",
-                # Even without rules it lets the kernel change a source port that two zones use.
-                "forward": "type filter hook forward priority 10",
-                "out-source": "type nat hook postrouting priority 100",
-            },
-            sets=sets,
-            rules=rules,
-        ),
-        *delete_commands(EGRESS_TABLE),
-        *create_commands(
-            EGRESS_TABLE,
-            chains={
-                device: f'type filter hook egress device "{device}" priority 0'
-                for device in devices
-            },
-            sets={"macs": "mark : ether_addr"},
-            rules=[f"{device} {marked} ether daddr set meta mark map @macs" for device in devices],
-        ),
-    ]
+    chains = {
+        "in-zone": Chain("prerouting priority -290"),
+        "in-mark": Chain("prerouting priority -150"),
+        "in-target": Chain("prerouting priority -100", type="nat"),
+        "forward": Chain("forward priority 10"),
+        # Even without rules it lets the kernel change a source port that two zones use.
+        "out-source": Chain("postrouting priority 100", type="nat"),
+    }
+    return Table(name=TABLE, owner="balancer", chains=with_rules(chains, rules), sets=sets)
 
 
-def create_on_host(subnets: Collection[IPNetwork]) -> list[str]:
-    """Return the commands that create the host's table, which marks packets for the routes to the tasks."""
+def egress_table(devices: Collection[str]) -> Table:
+    """Return the table that addresses replies to their node; no ``devices`` if the kernel has no egress hook."""
+    rule = f"meta mark & {NODE_MARK:#x} == {NODE_MARK:#x} ether daddr set meta mark map @macs"
+    return Table(
+        name=f"netdev {MESH_MARK_TABLE}",
+        owner="balancer",
+        chains={each: Chain(f'egress device "{each}" priority 0', (rule,)) for each in devices},
+        sets={"macs": "mark : ether_addr"},
+    )
+
+
+def host_table(subnets: Collection[IPNetwork]) -> Table:
+    """Return the host's table, which marks packets for the routes to the tasks."""
     mark, mesh = f"meta mark set {MARK:#x}", f'"{MESH_DEVICE}"'
     rules = ["prerouting ct status dnat goto mark-packets"]
     for version in sorted({subnet.version for subnet in subnets}):
@@ -196,27 +178,21 @@ def create_on_host(subnets: Collection[IPNetwork]) -> list[str]:
             f"output ct status dnat {to_task}",  # the first packet still has the mark of its slot
             f"leave oifname {mesh} {ip} saddr {_one_of([loopback, *inside])} snat {ip} to {HOST_ADDRESSES[version]}",
         ]
-    return [
-        *delete_commands(TABLE),
-        *create_commands(
-            TABLE,
-            chains={
-                "mark-packets": "",
-                "prerouting": "type filter hook prerouting priority -98",
-                "output": "type filter hook output priority -101",  # NAT looks up the route again
-                "leave": "type nat hook postrouting priority 99",
-            },
-            sets={"tasks4": "ipv4_addr", "tasks6": "ipv6_addr"},
-            rules=rules,
-        ),
-    ]
+    chains = {
+        "mark-packets": Chain(),
+        "prerouting": Chain("prerouting priority -98"),
+        "output": Chain("output priority -101"),  # NAT looks up the route again
+        "leave": Chain("postrouting priority 99", type="nat"),
+    }
+    sets = {"tasks4": "ipv4_addr", "tasks6": "ipv6_addr"}
+    return Table(name=TABLE, owner="balancer", chains=with_rules(chains, rules), sets=sets)
 
 
 def host_elements(tasks: Iterable[IngressTask]) -> Elements:
     """Return the elements of the host's table."""
-    found: dict[str, dict[str, str]] = {f"{TABLE} tasks{version}": {} for version in (4, 6)}
+    found: dict[str, dict[str, str]] = {f"tasks{version}": {} for version in (4, 6)}
     for ip in (task.ip for task in tasks):
-        found[f"{TABLE} tasks{ip.version}"][f"{ip}"] = ""
+        found[f"tasks{ip.version}"][f"{ip}"] = ""
     return found
 
 
@@ -231,35 +207,36 @@ def node_elements(nodes: Collection[MeshNode]) -> Elements:
     for connections through both.
     """
     return {
-        f"{TABLE} nodes": {
-            mac: f"{NODE_MARK | each.number}" for each in nodes for mac in each.macs
-        },
-        f"{TABLE} zones": {mac: f"{each.number & 0xFFFF}" for each in nodes for mac in each.macs},
-        MACS: {f"{NODE_MARK | each.number}": each.mac for each in nodes},
+        "nodes": {mac: f"{NODE_MARK | each.number}" for each in nodes for mac in each.macs},
+        "zones": {mac: f"{each.number & 0xFFFF}" for each in nodes for mac in each.macs},
     }
+
+
+def egress_elements(nodes: Collection[MeshNode]) -> Elements:
+    return {"macs": {f"{NODE_MARK | each.number}": each.mac for each in nodes}}
 
 
 def task_elements(tasks: Iterable[IngressTask], engines: Container[IPAddress]) -> Elements:
     """Return the elements for all tasks; ``engines`` has the addresses of those on Docker engines."""
     found: dict[str, dict[str, str]] = {
-        f"{TABLE} {name}{version}": {}
+        f"{name}{version}": {}
         for name in ("engines", "targets", "open", "restricted")
         for version in (4, 6)
     }
     for task in tasks:
         ip = task.ip
         if ip in engines and not task.local:
-            found[f"{TABLE} engines{ip.version}"][f"{ip}"] = ""
+            found[f"engines{ip.version}"][f"{ip}"] = ""
         for port in task.record.ingress_ports if task.local else ():
             key = f"{ip} . {port.protocol.name.lower()}"
-            found[f"{TABLE} open{ip.version}"][f"{key} . {port.target_port}"] = ""
+            found[f"open{ip.version}"][f"{key} . {port.target_port}"] = ""
             if port.published_port != port.target_port:
                 target = f"{ip} . {port.target_port}"
-                found[f"{TABLE} targets{ip.version}"][f"{key} . {port.published_port}"] = target
+                found[f"targets{ip.version}"][f"{key} . {port.published_port}"] = target
         for group in task.record.restricted_ports if task.local else ():
             for port in group.ports:
                 key = f"{ip} . {port.protocol.name.lower()} . {port.target_port}"
-                found[f"{TABLE} restricted{ip.version}"][key] = ""
+                found[f"restricted{ip.version}"][key] = ""
     return found
 
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE, MESH_TABLE, SERVICES_TABLE
+from agent.nft.table import Chain, Table, with_rules
 
 MARK, MARK_MASK = 0x6F760000, 0xFFFF0000
 """Our packet marks on the host, where other programs use marks as well. The lower bits are for a slot."""
@@ -44,24 +45,20 @@ class Group:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """A table without services.
+    """A table without services, its groups by suffix, and the ``mark`` that is added to slots in packet marks."""
 
-    Attributes:
-        table: family and name.
-        groups: by suffix.
-        chains, sets, rules: as for :func:`~agent.balancer.nft_tables.create_commands`, without the sets
-            that every group has.
-        mark: is added to slots in packet marks.
-        shared: the chain ``user`` is for the user's own rules, and is never deleted.
-    """
-
-    table: str
+    table: Table
     groups: Mapping[str, Group]
-    chains: Mapping[str, str]
-    sets: Mapping[str, str]
-    rules: tuple[str, ...]
     mark: int = 0
-    shared: bool = False
+
+
+def _sets(groups: Mapping[str, Group]) -> dict[str, str]:
+    sets = {}
+    for suffix, group in groups.items():
+        sets[f"known{suffix}"] = group.key_type
+        sets[f"vips{suffix}"] = f"{group.key_type} : verdict"
+        sets[f"slots{suffix}"] = f"{group.key_type} . mark : {group.target_type}"
+    return sets
 
 
 def _virtual_addresses() -> Layout:
@@ -84,17 +81,18 @@ def _virtual_addresses() -> Layout:
             f"input {ip} daddr @known{version} meta l4proto udp reject with {icmp} port-unreachable",
             f"input {ip} daddr @known{version} reject with {icmp} {unreachable}",
         ]
-    return Layout(
-        table=f"inet {SERVICES_TABLE}",
-        groups=groups,
-        chains={
-            "prerouting": "type nat hook prerouting priority -100",
-            "postrouting": "type nat hook postrouting priority 100",
-            "input": "type filter hook input priority 0",
-        },
-        sets=sets,
-        rules=tuple(rules),
+    chains = {
+        "prerouting": Chain("prerouting priority -100", type="nat"),
+        "postrouting": Chain("postrouting priority 100", type="nat"),
+        "input": Chain("input priority 0"),
+    }
+    table = Table(
+        name=f"inet {SERVICES_TABLE}",
+        owner="balancer",
+        chains=with_rules(chains, rules),
+        sets=sets | _sets(groups),
     )
+    return Layout(table=table, groups=groups)
 
 
 def _published_ports() -> Layout:
@@ -134,25 +132,25 @@ def _published_ports() -> Layout:
                 f"input {refused} meta l4proto tcp {key} @known{suffix} reject with tcp reset",
                 f"input {refused} {key} @known{suffix} reject with icmpx port-unreachable",
             ]
-    return Layout(
-        table=f"inet {MESH_TABLE}",
-        groups=groups,
-        chains={
-            "guard": "type filter hook prerouting priority -300",
-            "first": "type filter hook prerouting priority -101",
-            "prerouting": "type nat hook prerouting priority -100",
-            "clean": "type filter hook prerouting priority -99",
-            "forward": "type filter hook forward priority 0",
-            "output": "type nat hook output priority -100",
-            "clean-output": "type filter hook output priority -99",
-            "input": "type filter hook input priority 0",
-            "leave": "type nat hook postrouting priority 99",
-        },
-        sets={},
-        rules=tuple(rules),
-        mark=MARK,
-        shared=True,
+    chains = {
+        "guard": Chain("prerouting priority -300"),
+        "first": Chain("prerouting priority -101"),
+        "prerouting": Chain("prerouting priority -100", type="nat"),
+        "clean": Chain("prerouting priority -99"),
+        "forward": Chain("forward priority 0"),
+        "output": Chain("output priority -100", type="nat"),
+        "clean-output": Chain("output priority -99"),
+        "input": Chain("input priority 0"),
+        "leave": Chain("postrouting priority 99", type="nat"),
+    }
+    table = Table(
+        name=f"inet {MESH_TABLE}",
+        owner="balancer",
+        chains=with_rules(chains, rules),
+        sets=_sets(groups),
+        user_chain="user",
     )
+    return Layout(table=table, groups=groups, mark=MARK)
 
 
 VIRTUAL_ADDRESSES: Final = _virtual_addresses()

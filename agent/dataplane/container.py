@@ -26,10 +26,11 @@ from agent.linux.rtnetlink import (
     set_link,
 )
 from agent.linux.sysctl import IpSysctls
+from agent.nft import compare
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
 from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.linux.netns import in_netns
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import Nftables
 
 REPLY_TABLE: Final = 6007
 """Routing table, and priority of its rule, for replies into the routing mesh: the default route leads elsewhere."""
@@ -166,17 +167,9 @@ def _replies_table(wanted: ContainerInterface) -> Table:
 
 
 def _has_replies_table(wanted: ContainerInterface) -> bool:
-    """Look at the chains only: the sets can be huge."""
-    table = _replies_table(wanted)
-    try:
-        with Nftables() as nft:
-            return all(
-                sum("rule" in item for item in nft.query(f"list chain inet {table.name} {chain}"))
-                == rules
-                for chain, rules in table.chains
-            )
-    except NftablesError:
-        return False
+    table = _replies_table(wanted).definition
+    with Nftables() as nft:
+        return not compare.difference(table, compare.read(nft, table))
 
 
 def _route_entries(

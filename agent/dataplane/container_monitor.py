@@ -43,7 +43,9 @@ Port = tuple[str, str]
 
 _NEWNSID, _GETNSID, _NETNSA_NSID, _NETNSA_FD = 88, 90, 1, 3
 _RTGENMSG: Final = bytes(4)
-_NFTABLES_DELETIONS: Final = {10 << 8 | each for each in (2, 5, 8, 11)}  # table, chain, rule, set
+_NEWTABLE, _NEWGEN = 10 << 8, 10 << 8 | 15  # netfilter/nf_tables.h
+_DELETIONS: Final = {10 << 8 | each for each in (2, 5, 8, 11)}  # table, chain, rule, set
+_ADDITIONS: Final = {10 << 8 | each for each in (3, 6)}  # chain, rule
 _ROUTE_FILTER: Final = (
     subscription.IGNORE_OWN,
     *subscription.accept(NEWLINK, DELADDR, DELROUTE, DELNEIGH, DELRULE, DELNSID),
@@ -59,7 +61,7 @@ class ContainerChanges:
 
     Attributes:
         ports: interfaces to compare with their wanted state.
-        tables: paths of the network namespaces in which a part of our nftables tables was deleted.
+        tables: paths of the network namespaces in which one of our nftables tables was changed.
     """
 
     ports: set[Port] = field(default_factory=set)
@@ -91,6 +93,7 @@ class ContainerMonitor:
         self._numbers = itertools.count()
         self._new: dict[Port, ContainerInterface] = {}
         self._nsids: dict[Port, int] = {}
+        self._creating: set[int] = set()
         self._containers: dict[int, dict[Port, ContainerInterface]] = {}
 
     def close(self) -> None:
@@ -152,10 +155,7 @@ class ContainerMonitor:
         for data, nsid in self._receive(NETLINK_NETFILTER):
             if data is None:
                 with_tables.update(self._containers)
-            elif nsid is not None and any(
-                kind in _NFTABLES_DELETIONS and names.TABLE.encode() in body
-                for kind, _, _, body in split(data)
-            ):
+            elif nsid is not None and self._changes_table(nsid, data):
                 with_tables.add(nsid)
         changes = ContainerChanges()
         for nsid in changed | with_tables:
@@ -169,6 +169,18 @@ class ContainerMonitor:
         for sock in self.sockets:
             if sock.proto == protocol:
                 yield from subscription.receive(sock)
+
+    def _changes_table(self, nsid: int, data: bytes) -> bool:
+        """Tell whether notifications are about a change to one of our tables, other than its creation."""
+        changed = False
+        for kind, _, _, body in split(data):
+            if kind == _NEWGEN:  # the end of a transaction
+                self._creating.discard(nsid)
+            elif names.TABLE.encode() in body:
+                if kind == _NEWTABLE:
+                    self._creating.add(nsid)
+                changed |= kind in _DELETIONS or (kind in _ADDITIONS and nsid not in self._creating)
+        return changed
 
     def _matters(self, nsid: int, kind: int, body: bytes) -> bool:
         interfaces = self._containers.get(nsid, {}).values()

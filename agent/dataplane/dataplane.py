@@ -31,13 +31,16 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
-from agent.dataplane.monitor import HOST, Topic
+from agent.dataplane.monitor import Topic
 from agent.dataplane.mtu import VXLAN_OVERHEAD
-from agent.dataplane.objects import OUTBOUND, Sysctl
+from agent.dataplane.names import HOST
+from agent.dataplane.objects import OUTBOUND, KernelObject, Sysctl, keyed
 from agent.dataplane.path_probe import PathProber, PathResult
 from agent.dataplane.reconciler import Reconciler, missing_address
 from agent.dataplane.runner import CheckResult
 from agent.dataplane.sysctl_monitor import Polled, SysctlMonitor
+from agent.nft import Table
+from agent.nft.keeper import Keeper
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PathFacts, PeerFacts, ProbeFacts
 from swarm.ip import IPAddress, IPNetwork
@@ -71,11 +74,12 @@ log = structlog.get_logger(component="agent.dataplane")
 
 @dataclass(slots=True)
 class _Suspects:
-    """What other programs may have changed: networks by id, parts of the host, and containers' interfaces."""
+    """What other programs may have changed: networks by id, parts of the host, containers' interfaces and namespaces."""
 
     networks: set[str] = field(default_factory=set)
     topics: set[Topic] = field(default_factory=set)
     ports: set[Port] = field(default_factory=set)
+    containers: set[str] = field(default_factory=set)
 
     def __bool__(self) -> bool:
         return bool(self.networks or self.topics or self.ports)
@@ -113,7 +117,6 @@ class Dataplane:
         self._kernel: FastKernel  # while running
         self._stats = DataplaneStats()
         self._watchers: list[Callable[[str], None]] = []
-        self._container_watchers: list[Callable[[str], None]] = []
         self._prober: PathProber | None = None
         self._probing = asyncio.Lock()
         self._tracing = asyncio.Lock()
@@ -131,6 +134,20 @@ class Dataplane:
     def fast_path(self) -> str:
         """``on``, or ``off:`` and the reason; empty while the data plane is not running."""
         return self._kernel.fast_path_status if self._reconciler else ""
+
+    @property
+    def table_repairs(self) -> Counter[str]:
+        """How often the keeper has restored an nftables table, by its owner."""
+        return self._reconciler.tables.repairs if self._reconciler else Counter()
+
+    @property
+    def unrepaired(self) -> str:
+        """What the keeper or the routing mesh cannot restore on the host or in a router; empty if nothing."""
+        if self._reconciler is None:
+            return ""
+        problems = self._reconciler.tables.problems.copy().items()
+        shared = (text for (place, _), text in problems if not place.startswith("/"))
+        return next(shared, self._reconciler.mesh_problem)
 
     # --- life cycle --------------------------------------------------------------------------
 
@@ -352,25 +369,38 @@ class Dataplane:
         """Restore the host's forwarding, unless something else needs it."""
         await self._call(Reconciler.disable_forwarding)
 
+    async def connect_mesh(
+        self, network_id: str, on_host: Iterable[KernelObject], in_router: Iterable[KernelObject]
+    ) -> None:
+        """Create and keep the link between the host and the ingress network's router, with these objects at its ends."""
+        await self._call(Reconciler.connect_mesh, network_id, keyed(on_host), keyed(in_router))
+
+    async def disconnect_mesh(self) -> None:
+        await self._call(Reconciler.disconnect_mesh)
+
+    async def tables(
+        self, method: Callable[Concatenate[Keeper, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Call a method of the keeper of nftables tables; its places are those of :meth:`run_in_router`."""
+        return await self._call(lambda reconciler: method(reconciler.tables, *args, **kwargs))
+
+    def keep_table(self, place: str, table: Table) -> None:
+        """Have the keeper restore a table that the caller has written, without waiting for the worker."""
+        if self._worker is not None and self._reconciler is not None:
+            self._worker.submit(self._reconciler.tables.adopt, place, table, {})
+
     async def run_in_router(self, network_id: str, step: Callable[[Nftables], T]) -> T:
         """Run a function in the worker thread, in the network namespace of a network's router.
 
         Args:
-            network_id: of a network on this node; empty for the host's network namespace.
+            network_id: of a network on this node; :data:`HOST`; or the path of a container's network namespace.
             step: gets nftables of that namespace, must not block, and leaves the data plane's objects alone.
         """
         return await self._call(lambda reconciler: reconciler.run_in_router(network_id, step))
 
     def watch(self, callback: Callable[[str], None]) -> None:
-        """Report that another program may have changed a router, by its network's id, or the host (empty).
-
-        The data plane has already repaired its own objects there.
-        """
+        """Report that another program may have changed a place, after everything there was repaired."""
         self._watchers.append(callback)
-
-    def watch_containers(self, callback: Callable[[str], None]) -> None:
-        """Report that one of our nftables tables in a container may be damaged, by the path of its namespace."""
-        self._container_watchers.append(callback)
 
     def keep_sysctls(
         self, network_id: str, values: Mapping[str, str], *, are_minimums: bool = False
@@ -389,15 +419,10 @@ class Dataplane:
                     add, scope, Sysctl(path=path, value=value), is_minimum=are_minimums
                 )
 
-    def _tell_watchers(self, network_id: str) -> None:
-        for callback in self._watchers:
-            callback(network_id)
-
     async def destroy(self) -> None:
         """Remove everything of ours from this host."""
         self._destroying = True
         self._watchers.clear()  # they would restore what is removed
-        self._container_watchers.clear()
         try:
             self._close_prober()
             async with self._probing:  # the prober uses a device that is removed
@@ -413,19 +438,28 @@ class Dataplane:
         await self._follow_host()
         steps = [await self._check(Reconciler.check_encryption, time.monotonic())]
         for network_id in await self._call(Reconciler.network_ids):
-            steps.append(await self._check(Reconciler.check_router, network_id))
-            if steps[-1].drift:
-                self._tell_watchers(network_id)
+            steps.append(await self._check_place(network_id, force=False))
             for batch in _batches(await self._call(Reconciler.endpoint_ids, network_id)):
                 steps += [await self._check(Reconciler.check_containers, network_id, batch)]
         steps.append(await self._check(lambda _: self._kernel.check_fast_path()))
-        steps.append(await self._check(Reconciler.check_host))
-        if steps[-1].drift:
-            self._tell_watchers(HOST)
+        steps.append(await self._check_place(HOST, force=False))
+        steps.append(await self._check(Reconciler.check_mesh))  # once the tables protect the host
         result = _combined(steps)
         self._report(result)
         await self._update_problem()
         return result
+
+    async def _check_place(self, place: str, *, force: bool = True) -> CheckResult:
+        """Check the host or a router with its tables, or the tables in a container."""
+        own = CheckResult()
+        if place == HOST:
+            own = await self._check(Reconciler.check_host)
+        elif not place.startswith("/"):
+            own = await self._check(Reconciler.check_router, place)
+        restored, failures = await self.tables(Keeper.check, place, force=force or own.drift > 0)
+        for callback in self._watchers if force or own.drift or restored else ():
+            callback(place)
+        return replace(own, failures=(*own.failures, *failures))
 
     async def _follow_host(self) -> bool:
         """Read the host's own configuration; return whether our objects may have to adapt to it."""
@@ -494,9 +528,7 @@ class Dataplane:
             except SwarmError as error:
                 log.warning("notifications.unreadable", reason=str(error))
                 continue
-            if suspects.ports:
-                await asyncio.sleep(CONTAINER_DELAY)
-                start += CONTAINER_DELAY
+            start += CONTAINER_DELAY if suspects.ports else 0
             if await self._repair(suspects) or (retry := 2 * retry) > self._settings.check_interval:
                 suspects, retry = _Suspects(), RETRY_PAUSE
             # A program that keeps changing things must not occupy the worker.
@@ -509,9 +541,7 @@ class Dataplane:
         suspects.networks |= networks
         suspects.topics |= topics
         suspects.ports |= containers.ports
-        for netns in containers.tables:
-            for callback in self._container_watchers:
-                callback(netns)
+        suspects.containers |= containers.tables
 
     async def _check_ports(self, ports: Collection[Port]) -> list[CheckResult]:
         """Check the interfaces of some containers."""
@@ -535,14 +565,14 @@ class Dataplane:
         if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:
             steps.append(await self._check(Reconciler.check_encryption, time.monotonic()))
         if Topic.ANYTHING in topics:
-            steps.append(await self._check(Reconciler.check_host))
-            self._tell_watchers(HOST)
+            steps.append(await self._check_place(HOST))
         elif Topic.FORWARDING in topics:
             steps.append(await self._check(Reconciler.check_forwarding))
-        for network_id in suspects.networks:
-            steps.append(await self._check(Reconciler.check_router, network_id))
-            self._tell_watchers(network_id)
+        steps += [await self._check_place(each) for each in suspects.networks | suspects.containers]
+        if Topic.ANYTHING in topics or suspects.networks:
+            steps.append(await self._check(Reconciler.check_mesh))
         if suspects.ports:
+            await asyncio.sleep(CONTAINER_DELAY)
             steps += await self._check_ports(suspects.ports)
         result = _combined(steps)
         if steps:

@@ -60,8 +60,7 @@ class Encryption:
         if not vnis:
             return {}
         port, version = self._settings.port, self._settings.vtep.version
-        translated = self._settings.behind_nat and version == 4
-        found = keyed(firewall.ipsec_tables(port, self._underlay, translated=translated))
+        found = self._tables()
         for vni in vnis:
             found |= keyed(firewall.encrypted_vni(vni))
         found |= keyed([ipsec_keys.block_policy(port, version)])
@@ -81,6 +80,11 @@ class Encryption:
                     )
         self._collisions = tuple(collisions)
         return found
+
+    def _tables(self) -> dict[Key, KernelObject]:
+        settings = self._settings
+        translated = settings.behind_nat and settings.vtep.version == 4
+        return keyed(firewall.ipsec_tables(settings.port, self._underlay, translated=translated))
 
     def _objects_for(self, peer: IPAddress) -> tuple[KernelObject, ...]:
         if self._keyring is None:
@@ -175,10 +179,10 @@ class Encryption:
         self._inherited = frozenset()
 
     def _observe(self) -> None:
-        self._state = self._runner.kernel.observe(ENCRYPTION, {})
+        self._observe_underlay()
+        self._state = self._runner.kernel.observe(ENCRYPTION, self._tables())
         if self._inherited is None:
             self._inherited = frozenset(self._state)
-        self._observe_underlay()
 
     def _observe_once(self) -> None:
         if self._inherited is None:
@@ -219,7 +223,7 @@ class Encryption:
     ) -> tuple[tuple[DifferenceFacts, ...], tuple[KeyFacts, ...]]:
         """Return how the kernel differs from the wanted state, and the associations with a node."""
         wanted = self._objects_to_keep(vnis, peers)
-        observed = self._runner.kernel.observe(ENCRYPTION, {})
+        observed = self._runner.kernel.observe(ENCRYPTION, wanted)
         differences = examination.explain(plan(wanted, observed, create_first=True), observed)
         return tuple(differences), tuple(examination.key_facts(peer, wanted, observed))
 

@@ -7,6 +7,7 @@ import itertools
 import os
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from agent.dataplane import (
@@ -20,11 +21,11 @@ from agent.dataplane import (
     objects,
 )
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.names import BROADCAST_MAC, DEVICE_GROUP, OUTBOUND_PREFIX, ROUTE_PROTOCOL
+from agent.dataplane.names import BROADCAST_MAC, DEVICE_GROUP, MESH_PEER, OUTBOUND_PREFIX
 from agent.dataplane.objects import Operation, Put
 from agent.linux import ethtool, rtnetlink
 from agent.linux.netlink import Message, NetlinkError
-from agent.linux.rtnetlink import LOOPBACK, RouteSocket
+from agent.linux.rtnetlink import LOOPBACK, NTF_EXT_LEARNED, NUD_NOARP, RouteSocket
 from agent.linux.sysctl import IpSysctls
 from swarm.errors import ConflictError, HostError, InvalidArgumentError, InvariantError
 from swarm.linux.netns import in_netns, open_netns, own_netns, same_netns
@@ -40,6 +41,7 @@ _BATCHES: Final = {
     objects.FdbEntry: "netlink",
     objects.FloodEntry: "netlink",
     objects.Route: "netlink",
+    objects.RoutingRule: "netlink",
     objects.Alias: "netlink",
 }
 """Consecutive operations on these objects go to the kernel together."""
@@ -88,7 +90,7 @@ def execute(
 
 def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, host: int) -> None:
     item = operation.object
-    if isinstance(item, objects.VxlanDevice | objects.VethPort):
+    if isinstance(item, objects.VxlanDevice | objects.VethPort | objects.MeshLink):
         if not isinstance(operation, Put):
             delete_links(
                 rtnetlink.delete_link(item.ifname), lambda: not netlink.find_index(item.ifname)
@@ -97,8 +99,10 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
         if not netlink.find_index(item.ifname):
             if isinstance(item, objects.VxlanDevice):
                 create_vxlan(item, host)
-            else:
+            elif isinstance(item, objects.VethPort):
                 _create_port(item, netlink, host)
+            elif item.netns:
+                _create_mesh_link(item, netlink)
         netlink.request(rtnetlink.set_link(netlink.index(item.ifname), up=True, mtu=item.mtu))
     elif isinstance(item, objects.HostForwarding):
         forwarding.enable(item.version, on=isinstance(operation, Put))
@@ -184,6 +188,16 @@ def _create_port(port: objects.VethPort, netlink: RouteSocket, host: int) -> Non
         os.close(netns)
 
 
+def _create_mesh_link(link: objects.MeshLink, netlink: RouteSocket) -> None:
+    netns = open_netns(link.netns)
+    try:
+        netlink.request(
+            rtnetlink.create_veth(link.ifname, peer=MESH_PEER, peer_netns=netns, mtu=link.mtu)
+        )
+    finally:
+        os.close(netns)
+
+
 def delete_links(request: Message, is_gone: Callable[[], bool]) -> None:
     """Delete links, and return as soon as they are gone, which takes 2 ms.
 
@@ -238,6 +252,8 @@ def _request(netlink: RouteSocket, operations: Sequence[Operation]) -> None:
 def _message(operation: Operation, index: int) -> Message:
     put = isinstance(operation, Put)
     match operation.object:
+        case objects.Neighbour(ip=ip, mac=mac, permanent=False) if put:
+            return rtnetlink.put_neighbour(index, ip, mac, state=NUD_NOARP, flags=NTF_EXT_LEARNED)
         case objects.Neighbour(ip=ip, mac=mac):
             if put:
                 return rtnetlink.put_neighbour(index, ip, mac)
@@ -248,20 +264,29 @@ def _message(operation: Operation, index: int) -> Message:
         case objects.FloodEntry(vtep=vtep):
             make = rtnetlink.append_fdb_entry if put else rtnetlink.delete_fdb_entry
             return make(index, BROADCAST_MAC, vtep)
-        case objects.Route(target=target, via=via) if put and via is not None:
-            return rtnetlink.put_route(
-                target, protocol=ROUTE_PROTOCOL, index=index, via=via, onlink=True
-            )
-        case objects.Route(target=target, kind=kind, via=via):
-            link = LOOPBACK if kind == "local" else index or None
-            number = _ROUTE_KINDS[kind]
-            make_route = rtnetlink.put_route if put else rtnetlink.delete_route
-            return make_route(target, protocol=ROUTE_PROTOCOL, index=link, via=via, kind=number)
-        case objects.Address(address=address):
+        case objects.Route() as route:
+            return _route_message(route, index, put=put)
+        case objects.RoutingRule(rule=rule):
+            return rtnetlink.create_rule(rule) if put else rtnetlink.delete_rule(rule)
+        case objects.Address(address=address, prefix_route=prefix_route):
             if put:
-                return rtnetlink.put_address(index, address)
+                return rtnetlink.put_address(index, address, prefix_route=prefix_route)
             return rtnetlink.delete_address(index, address)
         case objects.Alias(text=text):
             return rtnetlink.set_link(index, alias=text if put else "")
         case other:
             raise InvariantError(f"{other} is not a netlink object")
+
+
+def _route_message(route: objects.Route, index: int, *, put: bool) -> Message:
+    if put and route.local and index:
+        return rtnetlink.append_loopback_route(index, protocol=route.protocol)
+    make = partial(rtnetlink.put_route, onlink=route.via is not None)
+    return (make if put else rtnetlink.delete_route)(
+        route.target,
+        protocol=route.protocol,
+        index=index or (LOOPBACK if route.local else None),
+        via=route.via,
+        kind=_ROUTE_KINDS[route.kind],
+        table=route.table,
+    )

@@ -10,7 +10,8 @@ from typing import Final, TypeVar
 from agent.dataplane import names
 from agent.dataplane.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings, VxlanCounters
-from agent.dataplane.monitor import HOST, Notifications, Topic
+from agent.dataplane.monitor import Notifications, Topic
+from agent.dataplane.names import HOST
 from agent.dataplane.objects import ChecksumOffload, Operation, Put, VethPort, VxlanDevice
 from agent.dataplane.runner import CheckResult
 from agent.fastpath import UPLINK, FastPath, tracking

@@ -1,4 +1,4 @@
-"""The nftables tables of the data plane, and how they are recognised. Pure.
+"""The nftables tables of the data plane. Pure.
 
 =================================  =====================  ======================================================
 table                              namespace              purpose
@@ -26,8 +26,9 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
+from agent import nft
 from agent.dataplane.names import (
     DEVICE_GROUP,
     FORWARD_TABLE,
@@ -42,24 +43,14 @@ from agent.dataplane.names import (
     VXLAN_PREFIX,
 )
 from agent.dataplane.objects import SetElement, Table
+from agent.nft.table import Chain, delete_commands, replace_commands, set_command
 from swarm.ip import IPAddress
 from swarm.linux.nftables import Listing
-
-_DIGEST: Final = "layout-"
-"""Beginning of the name of an empty chain that says which rules the table was created with."""
 
 _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
 """Limit a TCP connection's segment size to what both sides of the router can carry."""
 
 _VXLAN, _PORT = f'iifname "{VXLAN_PREFIX}*"', f'iifname "{PORT_PREFIX}*"'
-
-
-class Chain(NamedTuple):
-    """A chain with its hook and rules, in nft syntax; without a hook, other chains jump to it."""
-
-    hook: str
-    rules: tuple[str, ...]
-    type: str = "filter"
 
 
 def build_table(
@@ -70,26 +61,23 @@ def build_table(
     sets: Mapping[str, str] | None = None,
     devices: Iterable[str] = (),
 ) -> Table:
-    """Return a table object with the commands that create it. A chain must come before those that jump to it."""
-    where = f"{family} {name}"
-    lines = [
-        f"add {'map' if ' : ' in spec else 'set'} {where} {kind} {{ {spec}; }}"
-        for kind, spec in (sets or {}).items()
-    ]
+    """Return a table object; packets fill those of its sets that have a timeout.
+
+    An empty chain is named after a digest of the others. Release 0.2.0 replaces a table that lacks it.
+    """
+    where, sets = f"{family} {name}", sets or {}
+    lines = [set_command(where, *each) for each in sets.items()]
     for chain, (hook, rules, kind) in chains.items():
-        base = f" {{ type {kind} hook {hook}; }}" if hook else ""
-        lines.append(f"add chain {where} {chain}{base}")
+        lines.append(f"add chain {where} {chain}" + (hook and f" {{ type {kind} hook {hook}; }}"))
         lines += [f"add rule {where} {chain} {rule}" for rule in rules]
     digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
-    lines.append(f"add chain {where} {_DIGEST}{digest}")
-    return Table(
-        family=family,
-        name=name,
-        digest=digest,
-        chains=frozenset((chain, len(content.rules)) for chain, content in chains.items()),
-        devices=frozenset(devices),
-        commands="\n".join(lines),
+    definition = nft.Table(
+        name=where,
+        chains={**chains, f"layout-{digest}": Chain()},
+        sets={key: types for key, types in sets.items() if "timeout" not in types},
+        logs={key: types for key, types in sets.items() if "timeout" in types},
     )
+    return Table(family=family, name=name, definition=definition, devices=frozenset(devices))
 
 
 # --- a router --------------------------------------------------------------------------------
@@ -109,7 +97,7 @@ def router_tables(devices: Collection[str]) -> Iterator[Table]:
         "netdev",
         TABLE,
         {name: Chain(f'ingress device "{name}" priority 0', ingress) for name in sorted(devices)},
-        sets={"macs": "type ether_addr", "local4": "type ipv4_addr", "local6": "type ipv6_addr"},
+        sets={"macs": "ether_addr", "local4": "ipv4_addr", "local6": "ipv6_addr"},
         devices=devices,
     )
     # Containers may only use their own addresses. For IPv4, rp_filter enforces this at a lower cost.
@@ -147,7 +135,7 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> Table:
     for address in sorted(addresses, key=lambda each: each.version):
         ip, clients = "ip" if address.version == 4 else "ip6", f"clients{address.version}"
         sets[clients] = (
-            f"type ipv{address.version}_addr . inet_service . inet_service; size {UDP_CLIENTS}; "
+            f"ipv{address.version}_addr . inet_service . inet_service; size {UDP_CLIENTS}; "
             "flags dynamic,timeout; timeout 2m"  # as long as connection tracking on the way
         )
         request, reply = (
@@ -190,7 +178,7 @@ def tunnel_table(port: int, version: int) -> Table:
         "output": Chain("output priority -300", (untracked, unprivileged)),
     }
     return build_table(
-        "inet", TUNNEL_TABLE, chains, sets={"senders": f"type ipv{version}_addr; counter"}
+        "inet", TUNNEL_TABLE, chains, sets={"senders": f"ipv{version}_addr; counter"}
     )
 
 
@@ -274,7 +262,7 @@ def closed_table(versions: Collection[int]) -> Table:
             )
             for version in sorted(versions)
         },
-        sets={"bridges": "type ifname"},
+        sets={"bridges": "ifname"},
     )
 
 
@@ -347,16 +335,14 @@ def dropped_packets(listings: Iterable[Listing]) -> tuple[int, int]:
     return incoming, outgoing
 
 
-# --- commands and listings -------------------------------------------------------------------
+# --- commands --------------------------------------------------------------------------------
 
 
 def command(item: Table | SetElement, *, put: bool, replaces: bool = False) -> str:
     """Return the nft commands that create or delete a table or an element; ``replaces``: its key exists."""
     if isinstance(item, Table):
-        # Deleting a table that does not exist fails; adding one that exists does not.
-        table = f"{item.family} {item.name}"
-        delete = f"add table {table}\ndelete table {table}"
-        return f"{delete}\nadd table {table}\n{item.commands}" if put else delete
+        table = item.definition
+        return "\n".join(replace_commands(table, {}) if put else delete_commands(table.name))
     value = f'"{item.value}"' if item.table == FORWARD_TABLE else item.value  # an interface name
     where = f"element {item.family} {item.table} {item.set}"
     add = f"add {where} {{ {value}{item.data and ' : '}{item.data} }}"
@@ -364,41 +350,3 @@ def command(item: Table | SetElement, *, put: bool, replaces: bool = False) -> s
     if not put:
         return f"{add}\n{delete}"
     return f"{delete}\n{add}" if replaces else add
-
-
-def observed(family: str, name: str, listing: Listing | None) -> Iterator[Table | SetElement]:
-    """Yield a table and its set elements as libnftables lists them; nothing if there is no table."""
-    if listing is None:
-        return
-    digest = ""
-    rules: dict[str, int] = {}
-    for item in listing:
-        if found := item.get("set") or item.get("map"):
-            if "timeout" in found.get("flags", ()):
-                continue  # packets add its elements
-            for element in found.get("elem", ()):
-                value, data = element if "map" in item else (element, "")
-                yield SetElement(
-                    family=family,
-                    table=name,
-                    set=found["name"],
-                    value=_text(value),
-                    data=_text(data),
-                )
-        elif "chain" in item and item["chain"]["name"].startswith(_DIGEST):
-            digest = item["chain"]["name"].removeprefix(_DIGEST)
-        elif "chain" in item:
-            rules.setdefault(item["chain"]["name"], 0)
-        elif "rule" in item:
-            rules[item["rule"]["chain"]] = rules.get(item["rule"]["chain"], 0) + 1
-    yield Table(family=family, name=name, digest=digest, chains=frozenset(rules.items()))
-
-
-def _text(value: object) -> str:
-    """Return a listed value in nft syntax."""
-    match value:
-        case {"elem": {"val": inner}}:  # with a counter
-            return _text(inner)
-        case {"concat": parts}:
-            return " . ".join(map(_text, parts))
-    return str(value)

@@ -102,7 +102,7 @@ class ForwardingControl:
             version
             for item in observed
             if isinstance(item, Table)
-            for version in firewall.closed_versions(dict(item.chains))
+            for version in firewall.closed_versions(item.definition.chains)
         )
         self._bridges = frozenset(item.value for item in observed if isinstance(item, SetElement))
 

@@ -22,14 +22,14 @@ from agent.dataplane import (
     observer,
 )
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, EncryptionStatus, VxlanCounters
-from agent.dataplane.monitor import HOST, Monitor, Notifications, Topic
+from agent.dataplane.monitor import Monitor, Notifications, Topic
 from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
+    HOST,
     IPSEC_TABLE,
     MESH_DEVICE,
     MESH_MARK_TABLE,
-    MESH_ROUTING_TABLE,
     MULTICAST_TABLE,
     TABLE,
     outbound_name,
@@ -53,9 +53,9 @@ from agent.linux.rtnetlink import (
     Link,
     RouteSocket,
     delete_link_group,
-    delete_rule,
     loopback_up,
 )
+from agent.nft.table import delete_commands
 from swarm.errors import NotFoundError
 from swarm.ip import IPAddress
 from swarm.linux.netns import (
@@ -120,10 +120,10 @@ class Kernel:
     @contextlib.contextmanager
     def _inside(self, scope: str) -> Iterator[None]:
         """Run the body in a scope's network namespace; errors of system calls become HostErrors."""
-        is_router = scope != HOST and not scope.startswith("/")
-        netns = self.monitor.namespaces.get(scope) if is_router else self._host
+        router = scope.partition("/")[0]
+        netns = self.monitor.namespaces.get(router) if router else self._host
         try:
-            with in_netns(self._routers.path(scope) if netns is None else netns):
+            with in_netns(self._routers.path(router) if netns is None else netns):
                 yield
         except OSError as error:
             raise NetlinkError(f"a system call failed: {error}", error.errno or 0) from error
@@ -134,7 +134,7 @@ class Kernel:
         The latest contexts are kept, because closing one after a deletion delays the next change by 13 ms.
         Not all of them are, because libnftables cannot use more than 1024 descriptors.
         """
-        name = "" if scope.startswith("/") else scope
+        name = scope.partition("/")[0]
         context = self._nftables.pop(name, None) or Nftables()
         self._nftables[name] = context
         if len(self._nftables) > _MAX_CONTEXTS:
@@ -297,22 +297,11 @@ class Kernel:
             return firewalld.is_used(self._nft(HOST))
 
     def remove_outbound_access(self) -> None:
-        """Remove all outbound interfaces with their rules."""
+        """Remove all outbound interfaces with their rules, and the rules of the routing mesh."""
         with self._inside(HOST), RouteSocket() as netlink:
             netlink.request(delete_link_group(DEVICE_GROUP))
-            for table in (TABLE, f"{TABLE}-outbound"):  # the second has the outbound rules
-                self._nft(HOST).run(f"add table inet {table}\ndelete table inet {table}")
-
-    def remove_mesh(self) -> None:
-        """Remove the host's rules of the routing mesh, which outlive the ingress network's router."""
-        with self._inside(HOST), RouteSocket() as netlink:
-            rules = (*netlink.rules(4), *netlink.rules(6))
-            netlink.request(
-                *(delete_rule(each) for each in rules if each.table == MESH_ROUTING_TABLE)
-            )
-            self._nft(HOST).run(
-                f"add table inet {MESH_MARK_TABLE}\ndelete table inet {MESH_MARK_TABLE}"
-            )
+            for table in (TABLE, f"{TABLE}-outbound", MESH_MARK_TABLE):
+                self._nft(HOST).run("\n".join(delete_commands(f"inet {table}")))
 
     def forget_untranslated(self, sources: Collection[IPAddress]) -> None:
         """Delete unanswered connections that began without masquerading: they would never get it."""

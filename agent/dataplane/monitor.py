@@ -26,6 +26,7 @@ from typing import Final
 
 from agent.dataplane import names, xfrm
 from agent.dataplane.container_monitor import ContainerMonitor
+from agent.dataplane.names import HOST
 from agent.dataplane.objects import (
     ContainerInterface,
     KernelObject,
@@ -73,9 +74,6 @@ from agent.linux.subscription import (
 from swarm.errors import NotFoundError
 from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns, own_netns
-
-HOST: Final = ""
-"""In place of a router's name: the host's network namespace."""
 
 THREAD_NAME: Final = "swarm-dataplane"
 

@@ -21,7 +21,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 from agent.dataplane import names
-from agent.dataplane.firewall import Chain, build_table
+from agent.dataplane.firewall import build_table
 from agent.dataplane.model import LocalEndpoint, OverlayNetwork
 from agent.dataplane.objects import (
     FloodEntry,
@@ -32,6 +32,7 @@ from agent.dataplane.objects import (
     Table,
     host_network,
 )
+from agent.nft import Chain
 from swarm.errors import HostError
 from swarm.ip import IPAddress
 from swarm.linux.nftables import Listing
@@ -163,10 +164,10 @@ def _table(network: OverlayNetwork, version: int) -> Table:
     ip, rate, hop = FAMILIES[version], network.options.rate, ALL_NODES[version]
     across = network.options.scope is Scope.SWARM
     sets = {
-        "next": "type mark : mark",
-        "receivers": f"type mark : ipv{version}_addr",
-        "ports": "type ifname . mark",
-        "rates": "type ifname; size 65535; flags dynamic,timeout; timeout 10s",
+        "next": "mark : mark",
+        "receivers": f"mark : ipv{version}_addr",
+        "ports": "ifname . mark",
+        "rates": "ifname; size 65535; flags dynamic,timeout; timeout 10s",
     }
     if version == 4:
         cidrs = (subnet.cidr for subnet in network.subnets if subnet.cidr.version == 4)
@@ -178,7 +179,7 @@ def _table(network: OverlayNetwork, version: int) -> Table:
         # The lookup lets these sources pass, for DHCP.
         forged: tuple[str, ...] = ("ip saddr 0.0.0.0/8 drop", "fib saddr . iif oif missing drop")
     else:
-        sets["link_local"] = "type ifname . ipv6_addr"
+        sets["link_local"] = "ifname . ipv6_addr"
         # Listener and neighbour discovery are for the router. No container may be another one's router.
         ignored = (
             "ip6 daddr != ff00::/8 accept",

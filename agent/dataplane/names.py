@@ -11,6 +11,9 @@ from typing import Final
 
 from swarm.ip import IPAddress
 
+HOST: Final = ""
+"""In place of a network's id or a router's name: the host's network namespace."""
+
 TABLE: Final = "overswarm"
 """nftables tables of the routers, and of outbound access on the host."""
 FORWARD_TABLE: Final = "overswarm-forward"
@@ -32,7 +35,7 @@ VXLAN_PREFIX: Final = "vx-"
 PORT_PREFIX: Final = "ep"
 OUTBOUND_PREFIX: Final = "gw"
 MESH_DEVICE: Final = "ovmesh0"
-"""The host's end of the link to the ingress network's router; it belongs to the load balancer."""
+"""The host's end of the link to the ingress network's router."""
 MESH_PEER: Final = "host0"
 """The router's end of that link."""
 

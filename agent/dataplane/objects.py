@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 from typing import ClassVar, Final, Literal
 
+from agent import nft
 from agent.dataplane import names
 from agent.dataplane.model import DataplaneSettings
+from agent.linux.rtnetlink import RT_TABLE_MAIN, Rule
 from swarm.ip import IPAddress, IPInterface, IPNetwork
 
 TUNNEL: Final = "/tunnel"
@@ -26,6 +28,9 @@ FORWARDING: Final = "/forwarding"
 
 ENCRYPTION: Final = "/encryption"
 """Scope: IPsec, and the nftables rules that keep encrypted networks inside it."""
+
+MESH: Final = "/mesh"
+"""Scope: the host's end of the routing mesh's link. After a router's name, the scope of the other end."""
 
 Key = tuple[Hashable, ...]
 
@@ -138,6 +143,16 @@ class VethPort(KernelObject):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class MeshLink(KernelObject):
+    """One end of the veth pair between the host and the ingress router; the host's has that router's ``netns``."""
+
+    ifname: str
+    mtu: int
+    netns: str = field(default="", compare=False)
+    order: ClassVar[int] = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerInterface(KernelObject):
     """The container's end of a veth pair, with its configuration.
 
@@ -215,17 +230,19 @@ class Address(KernelObject):
     identifiers: ClassVar = ("ifname", "address")
     ifname: str
     address: IPInterface
+    prefix_route: bool = field(default=True, compare=False)
     order: ClassVar[int] = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Neighbour(KernelObject):
-    """A permanent neighbour entry."""
+    """A static neighbour entry. Those of the routing mesh are not ``permanent``, which tells the scopes apart."""
 
     identifiers: ClassVar = ("ifname", "ip")
     ifname: str
     ip: IPAddress
     mac: str
+    permanent: bool = True
     order: ClassVar[int] = 6
 
 
@@ -252,22 +269,18 @@ class FloodEntry(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Table(KernelObject):
-    """An nftables table with its chains and rules; see :mod:`agent.dataplane.firewall`.
+    """An nftables table; see :mod:`agent.dataplane.firewall`.
 
     Attributes:
-        digest: digest of the commands that create it, stored in the name of an empty chain.
-        chains: names of its chains, each with the number of its rules.
+        definition: its chains and sets. Of an observed table that is not as wanted, only the names of the chains.
         devices: interfaces of the same scope that its chains are attached to.
-        commands: the commands that create it, without elements.
     """
 
     identifiers: ClassVar = ("family", "name")
     family: str
     name: str
-    digest: str
-    chains: frozenset[tuple[str, int]]
+    definition: nft.Table = field(repr=False)
     devices: frozenset[str] = field(default=frozenset(), compare=False)
-    commands: str = field(default="", compare=False, repr=False)
 
     @property
     def order(self) -> int:
@@ -291,10 +304,12 @@ class SetElement(KernelObject):
 class Route(KernelObject):
     """A route to an interface, to the router itself (local), or an unreachable one; ``via`` is the next hop."""
 
-    identifiers: ClassVar = ("local", "target")
+    identifiers: ClassVar = ("local", "target", "table")
     target: IPNetwork
     kind: Literal["unicast", "local", "unreachable"]
     via: IPAddress | None = None
+    table: int = RT_TABLE_MAIN
+    protocol: int = names.ROUTE_PROTOCOL
 
     @property
     def order(self) -> int:
@@ -303,6 +318,15 @@ class Route(KernelObject):
     @property
     def local(self) -> bool:
         return self.kind == "local"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoutingRule(KernelObject):
+    """A rule that selects a routing table."""
+
+    identifiers: ClassVar = ("rule",)
+    rule: Rule
+    order: ClassVar[int] = 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

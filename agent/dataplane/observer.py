@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from agent.dataplane import (
     container,
     container_routes,
-    firewall,
     firewalld,
     forwarding,
     ipsec,
@@ -19,6 +18,10 @@ from agent.dataplane.names import (
     DEVICE_GROUP,
     FORWARD_TABLE,
     IPSEC_TABLE,
+    MESH_DEVICE,
+    MESH_PEER,
+    MESH_PROTOCOL,
+    MESH_ROUTING_TABLE,
     MULTICAST_TABLE,
     OUTBOUND_PREFIX,
     PORT_PREFIX,
@@ -30,6 +33,7 @@ from agent.dataplane.names import (
 from agent.dataplane.objects import (
     ENCRYPTION,
     FORWARDING,
+    MESH,
     OUTBOUND,
     TUNNEL,
     KernelObject,
@@ -39,6 +43,7 @@ from agent.dataplane.objects import (
 )
 from agent.linux import ethtool
 from agent.linux.rtnetlink import (
+    NUD_NOARP,
     NUD_PERMANENT,
     RTN_LOCAL,
     RTN_UNICAST,
@@ -48,9 +53,11 @@ from agent.linux.rtnetlink import (
     RouteSocket,
 )
 from agent.linux.sysctl import IpSysctls
+from agent.nft import Chain, Table, compare
 from swarm.ip import IPAddress
-from swarm.linux.nftables import Nftables
+from swarm.linux.nftables import Listing, Nftables
 
+_MAIN_PRIORITY = 32766
 _TABLES = {
     TUNNEL: (("inet", TUNNEL_TABLE),),
     OUTBOUND: (("inet", TABLE),),
@@ -72,11 +79,15 @@ def observe(
     """Return our objects in a scope.
 
     Sysctls, offloads and container interfaces are only read if ``wanted`` has them, because others may also
-    configure those.
+    configure those. A table counts as changed unless ``wanted`` has it.
     """
+    if scope.endswith(MESH):
+        with RouteSocket() as netlink:
+            return keyed((*_mesh_objects(netlink, wanted, scope == MESH), *_settings(wanted)))
     found: list[KernelObject] = []
     for family, table in _TABLES.get(scope, _ROUTER_TABLES):
-        found += firewall.observed(family, table, nft.list_table(family, table))
+        if (listing := nft.list_table(family, table)) is not None:
+            found += _table_objects(family, table, listing, wanted)
     if scope == ENCRYPTION:
         found += ipsec.observe(vtep)
     elif scope == FORWARDING:
@@ -109,6 +120,52 @@ def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
                     yield observed
             elif isinstance(item, objects.ContainerRoutes):
                 yield container_routes.observe(item)
+
+
+def _table_objects(
+    family: str, name: str, listing: Listing, wanted: ScopeState
+) -> Iterator[KernelObject]:
+    table = wanted.get((objects.Table, family, name))
+    if not isinstance(table, objects.Table) or compare.difference(table.definition, listing):
+        chains = {item["chain"]["name"]: Chain() for item in listing if "chain" in item}
+        changed = Table(name=f"{family} {name}", chains=chains)
+        table = objects.Table(family=family, name=name, definition=changed)
+    yield table
+    for key, elements in compare.listed_elements(listing).items():
+        for value, data in elements.items():
+            yield objects.SetElement(family=family, table=name, set=key, value=value, data=data)
+
+
+def _mesh_objects(
+    netlink: RouteSocket, wanted: ScopeState, on_host: bool
+) -> Iterator[KernelObject]:
+    """Yield what belongs to one end of the routing mesh's link."""
+    end, names = MESH_DEVICE if on_host else MESH_PEER, {}
+    for link in filter(None, [netlink.link(end)]) if on_host else netlink.links():
+        if link.name == end:
+            yield objects.MeshLink(ifname=end, mtu=link.mtu if link.up else 0)
+        if link.name.startswith((end, VXLAN_PREFIX)):
+            names[link.index] = link.name
+    for index, address in netlink.addresses():
+        if (item := objects.Address(ifname=names.get(index, ""), address=address)).key in wanted:
+            yield item
+    for index, state, mac, ip in () if on_host else netlink.neighbours():
+        if state == NUD_NOARP and index in names and ip is not None and ip.is_link_local:
+            yield objects.Neighbour(ifname=names[index], ip=ip, mac=mac, permanent=False)
+    for version in (4, 6):
+        for route in netlink.routes(version):
+            if route.protocol == MESH_PROTOCOL and route.ifindex in names:
+                yield objects.Route(
+                    target=route.target,
+                    kind="local" if route.kind == RTN_LOCAL else "unicast",
+                    ifname=names[route.ifindex],
+                    via=route.via,
+                    table=route.table,
+                    protocol=MESH_PROTOCOL,
+                )
+        for rule in netlink.rules(version):
+            if rule.table == MESH_ROUTING_TABLE if on_host else 0 < rule.priority < _MAIN_PRIORITY:
+                yield objects.RoutingRule(rule=rule)
 
 
 def _netlink_objects(netlink: RouteSocket, links: list[Link]) -> Iterator[KernelObject]:

@@ -29,14 +29,24 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
-from agent.dataplane.monitor import HOST, Notifications, Topic
-from agent.dataplane.objects import ContainerInterface, ContainerRoutes, ScopeState, VethPort, keyed
+from agent.dataplane.monitor import Notifications, Topic
+from agent.dataplane.names import HOST
+from agent.dataplane.objects import (
+    MESH,
+    ContainerInterface,
+    ContainerRoutes,
+    MeshLink,
+    ScopeState,
+    VethPort,
+    keyed,
+)
 from agent.dataplane.outbound import IFNAME, OutboundAccess
 from agent.dataplane.path_probe import PathResult, ProbeDevice
 from agent.dataplane.runner import CheckResult, PlanRunner
 from agent.dataplane.senders import Senders
 from agent.dataplane.underlay import Underlay
 from agent.dataplane.wanted import WantedNetwork, vip_routes
+from agent.nft.keeper import Keeper
 from swarm.errors import (
     ConflictError,
     HostError,
@@ -48,6 +58,7 @@ from swarm.errors import (
 )
 from swarm.facts import PathFacts
 from swarm.ip import IPAddress, IPNetwork
+from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 
 MAX_REFUSED: Final = 16
@@ -88,6 +99,9 @@ class Reconciler:
         self._tunnel_problem = ""
         self._devices: tuple[object, ...] = ()
         self._known_routes: set[IPNetwork] = set()
+        self._mesh: tuple[str, ScopeState, ScopeState] | None = None
+        self.mesh_problem = ""
+        self.tables = Keeper(self.run_in_router)
 
     # --- questions ---------------------------------------------------------------------------
 
@@ -203,6 +217,9 @@ class Reconciler:
         return replace(facts, differences=(*facts.differences, *differences), keys=keys)
 
     def run_in_router(self, network_id: str, step: Callable[[Nftables], T]) -> T:
+        if network_id.startswith("/"):
+            with in_netns(network_id), Nftables() as nft:
+                return step(nft)
         if network_id:
             self._network(network_id)
         return self._kernel.run(names.router_name(network_id) if network_id else HOST, step)
@@ -271,6 +288,7 @@ class Reconciler:
             )
         self._remove_router(names.router_name(network_id))
         self._networks.pop(network_id, None)
+        self.tables.forget(network_id)
         self._unfinished.pop(network_id, None)
         self._remove_unused_rules()
 
@@ -521,6 +539,35 @@ class Reconciler:
 
     def disable_forwarding(self) -> None:
         self._forwarding.disable()
+
+    # --- the routing mesh's link -------------------------------------------------------------
+
+    def connect_mesh(self, network_id: str, on_host: ScopeState, in_router: ScopeState) -> None:
+        self._network(network_id)
+        self._mesh = network_id, on_host, in_router
+        if failures := self.check_mesh().failures:
+            raise HostError(failures[0])
+
+    def disconnect_mesh(self) -> None:
+        self._mesh, self.mesh_problem = None, ""
+        self._runner.apply(MESH, {}, self._kernel.observe(MESH, {}))
+
+    def check_mesh(self) -> CheckResult:
+        """Compare both ends of the routing mesh's link with their wanted state, and repair them."""
+        if self._mesh is None or self._mesh[0] not in self._networks:
+            return CheckResult()
+        network_id, on_host, in_router = self._mesh
+        router, drift, failures = names.router_name(network_id) + MESH, 0, []
+        if (MeshLink, names.MESH_PEER) not in self._kernel.observe(router, {}):
+            # The host's end may lead to an earlier router.
+            self._runner.apply(MESH, {}, self._kernel.observe(MESH, {}))
+        for scope, wanted in ((MESH, on_host), (router, in_router)):
+            observed = self._kernel.observe(scope, wanted)
+            count, texts = self._runner.repair(scope, wanted, observed, create_first=True)
+            drift += count
+            failures += [f"cannot configure the link of the routing mesh: {each}" for each in texts]
+        self.mesh_problem = "".join(failures[:1])
+        return CheckResult(drift=drift, failures=tuple(failures))
 
     # --- remote endpoints --------------------------------------------------------------------
 
@@ -789,10 +836,11 @@ class Reconciler:
         return CheckResult(drift=drift, failures=tuple(failures))
 
     def destroy(self) -> None:
+        self.tables.forget()
+        self.disconnect_mesh()
         for router in self._kernel.routers():
             self._remove_router(router)
         self._kernel.remove_outbound_access()
-        self._kernel.remove_mesh()
         self._forwarding.disable()
         self._outbound.recall()
         self._encryption.destroy()

@@ -75,10 +75,10 @@ class Senders:
 
     def repair(self, vteps: Iterable[IPAddress]) -> tuple[int, list[str]]:
         """Bring the kernel into the wanted state; return the number of differences, and what failed."""
-        observed = self._runner.kernel.observe(TUNNEL, {})
+        table = firewall.tunnel_table(self._settings.port, self._settings.vtep.version)
+        observed = self._runner.kernel.observe(TUNNEL, keyed([table]))
         if self._inherited is None:
             self._inherited = frozenset(_addresses(observed))
-        table = firewall.tunnel_table(self._settings.port, self._settings.vtep.version)
         before = self._state
         self._state = keyed([table]) | self._elements(self._inherited.union(self._members, vteps))
         outdated = before.keys() & observed.keys() - self._state.keys()  # nodes that have left

@@ -21,20 +21,20 @@ from typing import Final
 
 from agent.linux.descriptors import lifted
 from agent.linux.rtnetlink import loopback_up
+from agent.nft import compare
+from agent.nft.table import Chain, Table, change_commands, delete_commands, replace_commands
 from swarm.errors import HostError
 from swarm.linux.netns import in_netns
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import Listing, Nftables, NftablesError
 
 ADDRESS: Final = "127.0.0.11"
 RECEIVE_BUFFER: Final = 1 << 20
 """Bytes of queries that can wait in the socket while the event loop is busy."""
 
 _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h; goes beyond net.core.rmem_max
-_TABLE: Final = "overswarm_dns"
+_TABLE: Final = "ip overswarm_dns"
 _MARK: Final = 0x6F76646E
 """Packet mark of queries to the engine's own DNS server."""
-_DELETE_TABLE: Final = f"add table ip {_TABLE}\ndelete table ip {_TABLE}\n"
-"""Deleting a table that does not exist fails; adding one that exists does not."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,9 +51,21 @@ class Redirect:
     tcp: int
     servers: frozenset[str] = frozenset({ADDRESS})
 
+    def table(self) -> Table:
+        servers = f"ip daddr {{ {', '.join(sorted(self.servers))} }}"
+        rules = (
+            f"meta mark {_MARK:#x} accept",
+            f"{servers} udp dport 53 dnat to {ADDRESS}:{self.udp}",
+            f"{servers} tcp dport 53 dnat to {ADDRESS}:{self.tcp}",
+        )
+        chains = {"output": Chain("output priority -101", rules, "nat")}
+        return Table(name=_TABLE, owner="dns", chains=chains)
 
-def open_sockets(netns: str, others: Iterable[str] = ()) -> tuple[socket.socket, socket.socket]:
-    """Return a UDP and a TCP socket that receive the queries of a container.
+
+def open_sockets(
+    netns: str, others: Iterable[str] = ()
+) -> tuple[socket.socket, socket.socket, Table]:
+    """Return a UDP and a TCP socket that receive the queries of a container, and the table that leads to them.
 
     The ports of an existing redirect are used again, because the kernel keeps sending the queries of
     clients with a long-lived socket there. Call it in a worker thread.
@@ -71,7 +83,8 @@ def open_sockets(netns: str, others: Iterable[str] = ()) -> tuple[socket.socket,
         try:
             loopback_up()
             with Nftables() as nft:
-                before = installed(nft)
+                listing = nft.list_table(*_TABLE.split())
+                before = _parse(listing or [])
                 udp = cleanup.enter_context(_bind(socket.SOCK_DGRAM, before.udp if before else 0))
                 tcp = cleanup.enter_context(_bind(socket.SOCK_STREAM, before.tcp if before else 0))
                 wanted = Redirect(
@@ -79,29 +92,15 @@ def open_sockets(netns: str, others: Iterable[str] = ()) -> tuple[socket.socket,
                     tcp=tcp.getsockname()[1],
                     servers=frozenset({ADDRESS, *others}),
                 )
-                if wanted != before:
-                    _install(nft, wanted)
+                table = wanted.table()
+                if listing is None:  # a deletion would look like damage
+                    nft.run("\n".join(change_commands(None, table, {}, {})))
+                elif wanted != before or compare.difference(table, listing):
+                    nft.run("\n".join(replace_commands(table, {})))
         except (NftablesError, OSError) as error:
             raise HostError(f"cannot answer at {ADDRESS}:53 in {netns}: {error}") from error
         cleanup.pop_all()
-        return udp, tcp
-
-
-def restore(netns: str, wanted: Redirect) -> bool:
-    """Repair the redirect of a container; return whether that was necessary. Call it in a worker thread.
-
-    Raises:
-        SwarmError: the namespace does not exist, or the kernel refused.
-    """
-    with in_netns(netns), Nftables() as nft:
-        if damaged := installed(nft) != wanted:
-            _install(nft, wanted)
-    return damaged
-
-
-def _install(nft: Nftables, wanted: Redirect) -> None:
-    exists = nft.list_table("ip", _TABLE) is not None  # a deletion would look like damage
-    nft.run((_DELETE_TABLE if exists else "") + _create_table(wanted))
+        return udp, tcp, table
 
 
 def engine_socket(netns: str, kind: socket.SocketKind) -> socket.socket:
@@ -129,14 +128,14 @@ def remove(netns: str) -> None:
         SwarmError: the namespace does not exist, or the kernel refused.
     """
     with in_netns(netns), Nftables() as nft:
-        nft.run(_DELETE_TABLE)
+        nft.run("\n".join(delete_commands(_TABLE)))
 
 
-def installed(nft: Nftables) -> Redirect | None:
-    """Return the redirect of this namespace; None without a valid one."""
+def _parse(listing: Listing) -> Redirect | None:
+    """Return the redirect in a table; None without a valid one."""
     ports, servers = {}, set[str]()
     try:
-        for item in nft.list_table("ip", _TABLE) or ():
+        for item in listing:
             if "rule" in item and len(item["rule"]["expr"]) == 3:
                 server, port_53, translation = item["rule"]["expr"]
                 right = server["match"]["right"]
@@ -146,17 +145,6 @@ def installed(nft: Nftables) -> Redirect | None:
         return Redirect(**ports, servers=frozenset(servers))
     except (LookupError, TypeError, ValueError):
         return None
-
-
-def _create_table(wanted: Redirect) -> str:
-    chain, servers = f"ip {_TABLE} output", ", ".join(sorted(wanted.servers))
-    return f"""
-        add table ip {_TABLE}
-        add chain {chain} {{ type nat hook output priority -101; }}
-        add rule {chain} meta mark {_MARK:#x} accept
-        add rule {chain} ip daddr {{ {servers} }} udp dport 53 dnat to {ADDRESS}:{wanted.udp}
-        add rule {chain} ip daddr {{ {servers} }} tcp dport 53 dnat to {ADDRESS}:{wanted.tcp}
-    """
 
 
 def _bind(kind: socket.SocketKind, port: int) -> socket.socket:

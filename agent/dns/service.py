@@ -15,9 +15,12 @@ import structlog
 
 from agent.dns import redirect
 from agent.dns.names import NameTable
+from agent.nft import Table
+from agent.nft.keeper import Keeper
 from swarm.errors import PreconditionError, SwarmError
 
 if TYPE_CHECKING:
+    from agent.dataplane import Dataplane
     from agent.dns.forwarder import Forwarder
     from agent.dns.server import Server
 
@@ -44,7 +47,9 @@ class DnsService:
         self._group: asyncio.TaskGroup | None = None
         self._served: dict[str, tuple[str, Server]] = {}
         """Network namespace and server of each container."""
-        self._redirects: dict[str, redirect.Redirect] = {}
+        self._tables: dict[str, Table] = {}
+        self.dataplane: Dataplane | None = None
+        """Restores the redirects that are served after it was set, if another program changes them."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self) -> None:
@@ -60,7 +65,7 @@ class DnsService:
                 for _, server in self._served.values():
                     server.close()
                 self._served.clear()
-                self._redirects.clear()
+                self._tables.clear()
 
     async def serve(
         self,
@@ -107,9 +112,10 @@ class DnsService:
             known_path, server = self._served.get(key, (None, None))
             if server is not None and known_path == netns_path:
                 server.networks, server.upstreams = networks, parsed
+                self._keep(netns_path, self._tables[key])
                 return
-            self._close(key)
-            udp, tcp = await _open_sockets(netns_path, replaces)
+            await self._close(key)
+            udp, tcp, table = await _open_sockets(netns_path, replaces)
             try:
                 server = Server(
                     names=self.names,
@@ -125,37 +131,18 @@ class DnsService:
                 tcp.close()
                 raise
             self._served[key] = netns_path, server
-            self._redirects[key] = redirect.Redirect(
-                udp=udp.getsockname()[1],
-                tcp=tcp.getsockname()[1],
-                servers=frozenset({redirect.ADDRESS, *replaces}),
-            )
+            self._tables[key] = table
+            self._keep(netns_path, table)
         log.info("dns.started", container=key, networks=networks, upstreams=upstreams)
 
     async def stop(self, key: str) -> None:
         """Stop the DNS server of a container, if there is one."""
         async with self._lock(key):
-            netns_path = self._close(key)
+            netns_path = await self._close(key)
             if netns_path is not None:
                 with suppress(SwarmError):  # the namespace may be gone, and the redirect with it
                     await asyncio.to_thread(redirect.remove, netns_path)
                 log.info("dns.stopped", container=key)
-
-    def check_redirect(self, netns_path: str) -> None:
-        """Repair a container's redirect in the background: another program may have changed it."""
-        for key, (path, _) in self._served.items():
-            if path == netns_path:
-                self._require_group().create_task(self._restore(key))
-
-    async def _restore(self, key: str) -> None:
-        async with self._lock(key):
-            if key in self._served:
-                netns_path, wanted = self._served[key][0], self._redirects[key]
-                try:
-                    if await asyncio.to_thread(redirect.restore, netns_path, wanted):
-                        log.warning("dns.drifted", container=key)
-                except SwarmError as error:
-                    log.warning("dns.unrepaired", container=key, reason=str(error))
 
     def _lock(self, key: str) -> asyncio.Lock:
         """Return the lock that is held while a container's server starts or stops."""
@@ -166,18 +153,25 @@ class DnsService:
             raise PreconditionError("the DNS service is not running")
         return self._group
 
-    def _close(self, key: str) -> str | None:
+    def _keep(self, netns_path: str, table: Table) -> None:
+        if self.dataplane is not None:
+            self.dataplane.keep_table(netns_path, table)
+
+    async def _close(self, key: str) -> str | None:
         """Close a container's server, if there is one, and return the namespace."""
-        self._redirects.pop(key, None)
+        self._tables.pop(key, None)
         netns_path, server = self._served.pop(key, (None, None))
         if server is not None:
             server.close()
+        if netns_path is not None and self.dataplane is not None:
+            with suppress(PreconditionError):  # it has stopped
+                await self.dataplane.tables(Keeper.forget, netns_path)
         return netns_path
 
 
 async def _open_sockets(
     netns_path: str, replaces: tuple[str, ...]
-) -> tuple[socket.socket, socket.socket]:
+) -> tuple[socket.socket, socket.socket, Table]:
     opening = asyncio.get_running_loop().run_in_executor(
         None, redirect.open_sockets, netns_path, replaces
     )
@@ -188,7 +182,7 @@ async def _open_sockets(
         raise
 
 
-def _close_sockets(opening: asyncio.Future[tuple[socket.socket, socket.socket]]) -> None:
+def _close_sockets(opening: asyncio.Future[tuple[socket.socket, socket.socket, Table]]) -> None:
     if not opening.cancelled() and opening.exception() is None:
-        for sock in opening.result():
+        for sock in opening.result()[:2]:
             sock.close()

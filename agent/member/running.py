@@ -333,7 +333,7 @@ class RunningMember:
         dataplane = Dataplane(
             settings, gone=self._endpoints_gone, routes_changed=self._routes_changed
         )
-        dataplane.watch_containers(self._dns.check_redirect)
+        self._dns.dataplane = dataplane
         group.create_task(dataplane.run())
         await dataplane.ready()
         for finding in await dataplane.preflight():

@@ -799,9 +799,8 @@ class Networks:
     @property
     def error(self) -> str:
         """What does not work, for the user."""
-        return "; ".join(
-            filter(None, (self._restore_error, self._ingress.error, self.policy.error))
-        )
+        errors = (self._restore_error, self._ingress.error, self.policy.error)
+        return "; ".join(filter(None, (*errors, self._dataplane.unrepaired)))
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints on this node, or those of one container, oldest first."""

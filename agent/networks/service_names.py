@@ -10,16 +10,15 @@ import contextlib
 import ipaddress
 from typing import Final
 
+import grpc
 import structlog
 
 from agent.dns.names import NameRecord, NameTable
 from agent.session.service import Session
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.api.overswarm.v1.networks_pb2_grpc import ServiceNamesStub
-from swarm.errors import SwarmError, UnimplementedError
+from swarm.errors import SwarmError
 
-RETRY: Final = 1.0
-OLD_MANAGER_RETRY: Final = 60.0
 FIRST_LIST_SECONDS: Final = 1.0
 """How long the first container on a network waits for its service names."""
 
@@ -63,34 +62,27 @@ class ServiceNames:
                 following.cancel()
 
     async def _follow(self) -> None:
-        while True:
-            await self._session.active()
-            self._following, pause = True, RETRY
-            if not self._keys:
-                self._current.set()
-                return
-            try:
-                await self._watch()
-            except UnimplementedError:
-                pause = OLD_MANAGER_RETRY
-            except SwarmError as error:
-                log.debug("service.names.interrupted", reason=str(error))
-            self._following = False
-            self._current.set()
-            await asyncio.sleep(pause)
+        if self._keys:
+            await self._session.follow(self._read, self._ended)
+        await self._session.active()
+        self._following = True
+        self._current.set()
 
-    async def _watch(self) -> None:
+    def _ended(self, _: SwarmError) -> None:
+        self._following = False
+        self._current.set()
+
+    async def _read(self, channel: grpc.aio.Channel) -> None:
         request = pb.WatchServiceNamesRequest(network_ids=self._keys)
-        first = True
-        with self._session.channel() as channel:
-            async for message in ServiceNamesStub(channel).WatchServiceNames(request):
-                if first:
-                    self._forget_all()
-                for service in message.services:
-                    self._put(service)
-                if first and not self._changed.is_set():
-                    self._current.set()
-                first = False
+        self._following = first = True
+        async for message in ServiceNamesStub(channel).WatchServiceNames(request):
+            if first:
+                self._forget_all()
+            for service in message.services:
+                self._put(service)
+            if first and not self._changed.is_set():
+                self._current.set()
+            first = False
 
     def _forget_all(self) -> None:
         for network_id, keys in self._keys.items():

@@ -13,10 +13,10 @@ from one of our routers, and silently drops what it refuses, so that the client 
 - ``network``: turns one network's description and members into a table. Pure.
 - ``rules``, ``outbound``: the nftables rules of a router and of the host; ``matches``: what they share. Pure.
 - ``explain``: finds the rule for a connection. Pure.
-- ``tables``: the commands that lead from one table to another. Pure.
 """
 
+from agent.dataplane.names import HOST
 from agent.policy.network import Member
-from agent.policy.policies import HOST, Members, Policies
+from agent.policy.policies import Members, Policies
 
 __all__ = ["HOST", "Member", "Members", "Policies"]

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from agent.nft import Chain, Elements
 from swarm.ip import IPNetwork
 from swarm.policy import Ports
 
@@ -23,6 +24,23 @@ IP: Final = {4: "ip", 6: "ip6"}
 
 _NUMBERS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 _HAS_PORTS: Final = "{ 6, 17, 132 }"
+
+
+Element = tuple[str, str, str]
+"""The name of a set or map, a key, and its value; empty in a set."""
+
+
+def by_set(elements: Iterable[Element]) -> Elements:
+    found: dict[str, dict[str, str]] = {}
+    for name, key, value in elements:
+        found.setdefault(name, {})[key] = value
+    return found
+
+
+def hooked(chains: Mapping[str, tuple[str, ...]], **priorities: int) -> dict[str, Chain]:
+    """Return chains with these rules. Those with a priority are attached to the hook that they are named after."""
+    hooks = {name: f"{name} priority {priority}" for name, priority in priorities.items()}
+    return {name: Chain(hooks.get(name, ""), rules) for name, rules in chains.items()}
 
 
 def digest(parts: Iterable[object]) -> str:

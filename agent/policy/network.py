@@ -8,10 +8,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from agent.gossip.records import Owner
+from agent.nft import Elements, Table
 from agent.policy import rules
 from agent.policy.directory import Description, lenient
+from agent.policy.matches import Element, by_set
 from agent.policy.rules import GENERATIONS, Profile
-from agent.policy.tables import Element, Layout
 from swarm.ip import IPAddress
 from swarm.policy import Identity, Mode, Rule, parse_allow
 
@@ -57,7 +58,7 @@ class NetworkTable:
     """
 
     def __init__(self, generation: int) -> None:
-        self.layout: Layout | None = None
+        self.layout: Table | None = None
         self.members: dict[IPAddress, Member] = {}
         self._generation = generation
         self._description = Description(mode=Mode.OPEN)
@@ -71,8 +72,8 @@ class NetworkTable:
     def mode(self) -> Mode:
         return self._description.mode
 
-    def elements(self) -> list[Element]:
-        return [element for elements in self._elements.values() for element in elements]
+    def elements(self) -> Elements:
+        return by_set(element for elements in self._elements.values() for element in elements)
 
     def identity(self, address: IPAddress) -> Identity | None:
         """Return who has an address; None if nobody has, or if its service is not known."""
@@ -121,7 +122,7 @@ class NetworkTable:
             self.layout = self._layout()
         return change
 
-    def _layout(self) -> Layout:
+    def _layout(self) -> Table:
         description = self._description
         prefixes = {
             target: Profile(allowed)

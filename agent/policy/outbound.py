@@ -10,23 +10,26 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from agent.nft import Elements, Table
 from agent.policy.matches import (
     IP,
     UNRECORDED,
+    Element,
+    by_set,
     digest,
     flow_set,
+    hooked,
     port_matches,
     prefix_matches,
     record_rules,
 )
 from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQUEST
-from agent.policy.tables import Element, Layout
 from swarm.policy import OutboundRule
 
 _NEIGHBOURS: Final = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255"
 
 
-def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Layout, list[Element]]:
+def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Table, Elements]:
     """Return the table for containers with these rules, by the name of their interface."""
     chains = {
         "prerouting": ("iifname @limited goto judge",),
@@ -65,15 +68,12 @@ def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Layout, list
                 ),
                 refuse,
             )
-    layout = Layout(
-        table=OUTBOUND_TABLE,
-        chains=chains,
-        hooks={
-            "prerouting": "type filter hook prerouting priority -110",
-            "postrouting": "type filter hook postrouting priority 110",
-        },
+    layout = Table(
+        name=OUTBOUND_TABLE,
+        owner="policy",
+        chains=hooked(chains, prerouting=-110, postrouting=110),
         sets={"limited": "ifname", **{way.name: "ifname : verdict" for way in DIRECTIONS}},
         logs={f"{name}{v}": flow_set("ifname", v) for name in (ALLOWED, REFUSED) for v in IP},
         counters=(ALLOWED, REFUSED, UNRECORDED),
     )
-    return layout, elements
+    return layout, by_set(elements)

@@ -5,38 +5,37 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
+import grpc
 import structlog
 
-from agent.balancer.nft_tables import delete_commands, find_drift
 from agent.dataplane import Dataplane
+from agent.dataplane.names import HOST
 from agent.gossip.records import Owner
-from agent.policy import outbound, rules, tables
+from agent.nft import Table
+from agent.nft.keeper import Keeper
+from agent.policy import outbound, rules
 from agent.policy.directory import Description, Directory, lenient
 from agent.policy.explain import explain_network, explain_outbound
+from agent.policy.matches import by_set
 from agent.policy.network import Change, Member, NetworkTable, resolve
-from agent.policy.tables import Element, Layout
 from agent.session.service import Session
 from swarm import policy
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
-from swarm.errors import NotFoundError, SwarmError, UnavailableError, UnimplementedError
+from swarm.errors import NotFoundError, SwarmError, UnavailableError
 from swarm.facts import PolicyFacts
 from swarm.ip import IPAddress
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import NftablesError
 from swarm.model import Network
 from swarm.policy import Identity, Mode, OutboundRule
 
-HOST: Final = ""
-"""Takes the place of a network's id for the outbound rules of this host."""
-
 RETRY: Final = 0.5
-"""Seconds until a stream that has ended is opened again, or a change that has failed is repeated."""
-OLD_MANAGER_RETRY: Final = 5.0
+"""Seconds until a change that has failed is repeated."""
 DESCRIPTION_TIMEOUT: Final = 10.0
 """Seconds that a new container waits for the rules that protect or limit it."""
 
@@ -64,14 +63,12 @@ class _Scope:
         name: family and name of its table.
         written: the table in the kernel; None if there is none.
         unknown: the kernel may have something else.
-        suspect: another program has changed something here.
         error: why the last write failed.
     """
 
     name: str
-    written: Layout | None = None
+    written: Table | None = None
     unknown: bool = False
-    suspect: bool = False
     error: str = ""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -90,13 +87,9 @@ class Policies:
         session: the session with a manager.
         dataplane: runs the changes in its worker.
         path: the file with the managers' last word.
-
-    Attributes:
-        drift: how often another program had changed a table, which was then written again.
     """
 
     def __init__(self, session: Session, dataplane: Dataplane, path: Path) -> None:
-        self.drift = 0
         self._session = session
         self._dataplane = dataplane
         self._directory = Directory(path)
@@ -104,7 +97,6 @@ class Policies:
         self._networks: dict[str, _Network] = {}
         self._host = _Scope(name=rules.OUTBOUND_TABLE, unknown=True)
         self._limited: dict[str, tuple[Identity, tuple[OutboundRule, ...]]] = {}
-        self._host_elements: list[Element] = []
         self._restored = asyncio.Event()
         self._following = False
         self._described = asyncio.Condition()
@@ -242,8 +234,7 @@ class Policies:
     # -- background ----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Follow the managers and repair the tables until cancelled; the tables stay."""
-        self._dataplane.watch(self._changed_by_others)
+        """Follow the managers until cancelled; the tables stay."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow())
             while True:
@@ -252,29 +243,17 @@ class Policies:
                 if not all([await self.try_apply(each) for each in (*self._networks, HOST)]):
                     await asyncio.sleep(RETRY)
 
-    def _changed_by_others(self, network_id: str) -> None:
-        scope = self._host if network_id == HOST else self._networks.get(network_id)
-        if scope is not None:
-            scope.suspect = True
-            self._wake.set()
-
     async def _follow(self) -> None:
-        await self._restored.wait()
-        while True:
-            await self._session.active()
-            pause = RETRY
+        async def read(channel: grpc.aio.Channel) -> None:
             try:
-                with self._session.channel() as channel:
-                    request = pb.WatchPoliciesRequest()
-                    async for message in PoliciesStub(channel).WatchPolicies(request):
-                        self._following = True
-                        await self.received(message)
-            except UnimplementedError:
-                pause = OLD_MANAGER_RETRY
-            except SwarmError as error:
-                log.debug("policies.interrupted", reason=str(error))
-            self._following = False
-            await asyncio.sleep(pause)
+                async for message in PoliciesStub(channel).WatchPolicies(pb.WatchPoliciesRequest()):
+                    self._following = True
+                    await self.received(message)
+            finally:
+                self._following = False
+
+        await self._restored.wait()
+        await self._session.follow(read)
 
     async def received(self, message: pb.WatchPoliciesResponse) -> None:
         """Apply a message of the managers."""
@@ -295,8 +274,6 @@ class Policies:
                 network.table, network.mode = None, Mode.OPEN
             return
         table = network.table
-        if table is not None and network.suspect:
-            await self._check(network_id, network, table.elements())
         changes = network.members.changes(everything=table is None)
         if table is None:
             table = network.table = NetworkTable(secrets.randbelow(rules.GENERATIONS))
@@ -304,7 +281,7 @@ class Policies:
             await self._announce(network_id)
         change = table.update(description, changes)
         if table.layout is not None:
-            await self._write(network_id, network, table.layout, change, table.elements)
+            await self._write(network_id, network, table, table.layout, change)
         if network.mode is not description.mode:
             log.info("policy.mode", network=network_id, mode=str(description.mode))
         network.mode = description.mode
@@ -321,62 +298,38 @@ class Policies:
                     limited[interface] = (resolved.identity if resolved else Identity(), allowed)
         if not limited:
             await self._remove(HOST, self._host)
-            self._limited, self._host_elements = {}, []
+            self._limited = {}
             return
-        if self._host.suspect:
-            await self._check(HOST, self._host, self._host_elements)
         if self._limited.keys() - limited.keys():
             await self._announce(HOST)
         layout, elements = outbound.table({name: each[1] for name, each in limited.items()})
-        change = Change(self._host_elements, elements)
-        self._limited, self._host_elements = limited, elements
-        await self._write(HOST, self._host, layout, change, lambda: elements)
+        self._limited, self._host.unknown = limited, True
+        await self._dataplane.tables(Keeper.put, HOST, layout, elements)
+        self._host.written, self._host.unknown = layout, False
 
     async def _write(
-        self,
-        network_id: str,
-        scope: _Scope,
-        layout: Layout,
-        change: Change,
-        elements: Callable[[], Sequence[Element]],
+        self, network_id: str, network: _Network, table: NetworkTable, layout: Table, change: Change
     ) -> None:
-        """Change a table in one transaction; replace it if it is not what this agent has written."""
-        run, written, unknown = self._dataplane.run_in_router, scope.written, scope.unknown
-        scope.unknown = True  # until the kernel has answered
-        if written is not None and not unknown:
+        """Write what has changed; everything if that is not enough."""
+        known = network.written is not None and not network.unknown
+        if known and layout is network.written and not any(change):
+            return
+        network.unknown = True  # until the kernel has answered
+        if known:
+            before, after = map(by_set, change)
             with contextlib.suppress(NftablesError):
-                if commands := "\n".join(tables.change_commands(written, layout, *change)):
-                    await run(network_id, lambda nft: nft.run(commands))
-                scope.unknown = False
-        if scope.unknown:
-            wanted = elements()
-            await run(network_id, lambda nft: _replace(nft, layout, wanted))
-        scope.written, scope.unknown = layout, False
+                await self._dataplane.tables(Keeper.put, network_id, layout, after, before)
+                network.unknown = False
+        if network.unknown:
+            await self._dataplane.tables(Keeper.put, network_id, layout, table.elements())
+        network.written, network.unknown = layout, False
 
     async def _remove(self, network_id: str, scope: _Scope) -> None:
-        def remove(nft: Nftables) -> None:
-            if nft.list_table(*scope.name.split()) is not None:
-                nft.run(f"delete table {scope.name}")
-
         if scope.written is not None:
             await self._announce(network_id)
         if scope.written is not None or scope.unknown:
-            await self._dataplane.run_in_router(network_id, remove)
+            await self._dataplane.tables(Keeper.remove, network_id, scope.name)
             scope.written, scope.unknown = None, False
-
-    async def _check(self, network_id: str, scope: _Scope, elements: Iterable[Element]) -> None:
-        scope.suspect = False
-        if scope.written is None or scope.unknown:
-            return
-        commands, wanted = tables.create_commands(scope.written), scope.written.elements(elements)
-        scope.unknown = True  # also if the comparison fails
-        found = await self._dataplane.run_in_router(
-            network_id, lambda nft: find_drift(nft, commands, wanted)
-        )
-        scope.unknown = bool(found)
-        if found:
-            self.drift += 1
-            log.warning("policy.drifted", network=network_id, changed=found)
 
     async def _announce(self, network_id: str) -> None:
         for callback in self._callbacks:
@@ -389,12 +342,3 @@ def _services(network: _Network) -> set[str]:
     owners = [member.owner for member in members if member.owner]
     owners += (owner for owner, _ in network.members.outbound().values())
     return {owner.service_id for owner in owners}
-
-
-def _replace(nft: Nftables, layout: Layout, elements: Sequence[Element]) -> None:
-    """Write a whole table, and keep the connections that it has recorded if its sets allow that."""
-    if (found := nft.list_table(*layout.table.split())) is not None:
-        with contextlib.suppress(NftablesError):
-            nft.run("\n".join(tables.replace_commands(found, layout, elements)))
-            return
-    nft.run("\n".join([*delete_commands(layout.table), *tables.create_commands(layout, elements)]))

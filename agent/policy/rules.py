@@ -21,16 +21,17 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from agent.dataplane.names import PORT_PREFIX, ROUTER_LINK_LOCAL, VXLAN_PREFIX
+from agent.nft import Table
 from agent.policy.matches import (
     IP,
     UNRECORDED,
     digest,
     flow_set,
+    hooked,
     port_matches,
     prefix_matches,
     record_rules,
 )
-from agent.policy.tables import Layout
 from swarm.ip import IPNetwork
 from swarm.policy import Mode, Rule
 
@@ -125,7 +126,7 @@ def layout(
     generation: int,
     classes: Mapping[Profile, str],
     prefixes: Mapping[IPNetwork, Profile],
-) -> Layout:
+) -> Table:
     """Return a router's table.
 
     The sets, each for both IP versions: ``known`` has the addresses that this node can judge as clients, ``pending`` those
@@ -151,10 +152,10 @@ def layout(
     for profile in (*classes, *prefixes.values()):
         chains |= profile.chains
         sets |= {f"{name}-{v}": f"ipv{v}_addr" for name in profile.selectors for v in IP}
-    return Layout(
-        table=TABLE,
-        chains=chains,
-        hooks={hook: f"type filter hook {hook} priority 5" for hook in ("forward", "output")},
+    return Table(
+        name=TABLE,
+        owner="policy",
+        chains=hooked(chains, forward=5, output=5),
         sets=sets,
         logs={f"{name}{v}": flow_set(f"ipv{v}_addr", v) for name in OUTCOMES for v in IP},
         counters=(*OUTCOMES, UNRECORDED),

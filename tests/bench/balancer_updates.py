@@ -18,6 +18,7 @@ from collections.abc import Callable
 from agent.balancer.backends import Backend, BackendTable
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import VIRTUAL_ADDRESSES
+from agent.nft.keeper import Keeper
 from bench.table import Row
 from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
@@ -95,11 +96,12 @@ def _floor() -> float:
 def _services(size: int) -> tuple[float, float]:
     """Return milliseconds for all rules anew, and for one change after that."""
     nft, backends, table = Nftables(), BackendTable(), ServiceTable(VIRTUAL_ADDRESSES)
+    keeper = Keeper(lambda _, step: step(nft))
     for number in range(size):
         for slot in range(BACKENDS):
             backends.put(f"{number} {slot}", _backend(number, slot), 0.0)
     start = time.perf_counter()
-    nft.run(table.update({vip: backends.slots(vip) for vip in backends.changed}, {}))
+    keeper.put("", *table.update({vip: backends.slots(vip) for vip in backends.changed}, {}))
     took = 1000 * (time.perf_counter() - start)
     backends.changed.clear()
 
@@ -108,7 +110,7 @@ def _services(size: int) -> tuple[float, float]:
         vip = _vip(service)
         backends.put(f"{service} new", _backend(service, BACKENDS + number), 0.0)
         backends.put(f"{service} 0", _backend(service, 0, serving=False), 0.0)
-        nft.run(table.update({vip: backends.slots(vip)}, {}))
+        keeper.put("", *table.update({vip: backends.slots(vip)}, {}))
 
     each = _median(replace)
     nft.close()

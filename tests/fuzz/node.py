@@ -16,7 +16,7 @@ from unit.gossip.test_hostile_input import PACKETS, STREAMS
 
 from agent.balancer import Balancer, mesh_rules
 from agent.balancer.mesh import RoutingMesh
-from agent.balancer.planner import ServiceTable
+from agent.balancer.planner import ServiceTable, Update
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dns import messages
 from agent.dns.names import NameTable
@@ -24,6 +24,7 @@ from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, Pee
 from agent.gossip.swim import wire
 from agent.networks.files import GossipCache
 from agent.networks.network import LocalNetwork
+from agent.nft.table import replace_commands
 from swarm.errors import WireError
 from swarm.model import PortConfig
 
@@ -77,7 +78,7 @@ async def _apply(data: bytes) -> None:
     local.put_entry(table, "key", data[1:], "owner")
     services = balancer._networks[local.id].backends
     slots = {frontend: services.slots(frontend) for frontend in services.changed}
-    texts = [ServiceTable(VIRTUAL_ADDRESSES).update(slots, services.gateways)]
+    texts = [_commands(ServiceTable(VIRTUAL_ADDRESSES).update(slots, services.gateways))]
     tasks = mesh._ingress.tasks if mesh._ingress else {}
     texts.append(str(mesh_rules.task_elements(tasks.values(), ()).values()))
     ips = {task.ip for task in tasks.values()}
@@ -86,9 +87,15 @@ async def _apply(data: bytes) -> None:
         balancer.put_backend("", key, backend)
     ports = balancer._networks[""].backends
     slots = {frontend: ports.slots(frontend) for frontend in ports.changed}
-    texts.append(ServiceTable(PUBLISHED_PORTS).update(slots, {}))
+    texts.append(_commands(ServiceTable(PUBLISHED_PORTS).update(slots, {})))
     assert all(_NFT.fullmatch(text) for text in (texts[0], texts[2])), texts
     assert "%" not in texts[1]
+
+
+def _commands(update: Update | None) -> str:
+    if update is None or update.table is None:
+        return ""
+    return "\n".join(replace_commands(update.table, update.elements))
 
 
 def _node() -> tuple[LocalNetwork, Balancer, RoutingMesh]:

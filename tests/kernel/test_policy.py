@@ -5,7 +5,8 @@ from __future__ import annotations
 from ipaddress import ip_address
 
 from agent.gossip.records import Owner
-from agent.policy import outbound, tables
+from agent.nft.table import replace_commands
+from agent.policy import outbound
 from agent.policy.directory import Description
 from agent.policy.network import Member, NetworkTable
 from swarm.policy import Mode, parse_allow, parse_outbound
@@ -25,9 +26,9 @@ def test_rules_allow_and_refuse(nodes, tmp_path):
         }
         table = NetworkTable(1)
         table.update(Description(mode=Mode.ENFORCE, targets=rules), members)
-        file.write_text("\n".join(tables.create_commands(table.layout, table.elements())))
+        file.write_text("\n".join(replace_commands(table.layout, table.elements())))
         nodes.inside(node, f"nft -f {file}")
-    file.write_text("\n".join(tables.create_commands(*host_table)))
+    file.write_text("\n".join(replace_commands(*host_table)))
     nodes.one.sh(f"nft -f {file}")
     for prefix in ("10.0.1.", "fd00:1::"):
         api.call("serve", f"{prefix}2")

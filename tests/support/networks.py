@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from agent.balancer.balancer import HOST
 from agent.dataplane.model import (
     LocalEndpoint,
     OverlayNetwork,
@@ -20,6 +19,7 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
+from agent.dataplane.names import HOST
 from agent.dns.names import NameTable
 from agent.gossip import ChangeKind, GossipMember, MemberState, TableChange
 from agent.gossip.records import (
@@ -102,8 +102,10 @@ class FakeSession:
     async def active(self, *, urgent: bool = False) -> None:
         await self.up.wait()
 
-    def channel(self) -> None:
-        raise UnimplementedError("these managers have no other calls")
+    async def follow(self, read: Any, ended: Callable[[SwarmError], None] = lambda _: None) -> None:
+        await self.active()
+        ended(UnimplementedError("these managers have no streams"))
+        await asyncio.Future()
 
     def task(self, task_id: str) -> Task | None:
         return self.known.get(task_id)
@@ -206,6 +208,7 @@ class FakeDataplane:
     updated: asyncio.Event = field(default_factory=asyncio.Event)
     kernel: set[str] = field(default_factory=set)
     wanted: WantedState | None = None
+    unrepaired: str = ""
 
     def _check(self, step: str) -> None:
         if self.errors.get(step):
@@ -290,6 +293,13 @@ class FakeDataplane:
     async def run_in_router(self, network_id: str, step: Callable[[Nftables], Any]) -> Any:
         if network_id != HOST:
             raise NotFoundError(network_id)
+
+    async def tables(self, method: Any, place: str, *arguments: Any) -> None:
+        if place != HOST:
+            raise NotFoundError(place)
+
+    async def disconnect_mesh(self) -> None:
+        """It was never connected."""
 
     async def change_vips(self, network_id: str, add: Any, drop: Any) -> None:
         raise NotFoundError(network_id)

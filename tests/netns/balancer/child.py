@@ -34,7 +34,7 @@ def balancer_start() -> None:
     from agent.balancer import Balancer
 
     plane = base._planes[-1]
-    balancer = Balancer(plane.plane, check_interval=3600)
+    balancer = Balancer(plane.plane)
 
     async def start() -> None:
         task = asyncio.ensure_future(balancer.run())
@@ -75,9 +75,7 @@ def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
         module.has_egress_hook = lambda: False
 
     plane = base._planes[-1]
-    mesh = RoutingMesh(
-        plane.plane, _balancers[-1], routers=run_dir / "netns", vtep=vtep, check_interval=3600
-    )
+    mesh = RoutingMesh(plane.plane, _balancers[-1], routers=run_dir / "netns", vtep=vtep)
 
     async def start() -> None:
         task = asyncio.ensure_future(mesh.run())
@@ -101,7 +99,7 @@ def mesh(name: str, *args: Any, **kwargs: Any) -> Any:
     for _ in range(6000):
         ingress = each._ingress
         idle = not each._wake.is_set() and not each._lock.locked()
-        if idle and (ingress is None or ingress.elements is not None):
+        if idle and (ingress is None or ingress.connected):
             break
         time.sleep(0.01)
     balance("vips", "")
@@ -110,7 +108,11 @@ def mesh(name: str, *args: Any, **kwargs: Any) -> Any:
 
 def drift() -> int:
     """Return how often tables had been changed by somebody else."""
-    return int(_balancers[-1].drift)
+    return base._planes[-1].plane.table_repairs.total()
+
+
+def table_repairs() -> dict[str, int]:
+    return dict(base._planes[-1].plane.table_repairs)
 
 
 def mesh_enter(net: Any, *addresses: str) -> None:

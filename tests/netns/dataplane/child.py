@@ -591,7 +591,7 @@ def cancel_examination(after: float) -> str:
     return sh("nft list tables")
 
 
-def ipsec(settings: Any, operations: Any = ()) -> tuple[dict[Any, Any], Any]:
+def ipsec(settings: Any, operations: Any = (), wanted: Any = None) -> tuple[dict[Any, Any], Any]:
     """Execute IPsec operations in this namespace; return the resulting state and its counters."""
     from agent.dataplane.kernel import Kernel
     from agent.dataplane.objects import ENCRYPTION
@@ -599,7 +599,7 @@ def ipsec(settings: Any, operations: Any = ()) -> tuple[dict[Any, Any], Any]:
     kernel = Kernel(settings)
     try:
         kernel.apply(ENCRYPTION, operations)
-        return kernel.observe(ENCRYPTION, {}), kernel.encryption_status()
+        return kernel.observe(ENCRYPTION, wanted or {}), kernel.encryption_status()
     finally:
         kernel.close()
 

@@ -60,7 +60,7 @@ def test_the_kernel_shows_what_was_put(world: Any, v6: bool) -> None:
     operations = plan(wanted, {}, create_first=True)
     kinds = [type(operation.object).__name__ for operation in operations]
     assert kinds == ["Table"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"] * 2
-    state, _ = one.call("ipsec", one.settings, operations)
+    state, _ = one.call("ipsec", one.settings, operations, wanted)
     assert state == wanted
     assert plan(wanted, state, create_first=True) == ()
     shown = one.sh("ip xfrm policy")
@@ -72,7 +72,7 @@ def test_the_kernel_shows_what_was_put(world: Any, v6: bool) -> None:
         "mark 0xd0c4e3 mask 0xffffffff priority 7; nft add table inet admin"
     )
     other = replace(allow, spi=0x9999)
-    state, _ = one.call("ipsec", one.settings, [Put(other)])
+    state, _ = one.call("ipsec", one.settings, [Put(other)], wanted)
     assert state == wanted | {other.key: other}
     # An agent that had another port before finds and removes what is left of that.
     outdated = [Put(replace(allow, port=4790)), *map(Put, firewall.encrypted_vni(7))]
@@ -90,6 +90,7 @@ DAMAGE = (
     "nft delete table netdev overswarm-ipsec",
     "nft flush chain inet overswarm-ipsec input",
     "nft 'insert rule inet overswarm-ipsec input accept'",
+    "nft replace rule inet overswarm-ipsec output handle $(nft -a list chain inet overswarm-ipsec output | grep -o 'drop # handle .*' | cut -d' ' -f4) accept",
     "nft delete element inet overswarm-ipsec vnis '{ 0x1010 }'",
     "nft flush set netdev overswarm-ipsec vnis",
     "ip link add x0 type veth peer name x1; ip link del eth0; ip link set x0 name eth0",
@@ -99,15 +100,15 @@ DAMAGE = (
 def test_damaged_rules_are_repaired(world: Any) -> None:
     one, _ = world.pair(planes=0)
     wanted = keyed(protection(one))
-    state, _ = one.call("ipsec", one.settings, plan(wanted, {}, create_first=True))
+    state, _ = one.call("ipsec", one.settings, plan(wanted, {}, create_first=True), wanted)
     assert state == wanted
     for damage in DAMAGE:
         one.sh(damage)
-        state, _ = one.call("ipsec", one.settings)
         wanted = keyed(protection(one))
+        state, _ = one.call("ipsec", one.settings, (), wanted)
         operations = plan(wanted, state, create_first=True)
         assert operations, damage
-        state, _ = one.call("ipsec", one.settings, operations)
+        state, _ = one.call("ipsec", one.settings, operations, wanted)
         assert state == wanted, damage
 
 

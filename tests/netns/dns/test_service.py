@@ -88,7 +88,7 @@ def texts(reply: dns.message.Message) -> list[str]:
 
 def ports(netns: str) -> redirect.Redirect | None:
     with in_netns(netns), Nftables() as nft:
-        return redirect.installed(nft)
+        return redirect._parse(nft.list_table("ip", "overswarm_dns") or [])
 
 
 @pytest.mark.parametrize("tcp", [False, True])

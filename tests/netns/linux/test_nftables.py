@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.balancer.nft_tables import list_dormant
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables, NftablesError
 from swarmctl.lab.processes import wait_until
@@ -41,20 +40,6 @@ def test_a_rejected_transaction_leaves_nothing_behind(netns: str) -> None:
         with pytest.raises(NftablesError, match="No such file"):
             nft.run("add table ip t\nadd chain ip nosuchtable c")
         assert nft.query("list tables") == []
-
-
-def test_the_rules_of_a_dormant_table_are_listed_without_the_table(netns: str) -> None:
-    with in_netns(netns), Nftables() as nft:
-        nft.run(
-            "add table ip t\nadd chain ip t c { type filter hook input priority 0; }\n"
-            "add chain ip t empty\nadd rule ip t c tcp dport { 1, 2 } accept\n"
-            "add table ip other\nadd chain ip other c"
-        )
-        table, *contents = nft.list_table("ip", "t")
-        assert "table" in table
-        nft.run("add table ip t { flags dormant; }")
-        assert sorted(list_dormant(nft, "ip", "t"), key=str) == sorted(contents, key=str)
-        assert list_dormant(nft, "ip", "missing") == []
 
 
 def test_a_syntax_error_is_explained(netns: str) -> None:

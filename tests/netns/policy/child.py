@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import importlib.util
+import random
 import selectors
 import socket
 import sys
 import threading
 import time
 from pathlib import Path
+
+from agent.nft.keeper import Keeper
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
 
 _spec = importlib.util.spec_from_file_location(
     "balancer_child", Path(__file__).parents[1] / "balancer" / "child.py"
@@ -44,7 +50,7 @@ class GivenMembers:
 
 
 class NoSession:
-    async def active(self):
+    async def follow(self, read):
         await asyncio.Future()
 
 
@@ -103,11 +109,44 @@ def policy_check():
 
     async def check():
         for scope in (_state["network"], ""):
-            _state["policies"]._changed_by_others(scope)
-            await _state["policies"].apply(scope)
-        return _state["policies"].drift
+            await base._planes[-1].plane.tables(Keeper.check, scope)
+        return base._planes[-1].plane.table_repairs["policy"]
 
     return _in_loop(check())
+
+
+def dns_start(netns):
+    """Serve DNS in a container, with a redirect that the newest data plane keeps."""
+    from agent.dns.names import NameTable
+    from agent.dns.service import DnsService
+
+    async def start():
+        dns, plane = DnsService(NameTable(), rng=random.Random(1)), base._planes[-1]
+        dns.dataplane = plane.plane
+        task = asyncio.ensure_future(dns.run())
+        plane.task.add_done_callback(lambda _: task.cancel())
+        await dns.ready.wait()
+        await dns.serve("box", netns, networks=())
+
+    _in_loop(start())
+
+
+def assume_esp():
+    """Accept encrypted networks in a kernel without ESP, which they need only once there are keys."""
+    from agent.dataplane import ipsec
+
+    ipsec.check_support = lambda _: None
+
+
+@functools.cache
+def _nftables(netns):
+    with in_netns(netns):
+        return Nftables()
+
+
+def nft(netns, command):
+    """Run a command as another program would; return what it prints, with handles."""
+    return _nftables(netns).text(command)
 
 
 # Traffic

@@ -185,7 +185,7 @@ def test_damage_is_repaired(routers, shop):
         1,
     ):
         routers.one.in_router(routers.net, f"nft '{damage}'")
-        wait_until(lambda n=count: routers.one.call("policy_call", "drift") >= n, seconds=30, what=damage)  # fmt: skip
+        wait_until(lambda n=count: routers.one.call("drift") >= n, seconds=30, what=damage)  # fmt: skip
         routers.one.call("policy_update")
         assert not web.reaches(api.v4)
 
@@ -227,7 +227,7 @@ def test_outbound_rules(routers):
     assert host.call("policy_check") == 0
 
     host.sh("nft flush ruleset")
-    wait_until(lambda: host.call("policy_call", "drift"), seconds=30, what="nobody notices")
+    wait_until(lambda: host.call("drift"), seconds=30, what="nobody notices")
     host.call("policy_update")
     assert not api.reaches(str(site.vtep), 81)
 

@@ -37,7 +37,9 @@ def member_with(gossip: Gossip | None) -> Any:
         )
 
     dataplane = SimpleNamespace(
-        peers=peers, stats=lambda: DataplaneStats(networks=2, drift=7, operations=40, checks=3)
+        table_repairs=Counter(balancer=3, policy=2),
+        peers=peers,
+        stats=lambda: DataplaneStats(networks=2, drift=7, operations=40, checks=3),
     )
     running = SimpleNamespace(
         session=SimpleNamespace(
@@ -51,7 +53,7 @@ def member_with(gossip: Gossip | None) -> Any:
         ),
         gossip=gossip,
         dataplane=dataplane,
-        networks=SimpleNamespace(balancer=SimpleNamespace(drift=3), in_use=tuple),
+        networks=SimpleNamespace(in_use=tuple),
     )
     here = Lifecycle.INACTIVE if gossip is None else Lifecycle.ACTIVE
     return SimpleNamespace(
@@ -113,6 +115,8 @@ async def test_metrics_of_a_member() -> None:
     assert found["overswarm_cluster_managers_reachable"] == {(): 2.0}
     assert found["overswarm_service_tasks_wanted"] == {("web",): 3.0}
     assert found["overswarm_balancer_drift_total"] == {(): 3.0}
+    assert found["overswarm_policy_drift_total"] == {(): 2.0}
+    assert found["overswarm_dns_drift_total"] == {(): 0.0}
     assert found["overswarm_session_opened_total"] == {(): 4.0}
     assert found["overswarm_gossip_members"][("alive",)] == 1
     assert found["overswarm_gossip_table_entries"]["own", "net-a", "endpoint_table"] == 1

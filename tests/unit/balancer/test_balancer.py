@@ -12,6 +12,7 @@ import pytest
 
 from agent.balancer import Backend, Balancer, balancer
 from agent.linux import conntrack
+from agent.nft.keeper import Keeper
 from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
 
@@ -21,6 +22,7 @@ class FakeDataplane:
 
     def __init__(self) -> None:
         self.accepted: list[str] = []
+        self.keeper = Keeper(lambda _, step: step(self))
         self.vips: set[IPAddress] = set()
 
     def watch(self, callback: Callable[[str], None]) -> None:
@@ -28,6 +30,12 @@ class FakeDataplane:
 
     async def run_in_router(self, _: str, step: Callable[[Any], Any]) -> Any:
         return step(self)
+
+    async def tables(self, method: Callable[..., None], *arguments: Any) -> None:
+        method(self.keeper, *arguments)
+
+    def list_table(self, family: str, name: str) -> None:
+        pass
 
     def run(self, commands: str) -> None:
         if "10.0.1.66" in commands:

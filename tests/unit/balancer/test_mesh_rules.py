@@ -37,10 +37,10 @@ def test_the_number_of_a_node_is_the_end_of_its_address_and_its_subnet() -> None
         macs=macs,
     )
     assert mesh_rules.node_elements([node]) == {
-        "inet overswarm-mesh nodes": dict.fromkeys(macs, f"{0x2010104}"),
-        "inet overswarm-mesh zones": dict.fromkeys(macs, "260"),
-        "netdev overswarm-mesh macs": {f"{0x2010104}": macs[1]},
+        "nodes": dict.fromkeys(macs, f"{0x2010104}"),
+        "zones": dict.fromkeys(macs, "260"),
     }
+    assert mesh_rules.egress_elements([node]) == {"macs": {f"{0x2010104}": macs[1]}}
 
 
 def test_engines_get_connections_at_the_published_port_and_we_at_the_target_port() -> None:
@@ -57,14 +57,14 @@ def test_engines_get_connections_at_the_published_port_and_we_at_the_target_port
         PortTarget(IPS["c"], 53): (False, False),
     }
     assert mesh_rules.task_elements(TASKS.values(), ENGINES) == {
-        "inet overswarm-mesh engines4": {"10.0.1.11": ""},
-        "inet overswarm-mesh targets4": {"10.0.1.12 . udp . 30053": "10.0.1.12 . 53"},
-        "inet overswarm-mesh engines6": {},
-        "inet overswarm-mesh targets6": {},
-        "inet overswarm-mesh open4": {"10.0.1.12 . udp . 53": ""},
-        "inet overswarm-mesh open6": {},
-        "inet overswarm-mesh restricted4": {},
-        "inet overswarm-mesh restricted6": {},
+        "engines4": {"10.0.1.11": ""},
+        "targets4": {"10.0.1.12 . udp . 30053": "10.0.1.12 . 53"},
+        "engines6": {},
+        "targets6": {},
+        "open4": {"10.0.1.12 . udp . 53": ""},
+        "open6": {},
+        "restricted4": {},
+        "restricted6": {},
     }
 
 

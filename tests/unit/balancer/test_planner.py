@@ -9,12 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.balancer.backends import Frontend, Slots
-from agent.balancer.nft_tables import Elements, element_commands
-from agent.balancer.planner import ServiceTable
+from agent.balancer.planner import ServiceTable, Update
 from agent.balancer.rules import VIRTUAL_ADDRESSES
+from agent.nft.keeper import Keeper
+from agent.nft.table import Elements, Table, change_commands
 from swarm.ip import IPAddress
 
-TABLE = VIRTUAL_ADDRESSES.table
+TABLE = VIRTUAL_ADDRESSES.table.name
 VIPS: list[IPAddress] = [
     *(ip_address(f"10.0.1.{200 + i}") for i in range(3)),
     ip_address("fd00:1::200"),
@@ -36,8 +37,23 @@ class FakeKernel:
     def __init__(self, elements: Elements | None = None) -> None:
         self.elements = {name: dict(found) for name, found in (elements or {}).items()}
         self.chains: set[str] = set()
+        self.commands = ""
+        self.keeper = Keeper(lambda _, step: step(self))
+
+    def write(self, update: Update | None) -> str:
+        """Pass an update to a keeper; return its commands."""
+        self.commands = ""
+        if update is not None and update.table is None:
+            self.keeper.remove("net", TABLE)
+        elif update is not None:
+            self.keeper.put("net", *update)
+        return self.commands
+
+    def list_table(self, family: str, name: str) -> list[object] | None:
+        return [] if self.chains else None
 
     def run(self, commands: str) -> None:
+        self.commands += commands
         for line in filter(None, commands.split("\n")):
             verb, kind, family, table, *rest = line.split(" ", 5)
             name = " ".join([family, table, *rest[:1]])
@@ -51,6 +67,8 @@ class FakeKernel:
                     self.elements.setdefault(name, {})
                 case "flush", "set" | "map":
                     self.elements[name].clear()
+                case "delete", "chain":
+                    self.chains.remove(name)
                 case (_, "table") | ("flush", "chain"):
                     pass
                 case "add", "rule":
@@ -105,23 +123,20 @@ def test_the_kernel_has_what_was_wanted_after_any_history(
             for vip, service in change.items()
         }
         expected.update(wanted)
-        kernel.run(table.update(wanted, {}))
+        kernel.write(table.update(wanted, {}))
         assert {vip: kernel.slots(vip) for vip in VIPS} == {vip: expected.get(vip) for vip in VIPS}
-        assert table.update(wanted, {}) == ""
+        assert kernel.write(table.update(wanted, {})) == ""
         assert table.exists == any(each is not None for each in expected.values())
-        if table.exists:
-            assert table.contents()[1] == kernel.elements
+        assert table.exists == bool(kernel.elements)
 
 
-def test_a_table_with_unknown_contents_is_created_again() -> None:
+def test_a_table_with_unknown_contents_gets_only_the_given_services() -> None:
     kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES)
     services = {VIPS[0]: slots_of(VIPS[0], [1, 2]), VIPS[3]: slots_of(VIPS[3], [])}
-    kernel.run(table.update(services, {}))
-    before = dict(kernel.elements)
-    kernel.elements.clear()
+    kernel.write(table.update({**services, VIPS[1]: slots_of(VIPS[1], [3])}, {}))
     table.forget()
-    kernel.run(table.update(services, {}))
-    assert kernel.elements == before
+    kernel.write(table.update(services, {}))
+    assert {vip: kernel.slots(vip) for vip in VIPS} == {vip: services.get(vip) for vip in VIPS}
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.booleans()), max_size=20))
@@ -129,7 +144,7 @@ def test_backends_on_this_node_can_connect_to_themselves(steps: list[tuple[int, 
     """Their source address is then that of the router."""
     router = ip_address("10.0.1.1")
     kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES)
-    kernel.run(table.update({VIPS[0]: Slots()}, {}))
+    kernel.write(table.update({VIPS[0]: Slots()}, {}))
     local: dict[IPAddress, IPAddress] = {}
     for number, added in steps:
         ip = ip_address(f"10.0.1.{number}")
@@ -137,25 +152,25 @@ def test_backends_on_this_node_can_connect_to_themselves(steps: list[tuple[int, 
             local[ip] = router
         else:
             local.pop(ip, None)
-        kernel.run(table.update({}, local))
+        kernel.write(table.update({}, local))
         assert kernel.elements[f"{TABLE} self4"] == {f"{ip} . {ip}": str(router) for ip in local}
 
 
 def test_the_size_of_a_change_does_not_depend_on_the_number_of_services() -> None:
     changes = []
     for others in (0, 1000):
-        table = ServiceTable(VIRTUAL_ADDRESSES)
+        kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES)
         services: dict[Frontend, Slots | None] = {
             ip_address(int(ip_address("10.9.0.0")) + i): slots_of(VIPS[0], [1, 2, 3])
             for i in range(others)
         }
-        table.update({**services, VIPS[0]: slots_of(VIPS[0], [1, 2, 3])}, {})
-        changes.append(table.update({VIPS[0]: slots_of(VIPS[0], [1, 2, 4])}, {}))
+        kernel.write(table.update({**services, VIPS[0]: slots_of(VIPS[0], [1, 2, 3])}, {}))
+        changes.append(kernel.write(table.update({VIPS[0]: slots_of(VIPS[0], [1, 2, 4])}, {})))
     assert changes[0] == changes[1]
     assert changes[0].count("\n") == 1
 
 
-names = st.sampled_from(["inet t nodes", "netdev t macs", "inet t engines4"])
+names = st.sampled_from(["nodes", "macs", "engines4"])
 elements = st.dictionaries(st.sampled_from("abcdef"), st.sampled_from(["1", "2", ""]), max_size=6)
 maps = st.dictionaries(names, elements, max_size=3)
 
@@ -164,7 +179,9 @@ maps = st.dictionaries(names, elements, max_size=3)
 def test_element_commands_lead_from_one_state_to_the_other(
     before: dict[str, dict[str, str]], after: dict[str, dict[str, str]]
 ) -> None:
-    kernel = FakeKernel({**{name: {} for name in after}, **before})
-    kernel.run("\n".join(element_commands(before, after)))
-    assert {k: v for k, v in kernel.elements.items() if v} == {k: v for k, v in after.items() if v}
-    assert element_commands(after, after) == []
+    table = Table(name="inet t")
+    kernel = FakeKernel({f"inet t {name}": before.get(name, {}) for name in {*before, *after}})
+    kernel.run("\n".join(change_commands(table, table, before, after)))
+    found = {name.split()[-1]: each for name, each in kernel.elements.items() if each}
+    assert found == {name: each for name, each in after.items() if each}
+    assert change_commands(table, table, after, after) == []

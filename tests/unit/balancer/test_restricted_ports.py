@@ -81,7 +81,7 @@ def test_nodes_without_the_feature_see_no_port_and_other_tasks_do_not_reach_it()
     elements = {
         name: found for name, found in mesh_rules.task_elements([task], ()).items() if found
     }
-    assert elements == {"inet overswarm-mesh restricted4": {"10.0.0.9 . tcp . 80": ""}}
+    assert elements == {"restricted4": {"10.0.0.9 . tcp . 80": ""}}
 
 
 def test_a_port_that_the_managers_chose_is_named_by_its_target():

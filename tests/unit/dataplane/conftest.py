@@ -25,6 +25,7 @@ from agent.dataplane.model import (
 from agent.dataplane.objects import (
     ENCRYPTION,
     FORWARDING,
+    MESH,
     OUTBOUND,
     TUNNEL,
     AcceptRule,
@@ -60,7 +61,7 @@ class FakeKernel:
 
     def __init__(self) -> None:
         self.scopes: dict[str, dict[Key, KernelObject]] = {
-            scope: {} for scope in (TUNNEL, OUTBOUND, FORWARDING, ENCRYPTION)
+            scope: {} for scope in (TUNNEL, OUTBOUND, FORWARDING, ENCRYPTION, MESH)
         }
         self.bridge_names: set[str] = set()
         self.firewalld = False
@@ -134,9 +135,6 @@ class FakeKernel:
 
     def uplink_mtu(self) -> int:
         return self.mtu or 1500
-
-    def remove_mesh(self) -> None:
-        pass
 
     def has_egress_hook(self) -> bool:
         return True
@@ -302,9 +300,9 @@ class FakeKernel:
         for key in [key for key, item in held.items() if item.ifname == link.ifname]:
             del held[key]
         for key, item in list(held.items()):
-            if isinstance(item, Table) and link.ifname in dict(item.chains):
-                chains = frozenset(each for each in item.chains if each[0] != link.ifname)
-                held[key] = replace(item, chains=chains)
+            if isinstance(item, Table) and link.ifname in item.definition.chains:
+                chains = {k: v for k, v in item.definition.chains.items() if k != link.ifname}
+                held[key] = replace(item, definition=replace(item.definition, chains=chains))
         if isinstance(link, VethPort):
             self.containers.get(link.netns, set()).discard(link.peer_name)
 

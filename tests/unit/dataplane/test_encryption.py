@@ -269,8 +269,8 @@ def test_a_check_repairs_and_warns(make: Any, settings: DataplaneSettings, kerne
     assert "rotate" in result.failures[0]
     kernel.device = (7, "bond0")
     assert reconciler.check_encryption(0).drift > 0
-    chains = kernel.ipsec[Table, "netdev", "overswarm-ipsec"].chains
-    assert chains == {(f"egress-7-{b'bond0'.hex()}", 1)}
+    chains = kernel.ipsec[Table, "netdev", "overswarm-ipsec"].definition.chains
+    assert [name for name, chain in chains.items() if chain.rules] == [f"egress-7-{b'bond0'.hex()}"]
     kernel.mtu = None  # no device has the tunnel address for a moment
     assert reconciler.check_encryption(0).drift == 0
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from agent import nft
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.objects import ContainerInterface, FdbEntry, Neighbour, Table
 from agent.dataplane.reconciler import Reconciler
@@ -50,7 +51,7 @@ def test_nothing_differs(make: Any, node: Reconciler) -> None:
             ("forwarding", "192.0.2.9 instead of 192.0.2.2"),
         ),
         (ContainerInterface, {"mtu": 900}, ("interface", "with MTU 900")),
-        (Table, {"digest": "other"}, ("router", "nftables table")),
+        (Table, {"definition": nft.Table(name="inet overswarm")}, ("router", "nftables table")),
         (Neighbour, None, ("neighbour", "10.0.1.20 is missing")),
     ],
 )

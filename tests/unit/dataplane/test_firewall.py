@@ -1,58 +1,41 @@
-"""nftables tables are recognised as long as nobody has changed them."""
+"""The nftables tables of the data plane."""
 
 from __future__ import annotations
 
 import ipaddress
-from typing import Any
 
-import pytest
+from agent.dataplane import OverlayNetwork, OverlaySubnet, firewall, multicast
 
-from agent.dataplane import firewall
-from agent.dataplane.objects import Table
-
-
-def listing(table: Table) -> list[dict[str, Any]]:
-    """Return what libnftables lists after the table was created."""
-    found: list[dict[str, Any]] = []
-    for line in firewall.command(table, put=True).splitlines():
-        verb, kind, _, _, *words = line.split(maxsplit=5)
-        if verb == "add" and kind == "chain":
-            found.append({"chain": {"name": words[0]}})
-        elif verb == "add" and kind == "rule":
-            found.append({"rule": {"chain": words[0]}})
-    return found
-
-
+SUBNET = OverlaySubnet(
+    cidr=ipaddress.ip_network("10.0.0.0/24"), gateway=ipaddress.ip_address("10.0.0.1"), vni=4097
+)
+NETWORK = OverlayNetwork(id="n" * 25, name="n", subnets=(SUBNET,))
 TABLES = [
     *firewall.router_tables(["vx-001000", "vx-001001"]),
     *firewall.ipsec_tables(4789, (2, "eth0")),
     firewall.tunnel_table(4789, 4),
+    firewall.outbound_table(4789),
+    firewall.closed_table([4, 6]),
+    *(multicast._table(NETWORK, version) for version in (4, 6)),
 ]
 
 
-@pytest.mark.parametrize("table", TABLES, ids=lambda table: f"{table.family} {table.name}")
-def test_an_unchanged_table_is_recognised(table: Table) -> None:
-    """One with a missing or an additional rule or chain is not."""
-    whole = listing(table)
-
-    def observed(objects: list[Any]) -> Any:
-        (found,) = firewall.observed(table.family, table.name, objects)
-        return found
-
-    assert observed(whole) == table
-    for i, item in enumerate(whole):
-        if "rule" in item:
-            assert observed(whole[:i] + whole[i + 1 :]) != table
-            assert observed([*whole, item]) != table
-    assert observed(whole[:-1]) != table
-    assert observed([*whole, {"chain": {"name": "other"}}]) != table
-
-
-def test_set_elements_are_recognised() -> None:
-    address = firewall.local_address(ipaddress.ip_address("10.0.1.1"))
-    objects: Any = [{"set": {"name": "local4", "elem": ["10.0.1.1"]}}]
-    assert address in firewall.observed("netdev", "overswarm", objects)
-    assert list(firewall.observed("netdev", "overswarm", None)) == []
+def test_the_previous_release_recognises_the_tables() -> None:
+    """These are the digests of 0.2.0. With any other, an upgrade and the way back replace that table."""
+    digests = [
+        "dddafa817aecc34f",
+        "6666c0a97b704632",
+        "0017ae5392737c79",
+        "9d0cdbe188d5023d",
+        "1e4b9acd26d027f6",
+        "5b2f078c1d41b25e",
+        "a239afcdd17f6991",
+        "7e630b4cbc58fad8",
+        "cae0a7041ecda8bf",
+        "e7fa3479a1c72c1d",
+    ]
+    found = [list(table.definition.chains)[-1] for table in TABLES]
+    assert found == [f"layout-{digest}" for digest in digests]
 
 
 def test_a_table_is_replaced_in_one_transaction() -> None:

@@ -38,7 +38,7 @@ def test_a_host_that_did_not_forward_is_closed_first(
     control.enable((4,))
     control.enable((4, 6))
     (table,) = found(kernel, Table)
-    assert firewall.closed_versions(dict(table.chains)) == {4, 6}
+    assert firewall.closed_versions(table.definition.chains) == {4, 6}
     assert [item.value for item in found(kernel, SetElement)] == ["br-lan"]
     order = [type(op.object) for op in plan(control.objects(), {}) if isinstance(op, Put)]
     assert order[0] is Table

@@ -30,12 +30,12 @@ def world(tmp_path):
         base, meta=Meta(version=Version(index=5)), spec=replace(base.spec, annotations=annotations)
     )
 
-    async def run_in_router(network_id, step):
-        if network_id and step.__module__ == policies.__name__:
+    async def tables(method, place, table, *elements):
+        if getattr(table, "owner", "") == "policy":
             world.dataplane._check("policy")
             world.log.append(("policy",))
 
-    world.dataplane.run_in_router = run_in_router
+    world.dataplane.tables = tables
     world.dataplane.change_vips = lambda *_: asyncio.sleep(0)
     return world
 

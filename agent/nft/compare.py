@@ -1,0 +1,131 @@
+"""Compares a table in the kernel with its description.
+
+The kernel lists a rule in another form than it was written in. To learn that form, the rules are created once in a
+network namespace that has no other use.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import ipaddress
+import threading
+from dataclasses import replace
+from typing import Any, Final
+
+from agent.nft.table import Chain, Elements, Table, change_commands
+from swarm.errors import HostError
+from swarm.linux.netns import in_new_netns
+from swarm.linux.nftables import Listing, Nftables
+
+MAX_REMEMBERED: Final = 16384
+"""Tables whose listed form is remembered, as two hashes each."""
+
+_remembered: dict[int, int] = {}
+_lock = threading.Lock()
+
+
+def read(nft: Nftables, table: Table) -> Listing | None:
+    """Return what there is to compare of a table; None if it is missing. Logs can be huge, so they are left out if possible."""
+    family, name = table.name.split()
+    if table.sets or not table.logs:
+        return nft.list_table(family, name)
+    chains = [item["chain"] for item in nft.query(f"list chains {family}") if "chain" in item]
+    own = (chain["name"] for chain in chains if chain["table"] == name)
+    return [item for each in own for item in nft.query(f"list chain {table.name} {each}")] or None
+
+
+def difference(table: Table, listing: Listing | None, elements: Elements | None = None) -> str:
+    """Return how a listing differs from a table, and from its elements if they are given; empty if it does not.
+
+    Raises:
+        HostError: the kernel refused.
+    """
+    if listing is None or any(item.get("table", {}).get("flags") for item in listing):  # dormant
+        return "table"
+    hooks = {
+        chain["name"]: tuple(chain.get(key) for key in ("type", "hook", "prio", "policy"))
+        for item in listing
+        if (chain := item.get("chain")) and (chain["name"] in table.chains or not table.user_chain)
+    }
+    if hooks != {name: _hook(chain) for name, chain in table.chains.items()}:
+        return "chains"
+    if _rules(table, listing) != _expected_rules(table):
+        return "rules"
+    if elements is not None:
+        found = listed_elements(listing)
+        for name in table.sets:
+            if found.get(name) != elements.get(name, {}):
+                return f"elements of {name}"
+    return ""
+
+
+def listed_elements(listing: Listing) -> Elements:
+    """Return the elements of a listing as we write them, except for those that packets add."""
+    found: dict[str, dict[str, str]] = {}
+    for item in listing:
+        listed = item.get("set") or item.get("map")
+        if listed is not None and "timeout" not in listed.get("flags", ()):
+            pairs = (each if "map" in item else (each, "") for each in listed.get("elem", ()))
+            found[listed["name"]] = {_text(key): _text(value) for key, value in pairs}
+    return found
+
+
+def _hook(chain: Chain) -> tuple[object, ...]:
+    words = chain.hook.split()
+    return (chain.type, words[0], int(words[-1]), "accept") if words else (None,) * 4
+
+
+def _rules(table: Table, listing: Listing) -> int:
+    """Return a hash of the rules in a table's own chains, without the values of their counters."""
+    chains: dict[str, list[object]] = {name: [] for name in sorted(table.chains)}
+    for item in listing:
+        if (rule := item.get("rule")) and rule["chain"] in chains:
+            parts = ("counter" if _is_counter(part) else part for part in rule["expr"])
+            chains[rule["chain"]].append(list(parts))
+    return hash(repr(chains))
+
+
+def _is_counter(part: Any) -> bool:
+    return isinstance(part, dict) and isinstance(part.get("counter"), dict)
+
+
+def _expected_rules(table: Table) -> int:
+    """Return :func:`_rules` of an intact table. Its copy has no hooks, so it needs no devices."""
+    key = hash(repr(table))
+    with _lock:
+        if key not in _remembered:
+            chains = {name: Chain(rules=chain.rules) for name, chain in table.chains.items()}
+            nft = _scratch()
+            nft.run("\n".join(change_commands(None, replace(table, chains=chains), {}, {})))
+            try:
+                listing = nft.query(f"list table {table.name}")
+            finally:
+                nft.run(f"delete table {table.name}")
+            if len(_remembered) >= MAX_REMEMBERED:
+                _remembered.clear()
+            _remembered[key] = _rules(table, listing)
+        return _remembered[key]
+
+
+@functools.cache
+def _scratch() -> Nftables:
+    try:
+        with in_new_netns():
+            return Nftables()
+    except OSError as error:
+        raise HostError(f"cannot create a network namespace: {error.strerror}") from error
+
+
+def _text(element: Any) -> str:
+    match element:
+        case {"concat": parts}:
+            return " . ".join(map(_text, parts))
+        case {"goto": {"target": target}}:
+            return f"goto {target}"
+        case {"elem": {"val": value}}:  # with a counter
+            return _text(value)
+        case str() if "::" in element or element.count(":") > 5:
+            with contextlib.suppress(ValueError):
+                return str(ipaddress.ip_address(element))
+    return str(element)

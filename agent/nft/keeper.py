@@ -1,0 +1,167 @@
+"""Writes nftables tables, remembers them, and restores them when another program has changed them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes, to_int
+from agent.nft import compare
+from agent.nft.table import Elements, Table, change_commands, replace_commands
+from swarm.errors import NotFoundError, SwarmError
+from swarm.linux.nftables import Nftables, NftablesError
+
+_GETGEN, _GEN_ID = 10 << 8 | 16, 1  # netfilter/nf_tables.h
+_NFGENMSG: Final = bytes(4)
+
+log = structlog.get_logger(component="nftables")
+
+
+@dataclass(slots=True)
+class _Kept:
+    """A table, with the generation of its namespace's rule set in which it was last found intact."""
+
+    table: Table
+    elements: dict[str, dict[str, str]]
+    verified: int | None = None
+
+
+class Keeper:
+    """The tables that should exist, by *place*, which names a network namespace. For one thread.
+
+    Args:
+        run: calls a function with nftables of a place, in its namespace; raises NotFoundError if that is gone.
+
+    Attributes:
+        repairs: how often a table was restored, by its owner.
+        problems: why a table cannot be restored, by place and name.
+    """
+
+    def __init__(self, run: Callable[[str, Callable[[Nftables], object]], object]) -> None:
+        self._run = run
+        self._places: dict[str, dict[str, _Kept]] = {}
+        self.repairs: Counter[str] = Counter()
+        self.problems: dict[tuple[str, str], str] = {}
+
+    def put(
+        self, place: str, table: Table, elements: Elements, replaced: Elements | None = None
+    ) -> None:
+        """Write a table in one transaction. If that fails, the earlier one stays wanted.
+
+        Args:
+            place: of the table.
+            table: as it should be.
+            elements: all of them, unless ``replaced`` is given.
+            replaced: the only elements that go away, so that a small change of a large table costs little.
+        """
+        kept = self._places.get(place, {}).get(table.name)
+        if kept is None:
+            self._run(place, lambda nft: _replace(nft, table, elements))
+            self.adopt(place, table, elements)
+            return
+        before: dict[str, dict[str, str]] = {}
+        for touched in (kept.elements if replaced is None else replaced, elements):
+            for name, keys in touched.items():
+                present = kept.elements.get(name, {})
+                before.setdefault(name, {}).update((k, present[k]) for k in keys if k in present)
+
+        def change(nft: Nftables) -> None:
+            try:
+                nft.run(commands)
+            except NftablesError:
+                if replaced is None:
+                    _replace(nft, table, elements)
+                elif self._restore(nft, place, kept):
+                    nft.run(commands)
+                else:
+                    raise
+
+        if commands := "\n".join(change_commands(kept.table, table, before, elements)):
+            self._run(place, change)
+        kept.table = table
+        for name, keys in before.items():
+            present = kept.elements.setdefault(name, {})
+            for key in keys:
+                del present[key]
+            present.update(elements.get(name, {}))
+            if not present:
+                del kept.elements[name]
+
+    def adopt(self, place: str, table: Table, elements: Elements) -> None:
+        """Keep a table that the kernel already has."""
+        copied = {name: dict(found) for name, found in elements.items() if found}
+        self._places.setdefault(place, {})[table.name] = _Kept(table, copied)
+
+    def remove(self, place: str, name: str) -> None:
+        """Delete a table if it exists, whoever has written it."""
+
+        def delete(nft: Nftables) -> None:
+            if nft.list_table(*name.split()) is not None:
+                nft.run(f"delete table {name}")
+
+        self._run(place, delete)
+        self._places.get(place, {}).pop(name, None)
+        self.problems.pop((place, name), None)
+
+    def forget(self, place: str | None = None) -> None:
+        """Stop keeping the tables of a place, or all; they stay in the kernel."""
+        for each in list(self._places) if place is None else [place]:
+            for name in self._places.pop(each, ()):
+                self.problems.pop((each, name), None)
+
+    def check(self, place: str, *, force: bool = True) -> tuple[int, list[str]]:
+        """Restore the tables of a place; return how many were damaged, and what failed.
+
+        Without ``force``, they are compared only if there has been a transaction in that namespace.
+        """
+        repairs, failures = self.repairs.total(), []
+
+        def check(kept: _Kept, nft: Nftables) -> None:
+            generation = _generation()
+            if force or kept.verified != generation:
+                kept.verified = None
+                self._restore(nft, place, kept)
+                kept.verified = generation
+
+        for name, kept in self._places.get(place, {}).items():
+            try:
+                with contextlib.suppress(NotFoundError):
+                    self._run(place, functools.partial(check, kept))
+                self.problems.pop((place, name), None)
+            except SwarmError as error:
+                failures.append(f"cannot restore the nftables table {name}: {error}")
+                self.problems[place, name] = failures[-1]
+        return self.repairs.total() - repairs, failures
+
+    def _restore(self, nft: Nftables, place: str, kept: _Kept) -> bool:
+        """Write a table again if it differs; return whether it did."""
+        table = kept.table
+        if changed := compare.difference(table, compare.read(nft, table), kept.elements):
+            _replace(nft, table, kept.elements)
+            self.repairs[table.owner] += 1
+            event = f"{table.owner}.drifted"
+            log.warning(event, place=place, table=table.name, changed=changed)
+        return bool(changed)
+
+
+def _replace(nft: Nftables, table: Table, elements: Elements) -> None:
+    """Write a whole table, and keep what it has recorded if its sets allow that."""
+    if table.logs:
+        with contextlib.suppress(NftablesError):
+            found = nft.list_table(*table.name.split())
+            nft.run("\n".join(replace_commands(table, elements, found or [])))
+            return
+    nft.run("\n".join(replace_commands(table, elements)))
+
+
+def _generation() -> int:
+    """Return the number that the kernel increases with each nftables transaction in this namespace."""
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        answer = netlink.get(Message(_GETGEN, 0, _NFGENMSG)) or b""
+    return to_int(attributes(answer, len(_NFGENMSG)).get(_GEN_ID))

@@ -1,0 +1,125 @@
+"""An nftables table as a value, and the commands that lead from one such value to another. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from swarm.linux.nftables import Listing
+
+Elements = Mapping[str, Mapping[str, str]]
+"""Keys and values by the name of their set or map; in a set the values are empty."""
+
+CHUNK: Final = 64
+"""Elements per command: nft needs more time for each element if there are many."""
+
+
+class Chain(NamedTuple):
+    """Rules in nft syntax. ``hook`` is like ``input priority 0``; without one, other chains jump to this one."""
+
+    hook: str = ""
+    rules: tuple[str, ...] = ()
+    type: str = "filter"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Table:
+    """A table without the elements of its sets.
+
+    Attributes:
+        name: family and name.
+        owner: the part of the agent under whose name repairs are logged and counted.
+        sets: the type of each set and map whose elements the agent writes.
+        logs: the definition of each set whose elements the kernel writes. They survive every change.
+        counters: the named counters, which survive too.
+        user_chain: a chain for the user's own rules. In a table that has one, other additions stay as well.
+    """
+
+    name: str
+    owner: str = field(default="dataplane", compare=False)
+    chains: Mapping[str, Chain] = field(default_factory=dict, hash=False)
+    sets: Mapping[str, str] = field(default_factory=dict, hash=False)
+    logs: Mapping[str, str] = field(default_factory=dict, hash=False)
+    counters: tuple[str, ...] = ()
+    user_chain: str = ""
+
+
+def with_rules(chains: Mapping[str, Chain], rules: Iterable[str]) -> dict[str, Chain]:
+    """Return chains with further rules, each of which begins with the name of its chain."""
+    found = dict(chains)
+    for name, _, rule in (line.partition(" ") for line in rules):
+        found[name] = found[name]._replace(rules=(*found[name].rules, rule))
+    return found
+
+
+def change_commands(old: Table | None, new: Table, before: Elements, after: Elements) -> list[str]:
+    """Return the commands that change or create a table; only the elements that differ are needed."""
+    table, commands = new.name, []
+    if old is None:
+        old, commands = Table(name=table), [f"add table {table}"]
+        commands += [f"add chain {table} {new.user_chain}"] if new.user_chain else []
+    changed = [name for name, chain in new.chains.items() if old.chains.get(name) != chain]
+    gone = sorted(old.chains.keys() - new.chains.keys())
+    commands += (f"add counter {table} {name}" for name in new.counters if name not in old.counters)
+    for name, types in {**new.sets, **new.logs}.items():
+        if name not in old.sets and name not in old.logs:
+            commands.append(set_command(table, name, types))
+            commands += [f"flush {_kind(types)} {table} {name}"] if new.user_chain else []
+    for name in changed:
+        if name not in old.chains:
+            hook, _, kind = new.chains[name]
+            base = f" {{ type {kind} hook {hook}; policy accept; }}" if hook else ""
+            commands.append(f"add chain {table} {name}{base}")
+    # A table with a user's chain is never deleted, so even a chain that is new to us may have rules.
+    flushed = (name for name in (*changed, *gone) if name in old.chains or new.user_chain)
+    commands += (f"flush chain {table} {name}" for name in flushed)
+    for name in changed:
+        commands += (f"add rule {table} {name} {rule}" for rule in new.chains[name].rules)
+    commands += _element_commands(table, before, after)
+    commands += (f"delete chain {table} {name}" for name in gone)
+    commands += (f"delete set {table} {name}" for name in old.sets if name not in new.sets)
+    return commands
+
+
+def replace_commands(table: Table, elements: Elements, found: Listing | None = None) -> list[str]:
+    """Return the commands that write a whole table. With the listing of the old one, its logs and counters stay."""
+    name, clear = table.name, [] if table.user_chain else delete_commands(table.name)
+    if found is not None:
+        chains = [item["chain"]["name"] for item in found if "chain" in item]
+        sets = [each["name"] for item in found if (each := item.get("set") or item.get("map"))]
+        clear = [
+            *(f"flush chain {name} {each}" for each in chains),
+            *(f"delete set {name} {each}" for each in sets if each not in table.logs),
+            *(f"delete chain {name} {each}" for each in chains),
+        ]
+    return clear + change_commands(None, table, {}, elements)
+
+
+def delete_commands(name: str) -> list[str]:
+    """Return the commands that delete a table. Deleting one that does not exist fails; adding one that exists does not."""
+    return [f"add table {name}", f"delete table {name}"]
+
+
+def set_command(table: str, name: str, types: str) -> str:
+    definition = types if types.startswith("typeof") else f"type {types}"
+    return f"add {_kind(types)} {table} {name} {{ {definition}; }}"
+
+
+def _kind(types: str) -> str:
+    return "map" if " : " in types else "set"
+
+
+def _element_commands(table: str, before: Elements, after: Elements) -> list[str]:
+    commands: dict[str, list[str]] = {"delete": [], "add": []}
+    for name in sorted({*before, *after}):
+        old, new = before.get(name, {}), after.get(name, {})
+        changes = {
+            "delete": [key for key, value in old.items() if new.get(key) != value],
+            "add": [f"{key}{v and ' : '}{v}" for key, v in new.items() if old.get(key) != v],
+        }
+        for verb, elements in changes.items():
+            for start in range(0, len(elements), CHUNK):
+                chunk = ", ".join(elements[start : start + CHUNK])
+                commands[verb].append(f"{verb} element {table} {name} {{ {chunk} }}")
+    return commands["delete"] + commands["add"]

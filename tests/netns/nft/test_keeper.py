@@ -1,0 +1,102 @@
+"""The keeper of nftables tables, with a real kernel."""
+
+from dataclasses import replace
+
+import pytest
+
+from agent.nft import Chain, Table, compare
+from agent.nft.keeper import Keeper
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables, NftablesError
+
+RULES = ("ip saddr @s counter drop", "udp dport { 1, 2 } update @seen { ip saddr }")
+TABLE = Table(
+    name="inet t",
+    chains={"in": Chain("input priority 0", RULES), "other": Chain()},
+    sets={"s": "ipv4_addr"},
+    logs={"seen": "ipv4_addr; flags dynamic,timeout; timeout 1h; size 8"},
+)
+ELEMENTS = {"s": {"10.0.0.1": ""}}
+
+
+@pytest.fixture
+def nft(netns):
+    with in_netns(netns), Nftables() as nft:
+        yield nft
+
+
+@pytest.fixture
+def keeper(nft):
+    return Keeper(lambda _, step: step(nft))
+
+
+def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, keeper):
+    keeper.put("", TABLE, ELEMENTS)
+    nft.run("add element inet t seen { 10.9.9.9 }")
+    swapped = "".join(f"; add rule inet t in {rule}" for rule in reversed(RULES))
+    for edit in (
+        "flush chain inet t in",
+        f"flush chain inet t in{swapped}",
+        "add rule inet t other accept",
+        "delete chain inet t other",
+        "add chain inet t more { type filter hook input priority 1; policy drop; }",
+        "add chain inet t in { type filter hook input priority 0; policy drop; }",
+        "flush set inet t s",
+        "add element inet t s { 10.0.0.2 }",
+    ):
+        assert keeper.check("", force=False) == (0, [])
+        nft.run(edit)
+        assert keeper.check("", force=False) == (1, []), edit
+    assert keeper.check("") == (0, [])
+    assert "10.9.9.9" in nft.text("list set inet t seen")
+    nft.run("delete table inet t")
+    assert keeper.check("") == (1, [])
+    assert keeper.repairs == {"dataplane": 9}
+
+
+def test_a_periodic_check_lists_nothing_without_a_transaction(keeper, monkeypatch):
+    keeper.put("", TABLE, ELEMENTS)
+    keeper.check("")
+    monkeypatch.delattr(compare, "read")
+    assert keeper.check("", force=False) == (0, [])
+
+
+def test_what_users_add_to_a_table_with_their_chain_stays(nft, keeper):
+    table = replace(TABLE, logs={}, chains={"in": Chain(rules=("jump user",))}, user_chain="user")
+    keeper.put("", table, ELEMENTS)
+    nft.run("add chain inet t theirs; add rule inet t user jump theirs")
+    assert keeper.check("") == (0, [])
+    nft.run("add rule inet t in drop")
+    assert keeper.check("") == (1, [])
+    assert keeper.check("") == (0, [])
+    assert "jump theirs" in nft.text("list chain inet t user")
+
+
+def test_a_change_of_a_damaged_table_restores_it_and_a_rejected_one_is_forgotten(nft, keeper):
+    keeper.put("", TABLE, ELEMENTS)
+    nft.run("delete table inet t")
+    keeper.put("", TABLE, {"s": {"10.0.0.2": ""}}, {})
+    with pytest.raises(NftablesError):
+        keeper.put("", TABLE, {"s": {"1 . 2": ""}}, ELEMENTS)
+    assert keeper.check("") == (0, [])
+    assert "10.0.0.1, 10.0.0.2" in nft.text("list set inet t s")
+
+
+def test_a_table_that_cannot_be_restored_is_a_problem_until_it_is(nft, keeper):
+    keeper.put("", TABLE, ELEMENTS)
+    with Nftables() as other:
+        other.run("delete table inet t; add table inet t { flags owner; }")
+        restored, failures = keeper.check("", force=False)
+        assert (restored, list(keeper.problems.values())) == (0, failures)
+        assert "cannot restore the nftables table inet t" in failures[0]
+        other.run("delete table inet t")
+    assert keeper.check("", force=False) == (1, [])
+    assert not keeper.problems
+
+
+def test_the_number_of_remembered_tables_is_limited(keeper, monkeypatch):
+    monkeypatch.setattr(compare, "MAX_REMEMBERED", 2)
+    for port in range(1, 5):
+        keeper.put("", Table(name="ip t", chains={"c": Chain(rules=(f"tcp dport {port}",))}), {})
+        assert keeper.check("") == (0, [])
+        assert len(compare._remembered) <= 2

@@ -1,0 +1,71 @@
+"""Another program changes a rule in each nftables table of the agent. All periodic checks are an hour away."""
+
+import re
+
+import pytest
+from support.policy_routers import routers_in, task, worlds
+from support.waiting import eventually
+
+from agent.dataplane.names import outbound_name
+
+ON_HOST = {
+    *(f"inet overswarm{each}" for each in ("", "-tunnel", "-forward", "-ports", "-mesh")),
+    *("inet overswarm-outbound", "inet overswarm-ipsec", "netdev overswarm-ipsec"),
+}
+IN_ROUTER = {
+    *(f"{family} overswarm" for family in ("netdev", "ip6", "inet")),
+    *(f"{family} overswarm-multicast" for family in ("ip", "ip6")),
+    *(f"inet overswarm-{each}" for each in ("services", "mesh", "policy")),
+    "netdev overswarm-mesh",
+}
+IN_CONTAINER = {"inet overswarm-replies", "ip overswarm_dns"}
+EDITS = (
+    "replace rule {table} {chain} handle {handle} accept",
+    "delete rule {table} {chain} handle {handle}",
+    "insert rule {table} {chain} accept",
+)
+FIRST_RULE = re.compile(r"chain (\S+) \{.*\n(?:.* policy accept;\n)?\t\t.* # handle (\d+)")
+
+
+def restores(node, netns, table, edit):
+    def rules():
+        text = node.call("nft", netns, f"list table {table}")
+        chains = re.findall(r"(?s)\tchain .*?\n\t}", text)
+        return sorted(re.sub(r" # handle \d+| packets \d+ bytes \d+", "", each) for each in chains)
+
+    before = rules()
+    chain, handle = FIRST_RULE.search(node.call("nft", netns, f"list table {table}")).groups()
+    node.call("nft", netns, edit.format(table=table, chain=chain, handle=handle))
+    eventually(rules, before, seconds=20)
+
+
+@pytest.mark.long
+def test_an_edited_a_removed_and_an_added_rule_are_undone_in_every_table(tmp_path):
+    with routers_in(tmp_path) as routers:
+        node, net = routers.one, routers.net
+        node.call("assume_esp")
+        node.plane("put_network", worlds.network_of(2, "10.2.0.0/24", encrypted=True))
+        node.call("mesh_start", node.settings.run_dir, node.vtep)
+        node.call("mesh_enter", net, "10.0.9.3/16")
+        box = routers.box(node, task("web"), out=True, mesh=("udp",))
+        node.call("dns_start", box.process.netns)
+        routers.virtual("10.0.9.200", box)
+        limited = {outbound_name(box.endpoint_id): (task("api"), "80 to 192.0.2.2")}
+        node.call("policy_update", limited=limited)
+        routers.describe("enforce", {"web": {}})
+        assert node.plane("check").drift == node.call("drift") == 0
+
+        places = {node.netns: ON_HOST, node.router(net): IN_ROUTER, box.process.netns: IN_CONTAINER}
+        for netns, tables in places.items():
+            assert (
+                set(re.findall(r"table (\S+ \S+)", node.call("nft", netns, "list tables")))
+                == tables
+            )
+            for table in sorted(tables):
+                for edit in EDITS:
+                    restores(node, netns, table, edit)
+
+        repairs = node.call("table_repairs")
+        assert repairs == {"balancer": 5 * len(EDITS), "policy": 2 * len(EDITS), "dns": len(EDITS)}
+        assert node.plane("check").drift == 0
+        assert node.call("table_repairs") == repairs
