@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 from collections.abc import Callable, Iterable
 from typing import Final
 
 import structlog
 
-from agent.linux.descriptors import lifted
-from agent.linux.netlink import DATAGRAM, NETLINK_ROUTE
+from agent.linux.addresses import AddressMonitor
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import HostError
 from swarm.ip import IPAddress, IPNetwork
 
 SETTLE: Final = 0.05
-"""Seconds in which further notifications are collected. Every new container causes some."""
+"""Seconds in which further notifications are collected."""
 RETRY: Final = 1.0
-
-_GROUPS: Final = 0x10 | 0x100  # RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
-_MAX_DATAGRAMS: Final = 10_000
 
 log = structlog.get_logger(component="balancer")
 
@@ -31,7 +26,7 @@ class HostAddresses:
 
     def __init__(self) -> None:
         self._addresses: frozenset[IPAddress] | None = None
-        self._needed = asyncio.Event()
+        self._outdated = asyncio.Event()
         self._watchers: list[Callable[[], None]] = []
 
     def watch(self, callback: Callable[[], None]) -> None:
@@ -46,34 +41,24 @@ class HostAddresses:
         """
         if self._addresses is None:
             self._addresses = _read()
-            self._needed.set()
+            self._outdated.set()
         return select(self._addresses, prefixes)
 
     async def run(self) -> None:
         """Follow the kernel until cancelled."""
-        await self._needed.wait()
+        await self._outdated.wait()
         while True:
             try:
-                await self._follow()
-            except (HostError, OSError) as error:
+                with contextlib.closing(AddressMonitor(self._outdated.set, SETTLE, _is_usable)):
+                    while True:
+                        self._outdated.clear()
+                        before, self._addresses = self._addresses, _read()
+                        for callback in self._watchers if before != self._addresses else ():
+                            callback()
+                        await self._outdated.wait()
+            except HostError as error:
                 log.warning("host.addresses.failed", reason=str(error))
                 await asyncio.sleep(RETRY)
-
-    async def _follow(self) -> None:
-        loop = asyncio.get_running_loop()
-        kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
-        with lifted(socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE)) as sock:
-            sock.bind((0, _GROUPS))
-            while True:
-                before, self._addresses = self._addresses, _read()
-                for callback in self._watchers if before != self._addresses else ():
-                    callback()
-                with contextlib.suppress(OSError):  # ENOBUFS: there were many notifications
-                    await loop.sock_recv(sock, DATAGRAM)
-                await asyncio.sleep(SETTLE)
-                with contextlib.suppress(OSError):
-                    for _ in range(_MAX_DATAGRAMS):
-                        sock.recv(DATAGRAM)
 
 
 def select(addresses: Iterable[IPAddress], prefixes: Iterable[IPNetwork]) -> list[IPAddress]:
@@ -89,11 +74,14 @@ def select(addresses: Iterable[IPAddress], prefixes: Iterable[IPNetwork]) -> lis
     return sorted(found, key=lambda address: (address.version, address))
 
 
+def _is_usable(ip: IPAddress) -> bool:
+    """A link-local IPv6 address means nothing without an interface."""
+    return ip.version == 4 or not ip.is_link_local
+
+
 def _read() -> frozenset[IPAddress]:
-    """Return the addresses without the link-local ones of IPv6, which mean nothing without an interface."""
     try:
         with RouteSocket() as netlink:
-            found = (address.ip for _, address in netlink.addresses())
-            return frozenset(ip for ip in found if ip.version == 4 or not ip.is_link_local)
+            return frozenset(filter(_is_usable, (each.ip for _, each in netlink.addresses())))
     except OSError as error:
         raise HostError(f"cannot read the addresses of this host: {error}") from error

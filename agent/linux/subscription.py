@@ -22,6 +22,7 @@ DELQDISC, DELTFILTER = 37, 45
 
 ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 9, 11, 19)
 """RTNLGRP_LINK and _NEIGH, and _IFADDR, _ROUTE and _RULE of both IP versions."""
+ADDRESS_GROUPS: Final = (5, 9)
 NETCONF_GROUPS: Final = (24, 25)
 TC_GROUP: Final = 4
 NSID_GROUP: Final = 28

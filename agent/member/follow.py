@@ -7,16 +7,13 @@ changes, but the private address behind it does, if there is NAT.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import errno
 import ipaddress
-import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from agent.linux.netlink import DATAGRAM
+from agent.linux import addresses as linux
 from agent.member.address import (
     Addresses,
     HostAddress,
@@ -29,7 +26,7 @@ from agent.member.address import (
     split_host_port,
 )
 from agent.member.settings import AddressOptions
-from swarm.errors import HostError, InvalidArgumentError, SwarmError
+from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.ip import IPAddress
 from swarm.net.sockets import join_address
 
@@ -43,8 +40,6 @@ POLL_SECONDS: Final = 2.0
 """Time between two checks while an address is missing, or away from its interface."""
 
 CONNECT_SECONDS: Final = 2.0
-
-_ADDRESS_GROUPS: Final = 0x10 | 0x100  # linux/rtnetlink.h: RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -251,49 +246,13 @@ def _local(addresses: Addresses) -> dict[str, str]:
     return {what: address for what, address in found.items() if address}
 
 
-class AddressMonitor:
-    """Calls ``changed`` a moment after the kernel has added or removed a watched address, until it is closed.
-
-    Raises:
-        HostError: the kernel refuses.
-    """
+class AddressMonitor(linux.AddressMonitor):
+    """Calls ``changed`` a moment after the kernel has added or removed a watched address, until it is closed."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
-        kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-        try:
-            self._socket = socket.socket(socket.AF_NETLINK, kind, socket.NETLINK_ROUTE)
-            self._socket.bind((0, _ADDRESS_GROUPS))
-        except OSError as error:
-            raise HostError(f"cannot watch this host's addresses: {error.strerror}") from error
-        self._watched: list[bytes] = []
-        self._changed = changed
-        self._timer: asyncio.TimerHandle | None = None
-        asyncio.get_running_loop().add_reader(self._socket, self._receive)
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        asyncio.get_running_loop().remove_reader(self._socket)
-        self._socket.close()
+        self._watched: set[IPAddress] = set()
+        super().__init__(changed, SETTLE_SECONDS, lambda ip: ip in self._watched)
 
     def watch(self, addresses: Addresses) -> None:
         """Notice changes of these addresses from now on, and none of containers."""
-        self._watched = [ipaddress.ip_address(each).packed for each in _local(addresses).values()]
-
-    def _notice(self) -> None:
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(SETTLE_SECONDS, self._report)
-
-    def _report(self) -> None:
-        self._timer = None
-        self._changed()
-
-    def _receive(self) -> None:
-        try:
-            data = self._socket.recv(DATAGRAM)
-        except OSError as error:
-            if error.errno != errno.EAGAIN:  # notifications were lost
-                self._notice()
-        else:
-            if any(packed in data for packed in self._watched):
-                self._notice()
+        self._watched = set(map(ipaddress.ip_address, _local(addresses).values()))
