@@ -1,12 +1,20 @@
-"""Small state files, each replaced atomically: a crash leaves the old or the new content."""
+"""Small state files, each replaced atomically: a crash leaves the old or the new content.
+
+:func:`write_json` and :func:`load` store a typed value as JSON. Keys that a later release has added are ignored.
+"""
 
 from __future__ import annotations
 
+import base64
+import dataclasses
+import enum
+import functools
 import json
 import os
-from collections.abc import Iterable
+import types
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.text import pem
@@ -53,9 +61,26 @@ def sync_directory(path: Path) -> None:
         os.close(directory)
 
 
-def write_json(path: Path, content: Any, *, durable: bool = False) -> None:
-    """Replace a JSON file; see :func:`replace_file`."""
-    replace_file(path, json.dumps(content, indent=1).encode() + b"\n", durable=durable)
+def write_json(path: Path, value: object, *, durable: bool = False, indent: int | None = 1) -> None:
+    """Replace a file with a value of a type that :func:`from_json` knows; see :func:`replace_file`."""
+    separators = (",", ":") if indent is None else None
+    text = json.dumps(value, indent=indent, separators=separators, default=_encode)
+    replace_file(path, text.encode() + b"\n", durable=durable)
+
+
+def load(kind: type[T], path: Path) -> T | None:
+    """Read what :func:`write_json` has written; None if the file does not exist.
+
+    Raises:
+        HostError: it is unreadable, too large or damaged.
+    """
+    content = read_json(path)
+    if content is None and not path.exists():
+        return None
+    try:
+        return from_json(kind, content)
+    except (TypeError, ValueError, InvalidArgumentError) as error:
+        raise HostError(f"{path} is damaged: {error}") from error
 
 
 def read_json(path: Path) -> Any:
@@ -93,14 +118,62 @@ def read_texts(directory: Path, names: Iterable[str]) -> tuple[str, ...]:
 
 
 def from_json(kind: type[T], content: Any) -> T:
-    """Build a flat dataclass from a JSON object; lists become tuples.
+    """Build a dataclass, named tuple, tuple, mapping, enumeration, optional value, scalar, or bytes from base64.
 
     Raises:
-        TypeError: it is not an object, or has missing or unknown keys.
+        TypeError, ValueError: a key is missing, or a value has another type.
     """
-    if not isinstance(content, dict):
-        raise TypeError(f"{kind.__name__} is not a JSON object")
-    return kind(**{k: tuple(v) if isinstance(v, list) else v for k, v in content.items()})
+    value: T = _decoder(cast(Hashable, kind))(content)
+    return value
+
+
+def _encode(value: Any) -> object:
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    if isinstance(value, Mapping):
+        return dict(value)
+    return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
+
+
+@functools.cache
+def _decoder(kind: Any) -> Callable[[Any], Any]:
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin in {Union, types.UnionType}:
+        (inner,) = (_decoder(each) for each in arguments if each is not types.NoneType)
+        return lambda value: None if value is None else inner(value)
+    if origin in {dict, Mapping}:
+        inner = _decoder(arguments[1])
+        return lambda value: {key: inner(each) for key, each in _checked(value, dict).items()}
+    if origin is tuple and arguments[-1] is ...:
+        inner = _decoder(arguments[0])
+        return lambda value: tuple(map(inner, _checked(value, list)))
+    if origin is tuple or hasattr(kind, "_make"):
+        parts = [_decoder(each) for each in arguments or get_type_hints(kind).values()]
+        make = tuple if origin else kind._make
+        return lambda value: make(
+            part(each) for part, each in zip(parts, _checked(value, list), strict=True)
+        )
+    if isinstance(kind, type) and dataclasses.is_dataclass(kind):
+        hints = get_type_hints(kind)
+        fields = {each.name: _decoder(hints[each.name]) for each in dataclasses.fields(kind)}
+        return lambda value: kind(
+            **{
+                key: fields[key](each)
+                for key, each in _checked(value, dict).items()
+                if key in fields
+            }
+        )
+    if kind is bytes:
+        return lambda value: base64.b64decode(_checked(value, str), validate=True)
+    if issubclass(kind, enum.Enum):
+        return cast(Callable[[Any], Any], kind)
+    return lambda value: _checked(value, *((float, int) if kind is float else (kind,)))
+
+
+def _checked(value: Any, *kinds: type) -> Any:
+    if type(value) not in kinds:
+        raise TypeError(f"expected {kinds[0].__name__}, found {type(value).__name__}")
+    return value
 
 
 def memory_dir(run_dir: Path) -> Path:

@@ -5,9 +5,7 @@ Flows and cursors are saved together. After a crash both are equally old, so the
 
 from __future__ import annotations
 
-import json
 import time
-from base64 import b64decode, b64encode
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -15,12 +13,12 @@ from typing import Final
 import structlog
 
 from agent.flows.cursor import Count, Cursor, Element
-from agent.flows.ledger import Ledger
+from agent.flows.ledger import Ledger, Loss
+from swarm import files
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2  # noqa: F401  # registers the messages for codec
 from swarm.errors import SwarmError
 from swarm.facts import Facts
-from swarm.files import read_json, replace_file
 
 FILE: Final = "flows.json"
 
@@ -49,51 +47,47 @@ class State:
     damaged: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class _SavedTable:
+    marker: str
+    cursors: dict[str, tuple[int, int, float, tuple[tuple[Element, Count], ...]]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Saved:
+    flows: bytes
+    losses: dict[str, Loss]
+    names: dict[str, str]
+    damaged: int
+    tables: dict[str, _SavedTable]
+
+
 def save(state: State, directory: Path) -> None:
     """Replace the file. Raises HostError."""
-    content = {
-        "flows": b64encode(codec.dumps(Facts(flows=tuple(state.ledger)))).decode(),
-        "losses": state.ledger.losses,
-        "names": state.names,
-        "damaged": state.damaged,
-        "tables": {
-            network_id: {
-                "marker": table.marker,
-                "cursors": {
-                    verdict: [each.total, each.accounted, each.checked, list(each.counts.items())]
-                    for verdict, each in table.cursors.items()
-                },
-            }
-            for network_id, table in state.tables.items()
-        },
-    }
-    replace_file(directory / FILE, json.dumps(content, separators=(",", ":")).encode())
+    flows, tables = codec.dumps(Facts(flows=tuple(state.ledger))), {}
+    for network_id, table in state.tables.items():
+        saved = tables[network_id] = _SavedTable(table.marker, {})
+        for verdict, each in table.cursors.items():
+            counts = tuple(each.counts.items())
+            saved.cursors[verdict] = each.total, each.accounted, each.checked, counts
+    content = _Saved(flows, state.ledger.losses, state.names, state.damaged, tables)
+    files.write_json(directory / FILE, content, indent=None)
 
 
 def load(directory: Path) -> State:
     """Return the saved state; an empty one if the file is missing or damaged."""
-    state = State()
     try:
-        content = read_json(directory / FILE)
-        if content is None:
-            return state
-        for flow in codec.loads(Facts, b64decode(content["flows"], validate=True)).flows:
+        if (saved := files.load(_Saved, directory / FILE)) is None:
+            return State()
+        state = State(names=saved.names, damaged=saved.damaged)
+        for flow in codec.loads(Facts, saved.flows).flows:
             state.ledger.add(flow)
-        for network_id, (connections, last) in content["losses"].items():
-            state.ledger.lose(network_id, int(connections), int(last))
-        state.damaged = int(content["damaged"])
-        state.names = {network_id: str(name) for network_id, name in content["names"].items()}
-        for network_id, saved in content["tables"].items():
-            table = state.tables[network_id] = Table(str(saved["marker"]))
-            for verdict, (total, accounted, checked, counts) in saved["cursors"].items():
-                elements = {
-                    Element(*element): Count(int(connections), float(last), float(expiry))
-                    for element, (connections, last, expiry) in counts
-                }
-                table.cursors[verdict] = Cursor(
-                    int(total), int(accounted), float(checked), elements
-                )
-    except (SwarmError, AttributeError, KeyError, TypeError, ValueError) as error:
+    except SwarmError as error:
         log.warning("state.flows.damaged", detail=str(error))
         return State(damaged=time.time_ns())
+    for network_id, loss in saved.losses.items():
+        state.ledger.lose(network_id, *loss)
+    for network_id, table in saved.tables.items():
+        cursors = {key: Cursor(*each[:3], dict(each[3])) for key, each in table.cursors.items()}
+        state.tables[network_id] = Table(table.marker, cursors)
     return state

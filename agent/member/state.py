@@ -26,7 +26,6 @@ import dataclasses
 import ipaddress
 import re
 import shutil
-from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,7 +38,7 @@ from agent.networks.files import NetworkFiles
 from swarm.api import codec
 from swarm.contract import BACKUP, CERTIFICATES, ETCD_STATE, MANAGER_CONFIG, RAFT
 from swarm.errors import HostError, PreconditionError, SwarmError
-from swarm.files import from_json, private_directory, read_json, replace_file, write_json
+from swarm.files import from_json, load, private_directory, read_json, replace_file, write_json
 from swarm.identity.keystore import KeyStore
 from swarm.model import EncryptionKey, Node, NodeDescription, Peer
 
@@ -82,6 +81,13 @@ class SavedSession:
     node: Node | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class _StoredSession:
+    session_id: str
+    keys: tuple[bytes, ...]
+    node: bytes | None
+
+
 class StateDirectory:
     """The state directory. Every method raises HostError if a file cannot be read or written."""
 
@@ -107,16 +113,18 @@ class StateDirectory:
             return None
         content = read_json(self.path / NODE_FILE)
         try:
-            addresses = from_json(Addresses, {**self._load_origin(), **content["addresses"]})
+            stored = {**self._load_origin(), **content["addresses"]}
+            info = from_json(MemberInfo, {**content, "addresses": stored})
+            addresses = info.addresses
             for address in (
                 addresses.advertise,
                 addresses.data_path,
                 addresses.listen_host or "::",
             ):
                 ipaddress.ip_address(address)
-            return from_json(MemberInfo, {**content, "addresses": addresses})
         except (KeyError, TypeError, ValueError, SwarmError) as error:
             raise HostError(f"{self.path / NODE_FILE} is damaged: {error}") from error
+        return info
 
     def rebuild(self, addresses: Addresses) -> MemberInfo:
         """Return the membership that this node's certificate proves, in place of a damaged one."""
@@ -147,18 +155,16 @@ class StateDirectory:
     def load_managers(self) -> tuple[Peer, ...]:
         """Return the known managers; none if the file is damaged, because the next session replaces it."""
         try:
-            content = read_json(self.path / MANAGERS_FILE) or []
-            peers = tuple(Peer(node_id=str(each["node_id"]), addr=each["addr"]) for each in content)
+            peers = load(tuple[Peer, ...], self.path / MANAGERS_FILE) or ()
             for peer in peers:
                 split_host_port(peer.addr)
-        except (SwarmError, KeyError, TypeError) as error:
+        except SwarmError as error:
             log.warning("state.managers.damaged", detail=str(error))
             return ()
         return peers
 
     def save_managers(self, peers: tuple[Peer, ...]) -> None:
-        content = [{"node_id": peer.node_id, "addr": peer.addr} for peer in peers]
-        write_json(self.path / MANAGERS_FILE, content, durable=True)
+        write_json(self.path / MANAGERS_FILE, peers, durable=True)
 
     def load_engine(self) -> NodeDescription:
         """Return what the engine last said; nothing if the file is missing or damaged."""
@@ -245,28 +251,25 @@ class RunDirectory:
 
     def load_session(self) -> SavedSession:
         try:
-            content = read_json(self.path / "session.json")
-            if content is None:
+            stored = load(_StoredSession, self.path / "session.json")
+            if stored is None:
                 return SavedSession()
-            keys = [b64decode(key, validate=True) for key in content["keys"]]
-            node = content["node"] and b64decode(content["node"], validate=True)
             return SavedSession(
-                session_id=str(content["session_id"]),
-                keys=tuple(codec.loads(EncryptionKey, key) for key in keys),
-                node=codec.loads(Node, node) if node else None,
+                session_id=stored.session_id,
+                keys=tuple(codec.loads(EncryptionKey, key) for key in stored.keys),
+                node=codec.loads(Node, stored.node) if stored.node else None,
             )
-        except (SwarmError, KeyError, TypeError, ValueError) as error:
+        except SwarmError as error:
             log.warning("state.session.damaged", detail=str(error))
             return SavedSession()
 
     def save_session(self, session: SavedSession) -> None:
         """Save the session. Raises HostError."""
-        content = {
-            "session_id": session.session_id,
-            "keys": [b64encode(codec.dumps(key)).decode() for key in session.keys],
-            "node": session.node and b64encode(codec.dumps(session.node)).decode(),
-        }
-        write_json(self.path / "session.json", content)
+        keys, node = (
+            tuple(map(codec.dumps, session.keys)),
+            None if session.node is None else codec.dumps(session.node),
+        )
+        write_json(self.path / "session.json", _StoredSession(session.session_id, keys, node))
 
     def gossip_name(self, fresh: str) -> str:
         """Return this node's name in gossip, or save ``fresh`` as its name if it has none yet.
@@ -290,15 +293,15 @@ class RunDirectory:
     def load_members(self) -> tuple[tuple[str, int], ...]:
         """Return the addresses of some gossip members as (IP address, port)."""
         try:
-            content = read_json(self.path / "members.json") or []
+            content = load(tuple[tuple[str, int], ...], self.path / "members.json") or ()
             return tuple(_address(host, port) for host, port in content)
-        except (SwarmError, TypeError, ValueError) as error:
+        except (SwarmError, ValueError) as error:
             log.warning("state.members.damaged", detail=str(error))
             return ()
 
     def save_members(self, members: Iterable[tuple[str, int]]) -> None:
         """Save the addresses of some gossip members. Raises HostError."""
-        write_json(self.path / "members.json", [list(member) for member in members])
+        write_json(self.path / "members.json", tuple(members))
 
     def wipe(self) -> None:
         """Delete the files of the membership; sockets and containers stay."""

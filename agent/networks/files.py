@@ -14,18 +14,17 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import dataclasses
 import json
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import structlog
 
-from agent.networks.attachment import Attachment, ServiceConfig, Stage
+from agent.networks.attachment import Attachment
 from swarm.api import codec
-from swarm.errors import SwarmError
+from swarm.errors import HostError, SwarmError
 from swarm.files import from_json, private_directory, read_json, replace_file, write_json
 from swarm.model import Network
 
@@ -58,14 +57,14 @@ class NetworkFiles:
 
     def save_attachment(self, attachment: Attachment) -> None:
         path = self._attachments / f"{attachment.endpoint_id}.json"
-        write_json(path, dataclasses.asdict(attachment))
+        write_json(path, attachment)
 
     def delete_attachment(self, endpoint_id: str) -> None:
         (self._attachments / f"{endpoint_id}.json").unlink(missing_ok=True)
 
     def attachments(self) -> list[Attachment]:
         """Read every endpoint, in the order they were attached."""
-        found = _read_each(self._attachments, lambda path: _attachment(read_json(path)))
+        found = _read_each(self._attachments, lambda path: from_json(Attachment, read_json(path)))
         return sorted(found, key=lambda attachment: attachment.order)
 
     def save_network(self, network: Network) -> None:
@@ -137,11 +136,10 @@ class GossipCache:
 
     def _append(self, line: str) -> None:
         self._lines += 1
-        with contextlib.suppress(OSError):  # a full disk must not stop the data plane
+        with contextlib.suppress(OSError, HostError):  # a full disk must not stop the data plane
             if self._lines > max(COMPACT_MIN, COMPACT_FACTOR * len(self.entries)):
-                staged = self._path.with_name(f".{self._path.name}.new")
-                staged.write_text("".join(_line(*key, self.entries[key]) for key in self.entries))
-                staged.replace(self._path)
+                lines = (_line(*key, entry) for key, entry in self.entries.items())
+                replace_file(self._path, "".join(lines).encode())
                 self._lines = len(self.entries)
             else:
                 with self._path.open("a", encoding="ascii") as file:
@@ -153,13 +151,6 @@ def _line(table: str, key: str, entry: CachedEntry | None) -> str:
     return json.dumps([table, key, value, "" if entry is None else entry.owner]) + "\n"
 
 
-def _attachment(content: Any) -> Attachment:
-    service = content.get("service") if isinstance(content, dict) else None
-    if service is not None:
-        service = from_json(ServiceConfig, {**service, "stage": Stage(service["stage"])})
-    return from_json(Attachment, {**content, "service": service})
-
-
 def _read_each(directory: Path, read: Callable[[Path], T]) -> Iterator[T]:
     """Read each file of a directory; remove damaged ones and unfinished replacements."""
     for path in sorted(directory.iterdir()):
@@ -168,6 +159,6 @@ def _read_each(directory: Path, read: Callable[[Path], T]) -> Iterator[T]:
             continue
         try:
             yield read(path)
-        except (SwarmError, OSError, TypeError, KeyError, ValueError) as error:
+        except (SwarmError, OSError, TypeError, ValueError) as error:
             log.warning("state.file.damaged", path=str(path), detail=str(error))
             path.unlink(missing_ok=True)
