@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 
 from agent.session.service import Session
+from agent.watched import Changes
 from swarm.errors import (
     DeadlineError,
     HostError,
@@ -34,7 +35,7 @@ SESSION_TIMEOUT: Final = 5.0
 """Seconds to wait for a session if there is none."""
 
 RETRY: Final = 1.0
-"""Seconds between two attempts to release an attachment."""
+"""Seconds between two attempts to request or release an attachment."""
 
 RELEASE_POLL: Final = 0.5
 """Seconds between two looks at the session while a node that leaves waits for its releases."""
@@ -52,6 +53,8 @@ class Allocations:
         self._session = session
         self._waiting: dict[str, asyncio.Future[Task]] = {}
         self._releases: asyncio.Queue[str] = asyncio.Queue()
+        self._releasing: set[str] = set()
+        self._assignments = Changes()
 
     async def allocate(self, target: str, container_id: str, addresses: tuple[str, ...]) -> Task:
         """Have a manager allocate addresses on a network, or any if none are given; return their task.
@@ -67,19 +70,56 @@ class Allocations:
         except TimeoutError as error:
             reason = self._session.last_error or "not connected yet"
             raise UnavailableError(f"no manager of the swarm can be reached: {reason}") from error
+        lost: SwarmError | None = None
         try:
             async with asyncio.timeout(ATTACH_TIMEOUT):
-                task_id = await self._session.attach_network(target, container_id, addresses)
                 try:
-                    return await self._assigned(task_id)
-                except BaseException:
-                    self.release(task_id)
-                    raise
+                    return await self._request(target, container_id, addresses)
+                except (UnavailableError, StaleError) as error:
+                    lost = error
+                return await self._repeat(target, container_id, addresses)
         except TimeoutError as error:
+            if lost is not None:
+                raise UnavailableError(str(lost)) from error
             raise DeadlineError(
                 f"attaching to network {target} failed: the manager did not assign an address "
                 f"within {ATTACH_TIMEOUT:.0f} s"
             ) from error
+
+    async def _request(self, target: str, container_id: str, addresses: tuple[str, ...]) -> Task:
+        task_id = await self._session.attach_network(target, container_id, addresses)
+        try:
+            return await self._assigned(task_id)
+        except BaseException:
+            self.release(task_id)
+            raise
+
+    async def _repeat(self, target: str, container_id: str, addresses: tuple[str, ...]) -> Task:
+        """Allocate after a call has lost its answer. If that call took effect, its task arrives, and is used."""
+
+        def arrived() -> list[Task]:
+            tasks = (each for each in self._session.tasks() if each.id not in self._releasing)
+            return [each for each in tasks if _fulfils(each, target, container_id, addresses)]
+
+        task = None
+        try:
+            while task is None:
+                await self._session.active(urgent=True)
+                if await self._assignments.until(arrived, RETRY):
+                    task = arrived()[0]
+                    continue
+                try:
+                    task = await self._request(target, container_id, addresses)
+                except (UnavailableError, StaleError):
+                    continue
+                except SwarmError:  # the addresses may be taken by a task that is on its way
+                    if not addresses or not await self._assignments.until(arrived, RETRY):
+                        raise
+            return task
+        finally:
+            for other in arrived():
+                if task is None or other.id != task.id:
+                    self.release(other.id)
 
     async def _assigned(self, task_id: str) -> Task:
         """Wait until a task has its addresses."""
@@ -97,6 +137,7 @@ class Allocations:
 
     def task_assigned(self, task: Task) -> bool:
         """Pass an assigned task to the attach that waits for it; return False if there is none."""
+        self._assignments.notify()
         waiting = self._waiting.get(task.id)
         if waiting is not None and not waiting.done() and _is_allocated(task):
             waiting.set_result(task)
@@ -121,6 +162,7 @@ class Allocations:
 
     def release(self, task_id: str) -> None:
         """Release an attachment as soon as a manager can be reached."""
+        self._releasing.add(task_id)
         self._releases.put_nowait(task_id)
 
     async def release_now(self, task_id: str) -> None:
@@ -152,6 +194,7 @@ class Allocations:
             except SwarmError as error:
                 log.warning("attachment.release.failed", task=task_id, reason=str(error))
             self._session.forget(task_id)
+            self._releasing.discard(task_id)
             self._releases.task_done()
 
     async def _release(self, task_id: str) -> None:
@@ -168,6 +211,18 @@ def _is_allocated(task: Task) -> bool:
     state = task.status.state
     has_address = bool(task.networks and task.networks[0].addresses)
     return state >= TaskState.COMPLETE or (state >= TaskState.ASSIGNED and has_address)
+
+
+def _fulfils(task: Task, target: str, container_id: str, addresses: tuple[str, ...]) -> bool:
+    """Tell whether a task is a usable result of a request."""
+    if task.spec.attachment is None or task.spec.attachment.container_id != container_id:
+        return False
+    if not _is_allocated(task) or max(task.status.state, task.desired_state) > TaskState.RUNNING:
+        return False
+    network, found = task.networks[0].network, allocated_addresses(task.networks[0])
+    ips = [{ipaddress.ip_interface(each).ip for each in texts} for texts in (addresses, found)]
+    named = network.id.startswith(target) or network.spec.annotations.name == target
+    return named and ips[0] <= ips[1]
 
 
 def allocated_addresses(assigned: NetworkAttachment) -> tuple[str, ...]:

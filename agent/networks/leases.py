@@ -15,10 +15,11 @@ class Leases:
         self._allocations = allocations
         self._tasks: dict[str, Task] = {}
         self._names: set[str] = set()
-        """What managers know as the containers of all leases, also of those that are not allocated yet."""
+        """What managers know as the containers of the leases that are not allocated yet."""
 
     def __contains__(self, task: Task) -> bool:
-        return task.spec.attachment is not None and task.spec.attachment.container_id in self._names
+        name = task.spec.attachment and task.spec.attachment.container_id
+        return task.id in self._tasks or name in self._names
 
     async def obtain(
         self, network_id: str, addresses: tuple[str, ...]
@@ -35,9 +36,8 @@ class Leases:
         self._names.add(name)
         try:
             task = await self._allocations.allocate(network_id, name, addresses)
-        except BaseException:
+        finally:
             self._names.discard(name)
-            raise
         self._tasks[task.id] = task
         return task.id, allocated_addresses(task.networks[0])
 
@@ -54,9 +54,7 @@ class Leases:
 
     def end(self, lease_id: str) -> None:
         """Forget a lease: its addresses belong to an endpoint now, or are free again."""
-        task = self._tasks.pop(lease_id)
-        if task.spec.attachment is not None:
-            self._names.discard(task.spec.attachment.container_id)
+        del self._tasks[lease_id]
 
     def release(self, lease_id: str) -> None:
         """Give the addresses back, unless an endpoint has them."""

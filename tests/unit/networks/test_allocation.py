@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from support.networks import World, network, request
@@ -66,6 +67,59 @@ async def test_an_attachment_that_is_assigned_during_another_attach_is_released(
         await waiting
         await until(lambda: ("release", "task2") in world.log)
         assert [each.attachment_id for each in networks.attachments()] == ["task3"]
+
+
+@pytest.mark.parametrize("leased", [False, True])
+@pytest.mark.parametrize("address", ["", "10.0.1.77"])
+@pytest.mark.parametrize("arrival", ["never", "at once", "with the second call", "afterwards"])
+async def test_an_attach_survives_the_end_of_the_session(
+    world: World, monkeypatch: pytest.MonkeyPatch, arrival: str, address: str, leased: bool
+) -> None:
+    """The call that has lost its answer may have created an attachment, which arrives sooner or later."""
+    monkeypatch.setattr("agent.networks.allocation.RETRY", 0.01)
+    session, attach = world.session, world.session.attach_network
+
+    async def first(*arguments: Any) -> str:
+        session.attach_network, session.delay = second, True
+        if arrival != "never":
+            await attach(*arguments)
+        session.delay = False
+        if arrival == "at once":
+            session.assign(session.delayed.pop())
+        raise UnavailableError("manager 192.0.2.1:2377: the session ended")
+
+    async def second(*arguments: Any) -> str:
+        taken = address and session.delayed
+        if session.delayed and (taken or arrival == "with the second call"):
+            asyncio.get_running_loop().call_soon(session.assign, session.delayed.pop())
+        if taken:
+            raise ConflictError("the address is in use")
+        return await attach(*arguments)
+
+    session.attach_network = first
+    async with world.start() as networks:
+        if leased:
+            task_id, found = await networks.leases.obtain(
+                network().id, (address,) if address else ()
+            )
+        else:
+            attachment = await networks.attach(request(ipv4=address))
+            task_id, found = attachment.attachment_id, attachment.addresses
+        assert found[0].startswith(address)
+        for task in session.delayed:
+            session.assign(task)
+        await until(lambda: list(session.known) == [task_id])
+    assert ("release", task_id) not in world.log
+
+
+async def test_an_attach_without_a_new_session_ends_with_the_reason(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.networks.allocation.ATTACH_TIMEOUT", 0.01)
+    world.session.errors = [UnavailableError("the session ended")]
+    async with world.start() as networks:
+        with pytest.raises(UnavailableError, match="the session ended"):
+            await networks.attach(request())
 
 
 async def test_an_attachment_that_is_assigned_before_the_reply_is_kept(world: World) -> None:
