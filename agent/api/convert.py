@@ -239,7 +239,7 @@ def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:
     """Convert the endpoints on other nodes, except those whose node is dead."""
     found: list[local_pb2.RemoteEndpoint] = []
     for key, endpoint in local.remote.by_key.items():
-        record = local.records.get(key)
+        record = local.record(key)
         if record is not None or not local.remote.is_stale(key):
             found.append(
                 local_pb2.RemoteEndpoint(

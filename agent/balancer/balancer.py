@@ -19,12 +19,14 @@ from agent.balancer.backends import (
     Frontend,
     PublishedPort,
     Slots,
+    backend_of_record,
 )
 from agent.balancer.host_addresses import HostAddresses
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
 from agent.dataplane.names import HOST
+from agent.endpoints import Endpoint, EndpointTable
 from agent.linux import conntrack
 from agent.nft.keeper import Keeper
 from swarm.errors import HostError, NotFoundError, SwarmError
@@ -77,6 +79,27 @@ class Balancer:
         self._host_watchers: list[Callable[[], None]] = []
         self._repairs = 0
         self.host_addresses = HostAddresses()
+
+    def follow(self, endpoints: EndpointTable) -> None:
+        """Use the endpoints of a network that have a virtual address as its backends."""
+
+        def changed(key: str, endpoint: Endpoint | None) -> None:
+            network = endpoints.remote.network
+            if endpoint is None or endpoint.vip is None:
+                self.remove_backend(network.id, key)
+                return
+            subnet = network.subnet_of(endpoint.ip) if endpoint.local else None
+            backend = backend_of_record(
+                endpoint.record,
+                endpoint.vip,
+                endpoint.ip,
+                local=endpoint.local,
+                silent=endpoint.silent,
+                gateway=None if subnet is None else subnet.gateway,
+            )
+            self.put_backend(network.id, key, backend)
+
+        endpoints.watch(changed)
 
     def put_backend(self, network_id: str, key: str, backend: Backend) -> None:
         """Add or replace a backend."""

@@ -23,13 +23,14 @@ from agent.balancer.backends import LINGER, Backend, PublishedPort
 from agent.balancer.balancer import RETRY_DELAY, Balancer
 from agent.balancer.host_listeners import INTERVAL, HostListeners
 from agent.balancer.ipv6_relay import Ipv6Relay
-from agent.balancer.mesh_rules import IngressTask, MeshNode, Prefixes
+from agent.balancer.mesh_rules import MeshNode, Prefixes
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
 from agent.dataplane.features import has_egress_hook
 from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
 from agent.dataplane.names import HOST
-from agent.gossip.records import EndpointRecord, PeerRecord
+from agent.endpoints import Endpoint, EndpointTable
+from agent.gossip.records import PeerRecord
 from agent.linux import conntrack
 from agent.linux.sockets import listeners
 from agent.nft.keeper import Keeper
@@ -46,8 +47,7 @@ class _Ingress:
     Attributes:
         network: as the data plane has it.
         addresses: of this node, IPv4 first.
-        peers: returns the remote endpoints.
-        tasks: by key.
+        endpoints: its tasks and nodes.
         published: the backends that the balancer has, by key.
         ignored: ports in records that have another use on this host.
         connected: the data plane has the link to the host.
@@ -56,8 +56,7 @@ class _Ingress:
 
     network: OverlayNetwork
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
-    peers: Callable[[], Iterable[RemoteEndpoint]]
-    tasks: dict[str, IngressTask] = field(default_factory=dict)
+    endpoints: EndpointTable
     published: dict[str, Backend] = field(default_factory=dict)
     ignored: frozenset[tuple[str, int]] = frozenset()
     connected: bool = False
@@ -138,25 +137,20 @@ class RoutingMesh:
         self.error = ""
 
     def join(
-        self,
-        network: OverlayNetwork,
-        addresses: Sequence[IPv4Interface | IPv6Interface],
-        peers: Callable[[], Iterable[RemoteEndpoint]],
+        self, endpoints: EndpointTable, addresses: Sequence[IPv4Interface | IPv6Interface]
     ) -> None:
-        """Take part in the ingress network, whose router exists.
-
-        Args:
-            network: the ingress network.
-            addresses: of this node, IPv4 first.
-            peers: returns the remote endpoints.
-        """
-        self._ingress = _Ingress(network=network, addresses=tuple(addresses), peers=peers)
+        """Take part in the ingress network, whose router exists, with this node's addresses, IPv4 first."""
+        network = endpoints.remote.network
+        self._ingress = _Ingress(network=network, addresses=tuple(addresses), endpoints=endpoints)
+        endpoints.watch(lambda *_: self._wake.set())
+        endpoints.watch_peers(lambda _: self._wake.set())
         self._wake.set()
 
     def network_changed(self, network: OverlayNetwork) -> None:
-        """Adapt to further subnets of the ingress network."""
-        if (ingress := self._edit(network.id)) is not None:
-            ingress.network, ingress.connected = network, False
+        """Adapt to further subnets, if this is the ingress network."""
+        if self._ingress is not None and self._ingress.network.id == network.id:
+            self._ingress.network, self._ingress.connected = network, False
+            self._wake.set()
 
     async def leave(self) -> None:
         """Remove the services' ports from this host: it is no longer on the ingress network."""
@@ -182,43 +176,6 @@ class RoutingMesh:
             tunnel_endpoint_ip=str(self._vtep),
         )
         return ingress.network.id, key, record.encode()
-
-    def put_endpoint(
-        self,
-        network_id: str,
-        key: str,
-        record: EndpointRecord,
-        *,
-        local: bool,
-        silent: bool = False,
-    ) -> None:
-        """Add or replace an endpoint, if it is on the ingress network.
-
-        It is on this node (``local``), or on one that may not respond (``silent``).
-        """
-        ingress = self._edit(network_id)
-        if ingress is not None:
-            before = ingress.tasks.get(key)
-            # After a restart, this node's own records also return from gossip.
-            local = local or (before is not None and before.local)
-            ingress.tasks[key] = IngressTask(record=record, local=local, silent=silent)
-
-    def remove_endpoint(self, network_id: str, key: str) -> None:
-        """Remove an endpoint, if there is one with this key."""
-        ingress = self._edit(network_id)
-        if ingress is not None:
-            ingress.tasks.pop(key, None)
-
-    def peers_changed(self, network_id: str) -> None:
-        """Look at the remote endpoints again, if this is the ingress network."""
-        self._edit(network_id)
-
-    def _edit(self, network_id: str) -> _Ingress | None:
-        """Return the ingress network, which is about to change, if it has this id."""
-        if self._ingress is None or self._ingress.network.id != network_id:
-            return None
-        self._wake.set()
-        return self._ingress
 
     async def run(self) -> None:
         """Write changes into the kernel until cancelled; tables and links stay."""
@@ -251,11 +208,11 @@ class RoutingMesh:
     async def _update(self, ingress: _Ingress) -> None:
         """Pass tables, links and routes to the data plane, and the backends of published ports to the balancer."""
         egress_hook = await self._dataplane.run_in_router(HOST, lambda _: has_egress_hook())
-        network, peers = ingress.network, list(ingress.peers())
+        network, peers = ingress.network, list(ingress.endpoints.remote)
         nodes = frozenset(ingress.other_nodes(peers))
         vteps = {node.vtep for node in nodes}
         engines = {peer.ip for peer in peers if peer.vtep not in vteps}
-        tasks, own = dict(ingress.tasks), [address.ip for address in ingress.addresses]
+        tasks, own = dict(ingress.endpoints.rows), [address.ip for address in ingress.addresses]
         elements = {
             **mesh_rules.node_elements(nodes),
             **mesh_rules.task_elements(tasks.values(), engines),
@@ -285,7 +242,7 @@ class RoutingMesh:
     async def _publish(
         self,
         ingress: _Ingress,
-        tasks: Mapping[str, IngressTask],
+        tasks: Mapping[str, Endpoint],
         reachable: set[IPAddress],
         engines: set[IPAddress],
     ) -> None:

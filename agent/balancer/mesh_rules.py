@@ -36,7 +36,7 @@ from typing import Final
 from agent.balancer.backends import Backend, PortTarget, PublishedPort, backend_of_record
 from agent.balancer.rules import MARK
 from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
-from agent.gossip.records import EndpointRecord
+from agent.endpoints import Endpoint
 from agent.nft.table import Chain, Elements, Table, with_rules
 from swarm.ip import IPAddress, IPNetwork
 from swarm.model import PortConfig
@@ -57,25 +57,6 @@ RELAY_TARGET: Final = ip_address("127.0.6.5")
 Prefixes = tuple[IPNetwork, ...]
 Restrictions = dict[tuple[str, str, int], Prefixes]
 """The prefixes of restricted ports, by service id, protocol and number."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IngressTask:
-    """A task on the ingress network.
-
-    Attributes:
-        record: its endpoint record.
-        local: it is on this node.
-        silent: its node does not respond.
-    """
-
-    record: EndpointRecord
-    local: bool
-    silent: bool = False
-
-    @property
-    def ip(self) -> IPAddress:
-        return ip_address(self.record.endpoint_ip)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,7 +169,7 @@ def host_table(subnets: Collection[IPNetwork]) -> Table:
     return Table(name=TABLE, owner="balancer", chains=with_rules(chains, rules), sets=sets)
 
 
-def host_elements(tasks: Iterable[IngressTask]) -> Elements:
+def host_elements(tasks: Iterable[Endpoint]) -> Elements:
     """Return the elements of the host's table."""
     found: dict[str, dict[str, str]] = {f"tasks{version}": {} for version in (4, 6)}
     for ip in (task.ip for task in tasks):
@@ -216,7 +197,7 @@ def egress_elements(nodes: Collection[MeshNode]) -> Elements:
     return {"macs": {f"{NODE_MARK | each.number}": each.mac for each in nodes}}
 
 
-def task_elements(tasks: Iterable[IngressTask], engines: Container[IPAddress]) -> Elements:
+def task_elements(tasks: Iterable[Endpoint], engines: Container[IPAddress]) -> Elements:
     """Return the elements for all tasks; ``engines`` has the addresses of those on Docker engines."""
     found: dict[str, dict[str, str]] = {
         f"{name}{version}": {}
@@ -241,7 +222,7 @@ def task_elements(tasks: Iterable[IngressTask], engines: Container[IPAddress]) -
 
 
 def port_backends(
-    tasks: Mapping[str, IngressTask],
+    tasks: Mapping[str, Endpoint],
     *,
     reachable: Container[IPAddress],
     engines: Container[IPAddress],
@@ -288,7 +269,7 @@ def port_backends(
     return found
 
 
-def restricted_ports(tasks: Iterable[IngressTask]) -> Restrictions:
+def restricted_ports(tasks: Iterable[Endpoint]) -> Restrictions:
     """Return the ports that any task restricts, with the prefixes of all tasks."""
     found: dict[tuple[str, str, int], dict[IPNetwork, None]] = {}
     for task in tasks:
@@ -298,7 +279,7 @@ def restricted_ports(tasks: Iterable[IngressTask]) -> Restrictions:
     return {key: tuple(prefixes) for key, prefixes in found.items()}
 
 
-def _ports_of(task: IngressTask, restricted: Restrictions) -> Iterator[tuple[PortConfig, Prefixes]]:
+def _ports_of(task: Endpoint, restricted: Restrictions) -> Iterator[tuple[PortConfig, Prefixes]]:
     """Yield a task's ports with their prefixes. During an update, one restricted task restricts the port for all."""
     for port in task.record.ingress_ports:
         yield port, restricted.get(_key(task, port), ()) if restricted else ()
@@ -307,7 +288,7 @@ def _ports_of(task: IngressTask, restricted: Restrictions) -> Iterator[tuple[Por
             yield port, group.prefixes
 
 
-def _key(task: IngressTask, port: PortConfig) -> tuple[str, str, int]:
+def _key(task: Endpoint, port: PortConfig) -> tuple[str, str, int]:
     return task.record.service_id, port.protocol.name.lower(), port.published_port
 
 

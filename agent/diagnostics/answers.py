@@ -277,7 +277,7 @@ def _names(attachment: Attachment) -> list[str]:
 def _remote(reference: str, network: LocalNetwork) -> Iterator[EndpointFacts]:
     """Yield endpoints on other nodes as gossip has announced them."""
     for key, endpoint in network.remote.by_key.items():
-        record = network.records.get(key) or EndpointRecord(name="", endpoint_ip=str(endpoint.ip))
+        record = network.record(key) or EndpointRecord(name="", endpoint_ip=str(endpoint.ip))
         names = [record.name, *record.task_aliases]
         names += [record.service_name, *record.aliases, record.virtual_ip]
         if _matches(reference, names, [endpoint.ip], ""):

@@ -89,8 +89,7 @@ class _Network:
 
     domain: str = ""
     ingress: bool = False
-    gossip: dict[str, NameRecord] = field(default_factory=dict)
-    local: dict[str, NameRecord] = field(default_factory=dict)
+    records: dict[str, NameRecord] = field(default_factory=dict)
     direct: _Names = field(default_factory=dict)
     """Names of containers, and those of services that have a virtual address."""
     tasks: _Names = field(default_factory=dict)
@@ -102,17 +101,10 @@ class _Network:
     containers: _Pointers = field(default_factory=dict)
     services: _Pointers = field(default_factory=dict)
 
-    def record(self, endpoint_id: str) -> NameRecord | None:
-        return self.local.get(endpoint_id) or self.gossip.get(endpoint_id)
-
-    def put(self, endpoint_id: str, record: NameRecord | None, *, local: bool) -> None:
-        before = self.record(endpoint_id)
-        records = self.local if local else self.gossip
-        if record is None:
-            records.pop(endpoint_id, None)
-        else:
-            records[endpoint_id] = record
-        after = self.record(endpoint_id)
+    def put(self, endpoint_id: str, after: NameRecord | None) -> None:
+        before = self.records.pop(endpoint_id, None)
+        if after is not None:
+            self.records[endpoint_id] = after
         if before == after:
             return
         for index, key, value in self._entries(after):
@@ -167,11 +159,7 @@ class _Network:
 
 
 class NameTable:
-    """All names on the networks of this node.
-
-    Records come from gossip, and from this node's own endpoints (``local=True``), which are known
-    earlier and take precedence.
-    """
+    """All names on the networks of this node."""
 
     def __init__(self, *, ttl: int = DEFAULT_TTL) -> None:
         self._networks: dict[str, _Network] = {}
@@ -186,17 +174,15 @@ class NameTable:
     def remove_network(self, network_id: str) -> None:
         self._networks.pop(network_id, None)
 
-    def put(
-        self, network_id: str, endpoint_id: str, record: NameRecord, *, local: bool = False
-    ) -> None:
+    def put(self, network_id: str, endpoint_id: str, record: NameRecord) -> None:
         """Add or replace an endpoint's record."""
         network = self._networks.setdefault(network_id, _Network())
-        network.put(endpoint_id, record, local=local)
+        network.put(endpoint_id, record)
 
-    def remove(self, network_id: str, endpoint_id: str, *, local: bool = False) -> None:
+    def remove(self, network_id: str, endpoint_id: str) -> None:
         """Remove an endpoint's record, if there is one."""
         if network_id in self._networks:
-            self._networks[network_id].put(endpoint_id, None, local=local)
+            self._networks[network_id].put(endpoint_id, None)
 
     def lookup(
         self, networks: Sequence[str], name: str, family: Family, rng: Random | None = None

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from agent.dns.names import NameRecord
+from agent.dns.names import NameRecord, NameTable
+from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import EndpointRecord
 from swarm.ip import IPAddress
 
@@ -32,3 +33,16 @@ def name_record(record: EndpointRecord, virtual_ip: IPAddress | None) -> NameRec
 def slot_names(service_names: Iterable[str], slot: int) -> tuple[str, ...]:
     """Return names such as ``db.1``. As aliases of a task, they also work for clients on Docker engines."""
     return tuple(f"{name}.{slot}" for name in dict.fromkeys(service_names) if name and slot)
+
+
+def follow(names: NameTable, endpoints: EndpointTable) -> None:
+    """Keep the names of a network's endpoints in a name table."""
+    network_id = endpoints.remote.network.id
+
+    def changed(key: str, endpoint: Endpoint | None) -> None:
+        if endpoint is None:
+            names.remove(network_id, key)
+        else:
+            names.put(network_id, key, name_record(endpoint.record, endpoint.vip))
+
+    endpoints.watch(changed)

@@ -202,11 +202,11 @@ class FlowRecorder:
         identity = self._networks.policy.identity(network_id, ip)
         if identity is not None and not _named(identity):  # its node announces only DNS names
             records = (
-                record
+                each.record
                 for network in self._networks.in_use()
                 if network.id == network_id
-                for record in network.records.values()
-                if record.endpoint_ip == address
+                for each in network.endpoints.rows.values()
+                if each.record.endpoint_ip == address
             )
             if record := next(records, None):
                 identity = Identity(service=record.service_name, container=record.name)

@@ -5,18 +5,18 @@ is the path of an attach; each step is one call in ``Networks._attach`` or ``Net
 
 1. ``allocation``: a manager allocates the addresses (``AttachNetwork``) and assigns a task that has them.
    Meanwhile the container's DNS server starts.
-2. ``network``: if this is the first endpoint of the network on this node, the data plane creates the
+2. ``local``: if this is the first endpoint of the network on this node, the data plane creates the
    network, and the node joins it in gossip.
 3. ``attachment``: the record of the endpoint. ``files`` saves it, so that a restarted agent can take it over.
 4. :mod:`agent.policy` writes the container's rights into the kernel, if the network has a policy. Then ``exchange``
    publishes where the endpoint is, so that other nodes can already send packets to it.
 5. The data plane connects the container (:mod:`agent.dataplane`), and its ports are published.
-6. ``network`` and ``exchange`` announce the endpoint: DNS, load balancer and other nodes know its name.
+6. ``network`` and ``exchange`` announce the endpoint in the endpoint table (:mod:`agent.endpoints`) and to other nodes.
 
 A detach does the same in reverse. The last endpoint of a network removes the network from the node.
 
-What other nodes publish arrives in ``exchange``, which passes it to ``network``; ``remote`` decides which
-remote endpoints the data plane gets. ``ingress`` keeps every node on the ingress network. ``records``
+What other nodes publish arrives in ``exchange``, which passes it to ``network`` and so into the same
+table. ``ingress`` keeps every node on the ingress network. ``records``
 converts an endpoint into gossip records, ``operations`` completes what a disconnected client has started.
 ``routes`` chooses the holders of floating addresses and gateways' prefixes; ``route_keeper`` applies that, and follows
 containers' addresses through ``address_watch``.

@@ -38,12 +38,10 @@ class EndpointExchange:
 
     Attributes:
         gossip: None while gossip does not run.
-        changed: set if remote endpoints have changed.
     """
 
     def __init__(self, networks: Mapping[str, LocalNetwork], vtep: IPAddress) -> None:
         self.gossip: Gossip | None = None
-        self.changed = asyncio.Event()
         self._networks = networks
         self._vtep = vtep
         self._removed: frozenset[str] = frozenset()
@@ -110,7 +108,6 @@ class EndpointExchange:
             self._expiry[entry] = loop.call_later(delay, self._expire, *entry)
         else:
             network.remove_entry(change.table, change.key)
-        self._check_changed(network)
 
     def drop_unconfirmed(
         self, network_id: str | None = None, owners: Container[str] | None = None
@@ -128,7 +125,6 @@ class EndpointExchange:
                 if owners is None or network.cache.entries[table, key].owner in owners:
                     log.info("gossip.entry.unconfirmed", network=network.id, table=table, key=key)
                     network.remove_entry(table, key)
-            self._check_changed(network)
 
     def nodes_removed(self, addresses: frozenset[str]) -> None:
         """Drop the entries of dead nodes that will not return; ``addresses`` has all nodes removed lately."""
@@ -156,8 +152,3 @@ class EndpointExchange:
         del self._expiry[network_id, table, key]
         if (network := self._networks.get(network_id)) is not None:
             network.remove_entry(table, key)
-            self._check_changed(network)
-
-    def _check_changed(self, network: LocalNetwork) -> None:
-        if network.remote.changed or network.remote.touched:
-            self.changed.set()

@@ -87,8 +87,7 @@ class Ingress:
             network.ingress = True
         self._joined = assigned
         addresses = [ipaddress.ip_interface(address) for address in assigned.addresses]
-        self._mesh.join(network.overlay, addresses, lambda: network.remote)
-        network.refresh_mesh()
+        self._mesh.join(network.endpoints, addresses)
         self.publish()
 
     async def _leave(self, assigned: NetworkAttachment) -> None:

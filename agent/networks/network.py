@@ -10,12 +10,8 @@ from typing import Final
 
 import structlog
 
-from agent.balancer import Balancer
-from agent.balancer.backends import backend_of_record
-from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, OverlayNetwork, OverlaySubnet, overlay_mtu
-from agent.dns.names import NameTable
-from agent.dns.records import name_record
+from agent.endpoints import EndpointTable
 from agent.gossip.records import (
     ENDPOINT_TABLE,
     PEER_TABLE,
@@ -26,7 +22,6 @@ from agent.gossip.records import (
 from agent.networks.attachment import Attachment
 from agent.networks.files import CachedEntry, GossipCache
 from agent.networks.records import addresses_by_key, endpoint_records
-from agent.networks.remote import RemoteEndpoints
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
 from swarm.errors import InvalidArgumentError, SwarmError, UnimplementedError, WireError
 from swarm.ip import IPAddress
@@ -51,14 +46,13 @@ log = structlog.get_logger(component="networks")
 class LocalNetwork:
     """An overlay network that this node takes part in.
 
-    Every endpoint record, of this node or of another one, updates DNS, load balancer and routing mesh.
+    It writes its own endpoints and the gossip entries of other nodes into the endpoint table.
 
     Attributes:
         network: as the manager described it.
         overlay: the same for the data plane; see :func:`overlay_network` for the errors.
         attachments: the endpoints on this node by id.
-        remote: the endpoints on other nodes.
-        records: what remote endpoints are called, by gossip key.
+        endpoints: those of all nodes; ``remote`` is a part of it.
         routes: who holds its floating addresses and gateways' prefixes; calls ``routes_changed``.
         ingress: this node stays on the network even without endpoints.
     """
@@ -68,25 +62,17 @@ class LocalNetwork:
         network: Network,
         *,
         vtep: IPAddress,
-        names: NameTable,
-        balancer: Balancer,
-        mesh: RoutingMesh,
         cache: GossipCache,
         routes_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self.network = network
         self.overlay = overlay_network(network, vtep.version)
         self.attachments: dict[str, Attachment] = {}
-        self.remote = RemoteEndpoints(self.overlay, vtep)
-        self.records: dict[str, EndpointRecord] = {}
-        self.routes = Routes(self.overlay.options, self.remote, routes_changed)
+        self.endpoints = EndpointTable(self.overlay, vtep)
+        self.remote = self.endpoints.remote
+        self.routes = Routes(self.endpoints, routes_changed)
         self.cache = cache
         self.ingress = False
-        self._names = names
-        self._balancer = balancer
-        self._mesh = mesh
-        self._stale: set[str] = set()  # keys of endpoint records whose node is dead
-        names.set_network(self.id, self.name, ingress=network.spec.ingress)
 
     @property
     def id(self) -> str:
@@ -96,16 +82,20 @@ class LocalNetwork:
     def name(self) -> str:
         return self.network.spec.annotations.name
 
+    def record(self, key: str) -> EndpointRecord | None:
+        """Return what an endpoint is called."""
+        endpoint = self.endpoints.rows.get(key)
+        return None if endpoint is None else endpoint.record
+
     def owner(self, key: str) -> str:
         """Return the name of the gossip member that has a remote endpoint."""
         return self.cache.entries[PEER_TABLE, key].owner
 
     def has_backend(self, service_id: str, *, besides: Attachment) -> bool:
         """Tell whether a service has a serving endpoint on this network other than the given one."""
-        local = (each for each in self.attachments.values() if each is not besides)
-        records = [record for each in local for record in endpoint_records(each).values()]
-        own = addresses_by_key(besides).keys() | self._stale
-        records += (record for key, record in self.records.items() if key not in own)
+        own = addresses_by_key(besides)
+        rows = self.endpoints.rows.items()
+        records = (each.record for key, each in rows if key not in own and not each.silent)
         return any(each.service_id == service_id and not each.service_disabled for each in records)
 
     def is_outdated_by(self, network: Network) -> bool:
@@ -116,11 +106,9 @@ class LocalNetwork:
         """Use a newer description, and the entries of other nodes that only make sense with it."""
         self.network, self.overlay, self.remote.network = network, overlay, overlay
         for (table, key), entry in self.cache.entries.items():
-            known = self.remote.by_key if table == PEER_TABLE else self.records
+            known = self.remote.by_key if table == PEER_TABLE else self.endpoints.rows
             if table != CLAIM_TABLE and key not in known:
                 self._apply(table, key, entry.value)
-        if self.ingress:
-            self._mesh.network_changed(overlay)
 
     # -- endpoints on this node ----------------------------------------------------------------
 
@@ -128,11 +116,11 @@ class LocalNetwork:
         """Make an endpoint known on this node, or what has changed about it."""
         self.routes.put_local(attachment)
         for key, record in endpoint_records(attachment).items():
-            self._put_record(key, record, local=True)
+            self.endpoints.put(key, record, local=True)
 
     def withdraw(self, attachment: Attachment) -> None:
         for key in addresses_by_key(attachment):
-            self._remove_record(key, local=True)
+            self.endpoints.remove(key, local=True)
         self.routes.remove_local(attachment)
 
     def save_claim(self, key: str, claim: Claim | None) -> None:
@@ -168,20 +156,11 @@ class LocalNetwork:
     def mark_stale(self, table: str, key: str) -> None:
         """Prefer any other endpoint, because the node that wrote this entry is dead."""
         if table == PEER_TABLE:
-            self.remote.mark_stale(key)
-            self.routes.peer_changed(key)
+            self.endpoints.mark_peer_stale(key)
         elif table == CLAIM_TABLE:
             self.routes.mark_stale(key)
-        elif key in self.records:
-            self._stale.add(key)
-            self._put_record(key, self.records[key])
-
-    def refresh_mesh(self) -> None:
-        """Repeat all records for the routing mesh, which has just joined this network."""
-        for key, record in self.records.items():
-            self._put_record(key, record)
-        for attachment in self.attachments.values():
-            self.announce(attachment)
+        elif table == ENDPOINT_TABLE:
+            self.endpoints.mark_silent(key)
 
     async def update_remote(self, dataplane: Dataplane) -> None:
         """Pass the remote endpoints that have changed on to the data plane.
@@ -211,69 +190,22 @@ class LocalNetwork:
     def _apply(self, table: str, key: str, value: bytes) -> None:
         try:
             if table == PEER_TABLE:
-                self.remote.put(key, decode_peer_untrusted(value))
-                self._mesh.peers_changed(self.id)
-                self.routes.peer_changed(key)
+                self.endpoints.put_peer(key, decode_peer_untrusted(value))
             elif table == CLAIM_TABLE:
                 self.routes.put_claim(key, value)
             elif table == ENDPOINT_TABLE:
-                record = self._decode_endpoint(value)
-                self.records[key] = record
-                self._stale.discard(key)
-                self._put_record(key, record)
+                self.endpoints.put(key, decode_endpoint_untrusted(value))
         except WireError as error:
             log.info("gossip.entry.rejected", network=self.id, key=key, reason=str(error))
             self._discard(table, key)  # the record that it replaces is no longer true either
 
-    def _decode_endpoint(self, value: bytes) -> EndpointRecord:
-        record = decode_endpoint_untrusted(value)
-        if self.overlay.subnet_of(ipaddress.ip_address(record.endpoint_ip)) is None:
-            raise WireError(f"{record.endpoint_ip} is not in a subnet of the network")
-        return record
-
     def _discard(self, table: str, key: str) -> None:
         if table == PEER_TABLE:
-            self.remote.remove(key)
-            self._mesh.peers_changed(self.id)
-            self.routes.peer_changed(key)
+            self.endpoints.put_peer(key, None)
         elif table == CLAIM_TABLE:
             self.routes.remove_claim(key)
-        elif table == ENDPOINT_TABLE and self.records.pop(key, None) is not None:
-            self._stale.discard(key)
-            self._remove_record(key)
-
-    # -- every endpoint ------------------------------------------------------------------------
-
-    def _put_record(self, key: str, record: EndpointRecord, *, local: bool = False) -> None:
-        ip = ipaddress.ip_address(record.endpoint_ip)
-        vip = self._virtual_ip(record)
-        stale = not local and key in self._stale
-        self._names.put(self.id, key, name_record(record, vip), local=local)
-        self.routes.put_record(key, record, stale=stale)
-        self._mesh.put_endpoint(self.id, key, record, local=local, silent=stale)
-        if vip is None:
-            self._balancer.remove_backend(self.id, key)
-            return
-        subnet = self.overlay.subnet_of(ip) if local else None
-        gateway = None if subnet is None else subnet.gateway
-        backend = backend_of_record(record, vip, ip, local=local, silent=stale, gateway=gateway)
-        self._balancer.put_backend(self.id, key, backend)
-
-    def _remove_record(self, key: str, *, local: bool = False) -> None:
-        self._names.remove(self.id, key, local=local)
-        self._balancer.remove_backend(self.id, key)
-        self._mesh.remove_endpoint(self.id, key)
-        self.routes.remove_record(key)
-
-    def _virtual_ip(self, record: EndpointRecord) -> IPAddress | None:
-        """Return a record's virtual IP if it is a possible one."""
-        if not record.virtual_ip:
-            return None
-        vip, ip = ipaddress.ip_address(record.virtual_ip), ipaddress.ip_address(record.endpoint_ip)
-        subnet = self.overlay.subnet_of(vip)
-        if subnet is None or vip.version != ip.version or vip in {ip, subnet.gateway}:
-            return None
-        return vip
+        elif table == ENDPOINT_TABLE:
+            self.endpoints.remove(key)
 
 
 def is_overlay(network: Network) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
@@ -17,24 +16,21 @@ import structlog
 from agent.balancer import Balancer
 from agent.balancer.hostports import HostPort, HostPorts
 from agent.balancer.mesh import RoutingMesh
-from agent.dataplane import Dataplane, VxlanCounters, WantedState
+from agent.dataplane import Dataplane, VxlanCounters
 from agent.dns.resolvconf import copied_name_servers, name_servers
 from agent.dns.service import DnsService
 from agent.gossip import Gossip
 from agent.networks.allocation import Allocations, allocated_addresses
 from agent.networks.attachment import Attachment, AttachRequest, Stage, new_attachment
-from agent.networks.exchange import EndpointExchange
 from agent.networks.expected import INGRESS_INTERFACE, ExpectedEndpoints, TaskEndpoint
 from agent.networks.files import NetworkFiles
-from agent.networks.ingress import Ingress
 from agent.networks.leases import Leases
-from agent.networks.members import NetworkMembers
-from agent.networks.network import LocalNetwork, overlay_network
+from agent.networks.local import LocalNetworks
+from agent.networks.network import LocalNetwork
 from agent.networks.operations import Operations
-from agent.networks.route_keeper import RouteKeeper
-from agent.networks.service_names import ServiceNames
-from agent.policy import HOST, Policies
+from agent.policy import HOST
 from agent.session.service import Session
+from agent.watched import Changes
 from swarm.errors import (
     ConflictError,
     DeadlineError,
@@ -48,17 +44,11 @@ from swarm.errors import (
 from swarm.ip import IPAddress
 from swarm.linux.netns import netns_exists
 from swarm.lookup import lookup
-from swarm.model import Network, NetworkAttachment, Node, NodeAvailability, Task, TaskState
+from swarm.model import NetworkAttachment, Node, NodeAvailability, Task, TaskState
 from swarm.policy import OUTBOUND
 
 NAMESPACE_CHECK: Final = 60.0
 """Seconds between two searches for namespaces that other programs removed without detaching them."""
-
-REMOTE_RETRY: Final = 5.0
-"""Seconds until the kernel is asked again to accept a remote endpoint that it refused."""
-
-POLICY_ROUNDS: Final = 4
-"""How often routes wait for the policy to catch up with records that arrive meanwhile."""
 
 log = structlog.get_logger(component="networks")
 
@@ -66,9 +56,8 @@ log = structlog.get_logger(component="networks")
 class Networks:
     """The networks that containers on this node are attached to.
 
-    Everything that changes a container's endpoints holds the container's lock, and everything that changes a
-    network on this node holds the network's lock. Events of managers start an operation that takes the
-    lock and then checks again what there is to do.
+    Everything that changes a container's endpoints holds the container's lock. Events of managers start an
+    operation that takes the lock and then checks again what there is to do.
 
     Args:
         vtep: this node's tunnel address.
@@ -97,22 +86,19 @@ class Networks:
         self.balancer = Balancer(dataplane)
         self._ports = HostPorts(self.balancer)
         self._mesh = RoutingMesh(
-            dataplane,
-            self.balancer,
-            routers=run_dir / "netns",
-            vtep=vtep,
-            taken=self._ports.holds,
+            dataplane, self.balancer, routers=run_dir / "netns", vtep=vtep, taken=self._ports.holds
         )
-        self.policy = Policies(session, dataplane, self._files.policies)
-        self._networks: dict[str, LocalNetwork] = {}
+        self._local = LocalNetworks(
+            vtep, session, dataplane, dns.names, self.balancer, self._mesh, self._files, node
+        )
+        self._networks, self._ingress = self._local.by_id, self._local.ingress
+        self.policy, self.exchange = self._local.policy, self._local.exchange
+        self.changes = Changes()
+        """Notified whenever an endpoint on this node is saved or removed."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._allocations = Allocations(session)
         self.leases = Leases(self._allocations)
-        self._service_names = ServiceNames(session, dns.names)
         self.expected = ExpectedEndpoints()
-        self.exchange = EndpointExchange(self._networks, vtep)
-        self._routes = RouteKeeper(self._networks, self.exchange, self._update_routes)
-        self._ingress = Ingress(self._mesh, self.exchange, self._use, node)
         self._availability = NodeAvailability.ACTIVE
         self._restore_error = ""
         self._operations = Operations()
@@ -131,7 +117,7 @@ class Networks:
                 self._ports,
                 self._mesh,
                 self._allocations,
-                self._service_names,
+                self._local.service_names,
             ):
                 group.create_task(part.run())
             self._operations.group = group
@@ -140,14 +126,7 @@ class Networks:
                 self._ready.set()
                 self._check_tasks()
                 group.create_task(self._check_namespaces())
-                group.create_task(self._routes.run())
-                while True:
-                    refused = any(network.remote.changed for network in self.in_use())
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(REMOTE_RETRY if refused else None):
-                            await self.exchange.changed.wait()
-                    self.exchange.changed.clear()
-                    await self._update_remote_endpoints()
+                await self._local.run()
             finally:
                 self._operations.group = None
                 self.exchange.close()
@@ -329,7 +308,7 @@ class Networks:
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
     ) -> Attachment:
         """Create an endpoint and announce it; undo everything if that fails."""
-        async with self._use(assigned.network) as network:
+        async with self._local.use(assigned.network) as network:
             service_id = "" if request.service is None else request.service.service_id
             limited = OUTBOUND in (request.labels or ())
             await self.policy.admit(network.network, service_id, limited=limited)
@@ -346,13 +325,13 @@ class Networks:
                 await self.policy.apply(network.id)  # before its first packet
                 if limited:
                     await self.policy.apply(HOST)
-                await self._update_remote(network)
+                await self._local.update_remote(network)
                 self.exchange.publish_location(attachment)
                 await self._dataplane.attach(attachment.local_endpoint())
                 if request.publish and attachment.default_route:
                     attachment = await self._publish_ports(attachment, request.publish)
                 await self._update_dns(request.container_id)
-                await self._service_names.current()
+                await self._local.service_names.current()
             except Exception:
                 await self._disconnect(network, attachment)
                 raise
@@ -439,7 +418,7 @@ class Networks:
                 await self._detach_locked(attachment)
 
     async def _detach_locked(self, attachment: Attachment) -> None:
-        async with self._use(self._networks[attachment.network_id].network) as network:
+        async with self._local.use(self._networks[attachment.network_id].network) as network:
             await self._disconnect(network, attachment)
         if attachment.service is None:
             self._allocations.release(attachment.attachment_id)
@@ -461,7 +440,8 @@ class Networks:
         network.remote.remove_local(attachment.ips)
         if OUTBOUND in (attachment.labels or ()):
             await self.policy.try_apply(HOST)
-        self.exchange.changed.set()
+        self._local.changed.set()
+        self.changes.notify()
         try:
             await self._update_dns(attachment.container_id)
         except SwarmError as error:
@@ -478,7 +458,7 @@ class Networks:
             for network in (attachment.network for attachment in node.attachments):
                 local = self._networks.get(network.id)
                 if local is not None and local.is_outdated_by(network):
-                    self._operations.start(self._follow_network(network))
+                    self._operations.start(self._local.follow(network))
 
     def task_assigned(self, task: Task) -> None:
         """Handle an attachment that is new or has changed."""
@@ -559,74 +539,18 @@ class Networks:
 
     def set_gossip(self, gossip: Gossip | None) -> None:
         """Publish all endpoints through a new gossip node; None if gossip has stopped."""
-        self.exchange.gossip = gossip
-        for network in self._networks.values():
-            self.exchange.join(network.id)
-        for attachment in self._attachments():
-            self.exchange.publish(attachment)
-        self._ingress.publish()
-        self._routes.publish()
+        self._local.set_gossip(gossip)
 
     def _announce(self, attachment: Attachment) -> None:
         """Make an endpoint, or a change of it, known on this node and on others."""
         self._networks[attachment.network_id].announce(attachment)
         self.exchange.publish(attachment)
 
-    async def _update_remote_endpoints(self) -> None:
-        """Pass changed remote endpoints on to the data plane."""
-        for network in self.in_use():
-            if not network.remote.changed and not network.remote.touched:
-                continue
-            async with self._lock(network.id):
-                if self._networks.get(network.id) is network:
-                    try:
-                        await self._update_remote(network)
-                    except SwarmError as error:
-                        log.warning("remote.update.failed", network=network.id, reason=str(error))
-
-    async def _update_remote(self, network: LocalNetwork) -> None:
-        """Update the policy and then the routes: a server with a route but no rules would be refused."""
-        for _ in range(POLICY_ROUNDS):
-            if not await self.policy.try_apply(network.id) or not network.remote.touched:
-                break
-        await network.update_remote(self._dataplane)
-
-    async def _update_routes(self, network: LocalNetwork) -> None:
-        """Pass the holders of floating addresses and gateways' prefixes on to the data plane."""
-        await self.policy.try_apply(network.id)
-        await self._dataplane.set_routes(network.id, network.routes.current)
-
     # -- restart -------------------------------------------------------------------------------
 
     async def _restore(self) -> None:
         """Take over the endpoints of an earlier agent without interrupting their traffic."""
-        self._files.prepare()
-        attachments = self._files.attachments()
-        used = {attachment.network_id for attachment in attachments}
-        used.update(network_id for network_id, _ in self._ingress.vips)
-        for network in self._files.networks():
-            try:
-                if network.id in used:
-                    self._add_network(network)
-                    continue
-            except SwarmError as error:
-                log.warning("network.invalid", network=network.id, reason=str(error))
-            self._files.delete_network(network.id)
-        for attachment in attachments:
-            if attachment.network_id in self._networks:
-                local = self._networks[attachment.network_id]
-                local.attachments[attachment.endpoint_id] = attachment
-                local.remote.add_local(attachment.ips)
-                local.announce(attachment)
-            else:
-                log.warning("attachment.unusable", endpoint=attachment.endpoint_id)
-                self._files.delete_attachment(attachment.endpoint_id)
-        for local in self._networks.values():
-            local.restore_entries()
-            self.policy.add_network(local.id, NetworkMembers(local), adopted=True)
-        gone = await self._reconcile()
-        self.policy.restored()
-        await self._ingress.update()
+        gone = await self._local.restore()
         self.endpoints_gone(gone)
         running = [each for each in self.attachments() if each.endpoint_id not in gone]
         for attachment in running:
@@ -642,33 +566,6 @@ class Networks:
                 )
         for container_id in {attachment.container_id for attachment in running}:
             self._operations.start(self.refresh_dns(container_id))
-
-    async def _reconcile(self) -> set[str]:
-        """Bring the kernel into the saved state; return the ids of endpoints that cannot be restored."""
-        networks = tuple(self._networks.values())
-        vips = {network.id: self.balancer.vips(network.id) for network in networks}
-        report = await self._dataplane.reconcile(
-            WantedState(
-                networks=tuple(network.overlay for network in networks),
-                endpoints=tuple(each.local_endpoint() for each in self._attachments()),
-                peers=tuple(endpoint for network in networks for endpoint in network.remote),
-                vips=(
-                    *self._ingress.vips,
-                    *((network_id, vip) for network_id, each in vips.items() for vip in each),
-                ),
-                routes=tuple(
-                    (each.id, *route) for each in networks for route in each.routes.current.items()
-                ),
-            )
-        )
-        for network in networks:
-            network.remote.changed.clear()
-            self.balancer.add_network(network.id, vips[network.id])
-        for failure in report.failed:
-            log.error("reconcile.failed", kind=failure.kind, id=failure.id, reason=failure.text)
-        if broken := sum(failure.kind == "network" for failure in report.failed):
-            self._restore_error = f"{broken} networks could not be restored"
-        return {*report.gone, *(each.id for each in report.failed if each.kind == "endpoint")}
 
     async def refresh_dns(self, container_id: str) -> None:
         """Start a container's DNS server if its namespace has just appeared."""
@@ -695,69 +592,7 @@ class Networks:
             await asyncio.sleep(NAMESPACE_CHECK)
             await self.detach_vanished()
 
-    # -- networks and containers on this node --------------------------------------------------
-
-    @asynccontextmanager
-    async def _use(self, network: Network) -> AsyncIterator[LocalNetwork]:
-        """Lock a network, create it if it is not on this node, and remove it if it is unused afterwards."""
-        async with self._lock(network.id):
-            existing = self._networks.get(network.id)
-            local = existing or self._add_network(network)
-            try:
-                if existing is None:
-                    self.exchange.join(network.id)  # first: entries arrive while the kernel works
-                    await self._dataplane.put_network(local.overlay)
-                    self.balancer.add_network(network.id)
-                    self.policy.add_network(network.id, NetworkMembers(local))
-                    self._files.save_network(network)
-                elif local.is_outdated_by(network):
-                    await self._update_network(local, network)
-                yield local
-            finally:
-                if not local.attachments and not local.ingress:
-                    await self._remove_network(local)
-
-    async def _update_network(self, local: LocalNetwork, network: Network) -> None:
-        """Adapt to a network that has got more subnets."""
-        overlay = overlay_network(network, self._vtep.version)
-        await self._dataplane.put_network(overlay)
-        local.update(network, overlay)
-        self._files.save_network(network)
-        await self._update_remote(local)
-
-    async def _follow_network(self, network: Network) -> None:
-        try:
-            async with self._use(network):
-                pass
-        except SwarmError as error:
-            log.warning("network.update.failed", network=network.id, reason=str(error))
-
-    def _add_network(self, network: Network) -> LocalNetwork:
-        local = self._networks[network.id] = LocalNetwork(
-            network,
-            vtep=self._vtep,
-            names=self._dns.names,
-            balancer=self.balancer,
-            mesh=self._mesh,
-            cache=self._files.gossip_cache(network.id),
-            routes_changed=self._routes.wake,
-        )
-        if not network.spec.ingress:
-            self._service_names.add_network(network.id)
-        return local
-
-    async def _remove_network(self, network: LocalNetwork) -> None:
-        await self.policy.remove_network(network.id)
-        del self._networks[network.id]
-        self.exchange.leave(network.id)
-        self._service_names.remove_network(network.id)
-        self._dns.names.remove_network(network.id)
-        self.balancer.remove_network(network.id)
-        self._files.delete_network(network.id)
-        try:
-            await self._dataplane.remove_network(network.id)
-        except SwarmError as error:
-            log.warning("network.removal.failed", network=network.id, reason=str(error))
+    # -- containers on this node ---------------------------------------------------------------
 
     async def _start_dns(self, request: AttachRequest) -> None:
         """Start the DNS server of a container that is on no network yet."""
@@ -793,13 +628,14 @@ class Networks:
         """Save a new or changed endpoint."""
         self._networks[attachment.network_id].attachments[attachment.endpoint_id] = attachment
         self._files.save_attachment(attachment)
+        self.changes.notify()
 
     # -- queries -------------------------------------------------------------------------------
 
     @property
     def error(self) -> str:
         """What does not work, for the user."""
-        errors = (self._restore_error, self._ingress.error, self.policy.error)
+        errors = (self._restore_error or self._local.error, self._ingress.error, self.policy.error)
         return "; ".join(filter(None, (*errors, self._dataplane.unrepaired)))
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
@@ -861,7 +697,7 @@ class Networks:
     # -- operations ----------------------------------------------------------------------------
 
     def _lock(self, key: str) -> asyncio.Lock:
-        """Return the lock of a container or network; it exists while anyone holds or awaits it."""
+        """Return the lock of a container; it exists while anyone holds or awaits it."""
         return self._locks.setdefault(key, asyncio.Lock())
 
     @asynccontextmanager

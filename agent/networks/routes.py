@@ -13,13 +13,12 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from agent.dataplane.objects import host_network
-from agent.gossip.records import EndpointRecord
+from agent.endpoints import Endpoint, EndpointTable
 from agent.networks.attachment import Attachment
 from agent.networks.records import addresses_by_key
-from agent.networks.remote import RemoteEndpoints
 from swarm.errors import WireError
 from swarm.ip import IPAddress, IPNetwork
-from swarm.network_options import GatewayRoute, NetworkOptions
+from swarm.network_options import GatewayRoute
 
 CLAIM_TABLE: Final = "overswarm_claim_table"
 """Gossip table of claims. A key is that of the holder's peer record, ``@`` and the address; the value is the claim's time."""
@@ -82,8 +81,7 @@ class Routes:
     """The floating addresses and gateways of one network.
 
     Args:
-        options: of the network.
-        remote: its endpoints on other nodes.
+        endpoints: of the network, which are watched.
         changed: called when :attr:`current` or :attr:`local` may have changed.
 
     Attributes:
@@ -92,20 +90,20 @@ class Routes:
         outdated: something has changed since the data plane was last updated.
     """
 
-    def __init__(
-        self, options: NetworkOptions, remote: RemoteEndpoints, changed: Callable[[], None]
-    ) -> None:
-        self.options = options
+    def __init__(self, endpoints: EndpointTable, changed: Callable[[], None]) -> None:
+        self.options = options = endpoints.remote.network.options
         self.local: dict[str, Attachment] = {}
         self.own: dict[str, Claim] = {}
         self.outdated = False
-        self._remote = remote
+        self._remote = endpoints.remote
         self._changed = changed
         self._used = bool(options.floating or options.routes)
         self._names = {route.via for route in options.routes}
         self._addresses: dict[str, IPAddress] = {}  # of local endpoints, by key
         self._others: dict[str, Claim] = {}
         self._gateways: dict[str, _Gateway] = {}
+        endpoints.watch(self._endpoint_changed)
+        endpoints.watch_peers(self._peer_changed)
 
     @property
     def current(self) -> dict[IPNetwork, IPAddress]:
@@ -229,10 +227,12 @@ class Routes:
             self._others[key] = replace(self._others[key], stale=True)
             self._touch()
 
-    def put_record(self, key: str, record: EndpointRecord, *, stale: bool) -> None:
+    def _endpoint_changed(self, key: str, endpoint: Endpoint | None) -> None:
         """Note the names of an endpoint on any node."""
-        if not self._names:
+        if endpoint is None or not self._names:
+            self._remove_gateway(key)
             return
+        record, stale = endpoint.record, endpoint.silent
         texts = (record.name, record.service_name, *record.aliases, *record.task_aliases)
         names = frozenset(text.lower() for text in texts if text.lower() in self._names)
         if names:
@@ -242,14 +242,14 @@ class Routes:
             return
         self._touch()
 
-    def remove_record(self, key: str) -> None:
+    def _remove_gateway(self, key: str) -> None:
         """Forget the names of an endpoint. That of a dead node may still run, and stays the last resort."""
         gateway = self._gateways.get(key)
         if gateway is not None and not (gateway.stale and key in self._remote.by_key):
             del self._gateways[key]
             self._touch()
 
-    def peer_changed(self, key: str) -> None:
+    def _peer_changed(self, key: str) -> None:
         """Note that a remote endpoint has appeared, moved or gone."""
         if key in self._gateways and self._gateways[key].stale and key not in self._remote.by_key:
             del self._gateways[key]

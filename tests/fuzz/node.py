@@ -18,7 +18,7 @@ from agent.balancer import Balancer, mesh_rules
 from agent.balancer.mesh import RoutingMesh
 from agent.balancer.planner import ServiceTable, Update
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
-from agent.dns import messages
+from agent.dns import messages, records
 from agent.dns.names import NameTable
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from agent.gossip.swim import wire
@@ -74,12 +74,12 @@ def record(data: bytes) -> None:
 
 async def _apply(data: bytes) -> None:
     table = (ENDPOINT_TABLE, PEER_TABLE)[data[0] & 1] if data else PEER_TABLE
-    local, balancer, mesh = _node()
+    local, balancer, _ = _node()
     local.put_entry(table, "key", data[1:], "owner")
     services = balancer._networks[local.id].backends
     slots = {frontend: services.slots(frontend) for frontend in services.changed}
     texts = [_commands(ServiceTable(VIRTUAL_ADDRESSES).update(slots, services.gateways))]
-    tasks = mesh._ingress.tasks if mesh._ingress else {}
+    tasks = local.endpoints.rows
     texts.append(str(mesh_rules.task_elements(tasks.values(), ()).values()))
     ips = {task.ip for task in tasks.values()}
     found = mesh_rules.port_backends(tasks, reachable=ips, engines=(), taken=lambda _, __: False)
@@ -105,10 +105,10 @@ def _node() -> tuple[LocalNetwork, Balancer, RoutingMesh]:
     vtep = ip_address("192.0.2.1")
     mesh = RoutingMesh(nothing, balancer, routers=Path("/nowhere"), vtep=vtep)
     cache = GossipCache(Path("/dev/null"))
-    local = LocalNetwork(
-        network(1), vtep=vtep, names=NameTable(), balancer=balancer, mesh=mesh, cache=cache
-    )
-    mesh.join(local.overlay, (), lambda: local.remote)
+    local = LocalNetwork(network(1), vtep=vtep, cache=cache)
+    records.follow(NameTable(), local.endpoints)
+    balancer.follow(local.endpoints)
+    mesh.join(local.endpoints, ())
     balancer.add_network(local.id)
     return local, balancer, mesh
 

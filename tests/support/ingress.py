@@ -93,4 +93,4 @@ class Ingress:
                 balancing=balancing,
             )
             for other in self.nodes.values() if only is None else (only,):
-                other.call("mesh", "put_endpoint", self.net.id, each, record, local=other is node)
+                other.call("endpoints", "put", each, record, local=other is node)

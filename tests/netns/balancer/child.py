@@ -14,6 +14,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+from agent.endpoints import EndpointTable
+from agent.gossip.records import PeerRecord
+
 _spec = importlib.util.spec_from_file_location(
     "dataplane_child", Path(__file__).parents[1] / "dataplane" / "child.py"
 )
@@ -63,7 +66,7 @@ def balance(name: str, *args: Any) -> Any:
 
 
 _meshes: list[Any] = []
-_peers: list[Any] = []
+_tables: list[Any] = []
 
 
 def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
@@ -83,14 +86,24 @@ def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
 
     asyncio.run_coroutine_threadsafe(start(), plane.loop).result(10)
     _meshes.append(mesh)
+    _tables.clear()
 
 
 def mesh(name: str, *args: Any, **kwargs: Any) -> Any:
     """Call a method of the mesh, and wait until all changes are written."""
+    return _settled(getattr(_meshes[-1], name), *args, **kwargs)
+
+
+def endpoints(name: str, *args: Any, **kwargs: Any) -> Any:
+    """Call a method of the ingress network's endpoint table, and wait for the mesh."""
+    return _settled(getattr(_tables[-1], name), *args, **kwargs)
+
+
+def _settled(method: Any, *args: Any, **kwargs: Any) -> Any:
     plane, each = base._planes[-1], _meshes[-1]
 
     async def work() -> Any:
-        result = getattr(each, name)(*args, **kwargs)
+        result = method(*args, **kwargs)
         if asyncio.iscoroutine(result):
             result = await result
         return result
@@ -117,21 +130,36 @@ def table_repairs() -> dict[str, int]:
 
 def mesh_enter(net: Any, *addresses: str) -> None:
     """Join the ingress network, with the peers of :func:`mesh_peer`."""
-    own = [ipaddress.ip_interface(address) for address in addresses]
-    mesh("join", net, own, lambda: _peers)
+    if not _tables:
+        _tables.append(EndpointTable(net, _meshes[-1]._vtep))
+    mesh("join", _tables[-1], [ipaddress.ip_interface(address) for address in addresses])
+
+
+def mesh_grow(net: Any) -> None:
+    """Use the ingress network with further subnets."""
+    _tables[-1].remote.network = net
+    mesh("network_changed", net)
 
 
 def mesh_peer(peer: Any) -> None:
     """Add a peer to the data plane and to the mesh."""
     base._planes[-1].call("put_remote_endpoint", peer)
-    _peers.append(peer)
-    mesh("peers_changed", peer.network_id)
+    record = PeerRecord(
+        endpoint_ip=f"{peer.ip}/{peer.prefixlen}",
+        endpoint_mac=peer.mac,
+        tunnel_endpoint_ip=str(peer.vtep),
+    )
+    endpoints("put_peer", str(peer.ip), record)
 
 
 def mesh_forget(address: str) -> None:
     """Remove a peer from the mesh, but not from the data plane."""
-    _peers[:] = [peer for peer in _peers if str(peer.ip) != address]
-    mesh("peers_changed", _meshes[-1]._ingress.network.id)
+    endpoints("put_peer", address, None)
+
+
+def mesh_refresh() -> None:
+    """Have the mesh look at everything again."""
+    _settled(_meshes[-1]._wake.set)
 
 
 def ask_from(source: str, source_port: int, address: str, port: int) -> str:

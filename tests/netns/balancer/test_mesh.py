@@ -89,7 +89,7 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
     grown = network_of(1, "10.0.1.0/24", "fd00:1::/64", "10.0.9.0/24")
     for node in (one, two):
         node.plane("put_network", grown)
-        node.call("mesh", "network_changed", grown)
+        node.call("mesh_grow", grown)
     ingress.net = grown
     two.call("mesh_enter", grown, "10.0.9.4/24", "fd00:1::4/64")
     one.call("mesh_forget", "10.0.1.4")
@@ -205,7 +205,7 @@ def test_engines_get_connections_from_the_nodes_address_at_the_published_port(
     ingress.record(ingress.pair.two, "10.0.1.12", only=ingress.pair.one)
     port = PortConfig(protocol=PortProtocol.TCP, target_port=30080, published_port=30080)
     record = EndpointRecord(name="engine", endpoint_ip="10.0.1.12", ingress_ports=(port,))
-    ingress.pair.two.call("mesh", "put_endpoint", ingress.net.id, "engine", record, local=True)
+    ingress.pair.two.call("endpoints", "put", "engine", record, local=True)
     assert ingress.client.call("ask", "198.51.100.1", 30080) == ("engine", "10.0.1.3")
 
 
@@ -271,7 +271,7 @@ def test_changes_by_others_are_reverted(ingress: Ingress) -> None:
     for count, edit in enumerate(EDITS, 1):
         ingress.pair.inside(two, edit)
         ingress.pair.await_drift(two, count)
-        two.call("mesh", "peers_changed", ingress.net.id)
+        two.call("mesh_refresh")
         assert ingress.client.call("ask", "198.51.100.1", 30080) == ("b", CLIENT), edit
     one.sh("nft flush chain inet overswarm-ports prerouting")
     ingress.pair.await_drift(one)

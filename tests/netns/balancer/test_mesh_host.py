@@ -41,7 +41,7 @@ def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress
     one.sh(
         "nft 'table inet fw { chain in { type filter hook input priority 0; tcp sport 8000 ct state new drop; }; }'"
     )
-    one.call("mesh", "remove_endpoint", ingress.net.id, TASK)
+    one.call("endpoints", "remove", TASK)
     assert one.call("held"), "the end of the task is not that of the host's connection"
 
 
@@ -52,7 +52,7 @@ def test_the_route_of_an_earlier_release_is_replaced_under_a_connection(ingress:
     ingress.record(ingress.pair.two, TASK)
     one.sh("ip route add 10.0.1.0/24 via 169.254.6.6 dev ovmesh0 proto 84")
     assert ingress.client.call("hold", "198.51.100.1", 30080) == "task"
-    one.call("mesh", "network_changed", ingress.net)  # writes everything again, as a new agent does
+    one.call("mesh_grow", ingress.net)  # writes everything again, as a new agent does
     assert "10.0.1.0" not in one.sh("ip route")
     assert ingress.client.call("held")
 
@@ -66,7 +66,7 @@ def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingres
             assert node.call("ask", address, 30080) == ("task", seen)
             assert node.call("ask_udp", address, 30080) == f"task {seen}"
     one.call("answer", "127.0.0.1", "host", 30080)
-    one.call("mesh", "peers_changed", ingress.net.id)
+    one.call("mesh_refresh")
     assert one.call("ask", "127.0.0.1", 30080)[0] == "host"
     assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "task"
 
@@ -76,13 +76,13 @@ def test_ipv6_clients_on_loopback_reach_a_task_without_ipv6(ingress: Ingress) ->
     one = ingress.pair.one
     ingress.task(one, TASK, "task")
     record = EndpointRecord(name="t", endpoint_ip=TASK, ingress_ports=PORTS)
-    for _ in range(2):  # the relay's own sockets are not taken for a program of the host
-        one.call("mesh", "put_endpoint", ingress.net.id, TASK, record, local=True)
+    one.call("endpoints", "put", TASK, record, local=True)
+    one.call("mesh_refresh")  # the relay's own sockets are not taken for a program of the host
     assert one.call("hold", "::1", 30080) == "task"
     assert one.call("held")
     assert one.call("ask_udp", "::1", 30080) == "task 169.254.6.5"
     assert ingress.client.call("refused", "2001:db8:1::1", 30080)[0] == "ConnectionRefusedError"
-    one.call("mesh", "remove_endpoint", ingress.net.id, TASK)
+    one.call("endpoints", "remove", TASK, local=True)
     assert one.call("refused", "::1", 30080)[0] == "ConnectionRefusedError"
 
 

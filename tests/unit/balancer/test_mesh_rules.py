@@ -6,14 +6,15 @@ from ipaddress import ip_address
 
 from agent.balancer import mesh_rules
 from agent.balancer.backends import SILENT, PortTarget, PublishedPort
-from agent.balancer.mesh_rules import IngressTask, MeshNode
+from agent.balancer.mesh_rules import MeshNode
+from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
 from swarm.model import PortConfig, PortProtocol
 
 IPS = {name: ip_address(f"10.0.1.{number}") for number, name in enumerate("abcd", 10)}
 PORT = PortConfig(protocol=PortProtocol.UDP, target_port=53, published_port=30053)
 TASKS = {
-    name: IngressTask(
+    name: Endpoint(
         record=EndpointRecord(
             name=name, endpoint_ip=str(ip), ingress_ports=(PORT,), service_disabled=name == "c"
         ),

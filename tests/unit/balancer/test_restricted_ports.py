@@ -11,6 +11,7 @@ from agent.balancer import mesh_rules
 from agent.balancer.host_addresses import select
 from agent.balancer.host_listeners import HostListeners
 from agent.balancer.hostports import HostPort
+from agent.endpoints import Endpoint
 from agent.gossip.records import decode_endpoint_untrusted
 from agent.linux.sockets import Listener
 from agent.networks import Attachment, Stage
@@ -37,7 +38,7 @@ def records(labels, *addresses, in_spec=PORT):
         service=replace(spec.service_config(task, INGRESS), stage=Stage.SERVING),
     )
     return {
-        key: mesh_rules.IngressTask(record=decode_endpoint_untrusted(each.encode()), local=True)
+        key: Endpoint(record=decode_endpoint_untrusted(each.encode()), local=True)
         for key, each in endpoint_records(attachment).items()
     }
 

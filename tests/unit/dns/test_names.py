@@ -149,17 +149,6 @@ def test_service_made_again_under_its_name_gives_one_virtual_address(table: Name
     assert ask(table, "db") == ["10.0.1.3"]
 
 
-def test_local_record_wins_over_gossip_until_it_goes(table: NameTable) -> None:
-    table.put("n1", "e1", task(11), local=True)
-    table.put("n1", "e1", task(12))
-    assert ask(table, "tasks.db") == ["10.0.1.11"]
-    table.remove("n1", "e1")
-    assert ask(table, "tasks.db") == ["10.0.1.11"]
-    table.put("n1", "e1", task(12))
-    table.remove("n1", "e1", local=True)
-    assert ask(table, "tasks.db") == ["10.0.1.12"]
-
-
 def test_reverse_gives_name_dot_network(table: NameTable) -> None:
     table.put("n1", "e1", task(11))
     assert table.reverse(NETWORKS, ip_address("10.0.1.11")) == "db.11.x11.backend"
@@ -238,7 +227,6 @@ STEPS = st.lists(
     st.tuples(
         st.sampled_from(NETWORKS),
         st.sampled_from(["e1", "e2", "e3"]),
-        st.booleans(),
         st.none() | RECORDS,
     ),
     max_size=12,
@@ -270,26 +258,26 @@ def slow(records: list[NameRecord], name: str) -> set[IPAddress]:
 @given(STEPS)
 @settings(max_examples=200)
 def test_table_agrees_with_the_rules_after_any_history(
-    steps: list[tuple[str, str, bool, NameRecord | None]],
+    steps: list[tuple[str, str, NameRecord | None]],
 ) -> None:
     table = NameTable()
     table.set_network("n1", "backend")
     table.set_network("n2", "other")
-    layers: dict[tuple[str, bool], dict[str, NameRecord]] = {}
-    for network, endpoint, local, record in steps:
-        layer = layers.setdefault((network, local), {})
+    records: dict[str, dict[str, NameRecord]] = {}
+    for network, endpoint, record in steps:
+        known = records.setdefault(network, {})
         if record is None:
-            table.remove(network, endpoint, local=local)
-            layer.pop(endpoint, None)
+            table.remove(network, endpoint)
+            known.pop(endpoint, None)
         else:
-            table.put(network, endpoint, record, local=local)
-            layer[endpoint] = record
+            table.put(network, endpoint, record)
+            known[endpoint] = record
     for network in NETWORKS:
-        merged = {**layers.get((network, False), {}), **layers.get((network, True), {})}
+        known = records.get(network, {})
         for name in ("a", "b", "c", "tasks.a", "tasks.b", "tasks.tasks.a", "a.backend"):
-            expected = slow(list(merged.values()), name)
+            expected = slow(list(known.values()), name)
             if name == "a.backend" and network == "n1" and not expected:
-                expected = slow(list(merged.values()), "a")
+                expected = slow(list(known.values()), "a")
             for family, version in (("A", 4), ("AAAA", 6)):
                 found = table.lookup((network,), name, family)  # type: ignore[arg-type]
                 assert (found is not None) == bool(expected)
@@ -298,14 +286,13 @@ def test_table_agrees_with_the_rules_after_any_history(
 
 @given(STEPS)
 def test_taking_everything_back_leaves_nothing(
-    steps: list[tuple[str, str, bool, NameRecord | None]],
+    steps: list[tuple[str, str, NameRecord | None]],
 ) -> None:
     table = NameTable()
-    for network, endpoint, local, record in steps:
+    for network, endpoint, record in steps:
         if record is not None:
-            table.put(network, endpoint, record, local=local)
-    for network, endpoint, _, _ in steps:
-        for local in (True, False):
-            table.remove(network, endpoint, local=local)
+            table.put(network, endpoint, record)
+    for network, endpoint, _ in steps:
+        table.remove(network, endpoint)
     for network in table._networks.values():
         assert network == _Network()

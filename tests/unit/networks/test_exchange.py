@@ -63,7 +63,7 @@ async def test_many_remote_endpoints_are_updated_in_one_batch(world: World) -> N
 async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
     world: World, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    monkeypatch.setattr("agent.networks.networks.REMOTE_RETRY", 0.01)
+    monkeypatch.setattr("agent.networks.local.REMOTE_RETRY", 0.01)
     world.dataplane.errors["put_remote_endpoint"] = [HostError("no buffer space available")]
     async with world.start() as networks:
         await networks.attach(request())

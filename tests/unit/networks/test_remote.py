@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.dataplane import OverlayNetwork, OverlaySubnet, RemoteEndpoint
+from agent.endpoints.remote import RemoteEndpoints
 from agent.gossip.records import PeerRecord
-from agent.networks.remote import RemoteEndpoints
 from swarm.errors import WireError
 from swarm.ip import IPAddress
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from ipaddress import ip_address, ip_network
-from unittest.mock import Mock
 
 import pytest
 from support.networks import VTEP, network, request
 
-from agent.dns.names import NameTable
 from agent.gossip.networkdb.wire import valid_name
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from agent.networks.attachment import new_attachment
@@ -27,9 +25,6 @@ def start(path):
     return LocalNetwork(
         network(**OPTIONS),
         vtep=VTEP,
-        names=NameTable(),
-        balancer=Mock(),
-        mesh=Mock(),
         cache=GossipCache(path / "cache"),
     )
 

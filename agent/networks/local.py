@@ -1,0 +1,247 @@
+"""The networks on this node, and the parts that follow their endpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+from weakref import WeakValueDictionary
+
+import structlog
+
+from agent.balancer import Balancer
+from agent.balancer.mesh import RoutingMesh
+from agent.dataplane import Dataplane, WantedState
+from agent.dns import records
+from agent.dns.names import NameTable
+from agent.gossip import Gossip
+from agent.networks.attachment import Attachment
+from agent.networks.exchange import EndpointExchange
+from agent.networks.files import NetworkFiles
+from agent.networks.ingress import Ingress
+from agent.networks.members import NetworkMembers
+from agent.networks.network import LocalNetwork, overlay_network
+from agent.networks.route_keeper import RouteKeeper
+from agent.networks.service_names import ServiceNames
+from agent.policy import Policies
+from agent.session.service import Session
+from swarm.errors import (
+    SwarmError,
+)
+from swarm.ip import IPAddress
+from swarm.model import Network, Node
+
+REMOTE_RETRY: Final = 5.0
+"""Seconds until the kernel is asked again to accept a remote endpoint that it refused."""
+
+POLICY_ROUNDS: Final = 4
+"""How often routes wait for the policy to catch up with records that arrive meanwhile."""
+
+log = structlog.get_logger(component="networks")
+
+
+class LocalNetworks:
+    """Creates a network when it is first used, and removes it after its last use. Each change holds the network's lock.
+
+    Attributes:
+        by_id: the networks.
+        changed: to be set when a network's remote endpoints have changed.
+        error: what could not be restored.
+    """
+
+    def __init__(
+        self,
+        vtep: IPAddress,
+        session: Session,
+        dataplane: Dataplane,
+        names: NameTable,
+        balancer: Balancer,
+        mesh: RoutingMesh,
+        files: NetworkFiles,
+        node: Node | None,
+    ) -> None:
+        self._vtep, self._dataplane, self._names = vtep, dataplane, names
+        self._balancer, self._mesh, self._files = balancer, mesh, files
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self.by_id: dict[str, LocalNetwork] = {}
+        self.changed = asyncio.Event()
+        self.error = ""
+        self.policy = Policies(session, dataplane, files.policies)
+        self.service_names = ServiceNames(session, names)
+        self.exchange = EndpointExchange(self.by_id, vtep)
+        self.ingress = Ingress(mesh, self.exchange, self.use, node)
+        self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
+
+    async def run(self) -> None:
+        """Pass remote endpoints and routes on to the data plane until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._routes.run())
+            while True:
+                refused = any(network.remote.changed for network in self.by_id.values())
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(REMOTE_RETRY if refused else None):
+                        await self.changed.wait()
+                self.changed.clear()
+                await self._update_remote_endpoints()
+
+    def set_gossip(self, gossip: Gossip | None) -> None:
+        """Publish all endpoints through a new gossip node; None if gossip has stopped."""
+        self.exchange.gossip = gossip
+        for network in self.by_id.values():
+            self.exchange.join(network.id)
+        for attachment in self._attachments():
+            self.exchange.publish(attachment)
+        self.ingress.publish()
+        self._routes.publish()
+
+    @asynccontextmanager
+    async def use(self, network: Network) -> AsyncIterator[LocalNetwork]:
+        """Lock a network, create it if it is not on this node, and remove it if it is unused afterwards."""
+        async with self._locks.setdefault(network.id, asyncio.Lock()):
+            existing = self.by_id.get(network.id)
+            local = existing or self._add_network(network)
+            try:
+                if existing is None:
+                    self.exchange.join(network.id)  # first: entries arrive while the kernel works
+                    await self._dataplane.put_network(local.overlay)
+                    self._balancer.add_network(network.id)
+                    self.policy.add_network(network.id, NetworkMembers(local))
+                    self._files.save_network(network)
+                elif local.is_outdated_by(network):
+                    await self._update_network(local, network)
+                yield local
+            finally:
+                if not local.attachments and not local.ingress:
+                    await self._remove_network(local)
+
+    async def _update_network(self, local: LocalNetwork, network: Network) -> None:
+        """Adapt to a network that has got more subnets."""
+        overlay = overlay_network(network, self._vtep.version)
+        await self._dataplane.put_network(overlay)
+        local.update(network, overlay)
+        self._mesh.network_changed(overlay)
+        self._files.save_network(network)
+        await self.update_remote(local)
+
+    async def follow(self, network: Network) -> None:
+        """Adapt to a newer description of a network."""
+        try:
+            async with self.use(network):
+                pass
+        except SwarmError as error:
+            log.warning("network.update.failed", network=network.id, reason=str(error))
+
+    def _add_network(self, network: Network) -> LocalNetwork:
+        local = self.by_id[network.id] = LocalNetwork(
+            network,
+            vtep=self._vtep,
+            cache=self._files.gossip_cache(network.id),
+            routes_changed=self._routes.wake,
+        )
+        self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
+        records.follow(self._names, local.endpoints)
+        self._balancer.follow(local.endpoints)
+        local.endpoints.watch_peers(lambda _: self.changed.set())
+        if not network.spec.ingress:
+            self.service_names.add_network(network.id)
+        return local
+
+    async def _remove_network(self, network: LocalNetwork) -> None:
+        await self.policy.remove_network(network.id)
+        del self.by_id[network.id]
+        self.exchange.leave(network.id)
+        self.service_names.remove_network(network.id)
+        self._names.remove_network(network.id)
+        self._balancer.remove_network(network.id)
+        self._files.delete_network(network.id)
+        try:
+            await self._dataplane.remove_network(network.id)
+        except SwarmError as error:
+            log.warning("network.removal.failed", network=network.id, reason=str(error))
+
+    async def _update_remote_endpoints(self) -> None:
+        """Pass changed remote endpoints on to the data plane."""
+        for network in list(self.by_id.values()):
+            if not network.remote.changed and not network.remote.touched:
+                continue
+            async with self._locks.setdefault(network.id, asyncio.Lock()):
+                if self.by_id.get(network.id) is network:
+                    try:
+                        await self.update_remote(network)
+                    except SwarmError as error:
+                        log.warning("remote.update.failed", network=network.id, reason=str(error))
+
+    async def update_remote(self, network: LocalNetwork) -> None:
+        """Update the policy and then the routes: a server with a route but no rules would be refused."""
+        for _ in range(POLICY_ROUNDS):
+            if not await self.policy.try_apply(network.id) or not network.remote.touched:
+                break
+        await network.update_remote(self._dataplane)
+
+    async def _update_routes(self, network: LocalNetwork) -> None:
+        """Pass the holders of floating addresses and gateways' prefixes on to the data plane."""
+        await self.policy.try_apply(network.id)
+        await self._dataplane.set_routes(network.id, network.routes.current)
+
+    async def restore(self) -> set[str]:
+        """Take over the networks of an earlier agent; return the ids of endpoints that cannot be restored."""
+        self._files.prepare()
+        attachments = self._files.attachments()
+        used = {attachment.network_id for attachment in attachments}
+        used.update(network_id for network_id, _ in self.ingress.vips)
+        for network in self._files.networks():
+            try:
+                if network.id in used:
+                    self._add_network(network)
+                    continue
+            except SwarmError as error:
+                log.warning("network.invalid", network=network.id, reason=str(error))
+            self._files.delete_network(network.id)
+        for attachment in attachments:
+            if attachment.network_id in self.by_id:
+                local = self.by_id[attachment.network_id]
+                local.attachments[attachment.endpoint_id] = attachment
+                local.remote.add_local(attachment.ips)
+                local.announce(attachment)
+            else:
+                log.warning("attachment.unusable", endpoint=attachment.endpoint_id)
+                self._files.delete_attachment(attachment.endpoint_id)
+        for local in self.by_id.values():
+            local.restore_entries()
+            self.policy.add_network(local.id, NetworkMembers(local), adopted=True)
+        gone = await self._reconcile()
+        self.policy.restored()
+        await self.ingress.update()
+        return gone
+
+    async def _reconcile(self) -> set[str]:
+        """Bring the kernel into the saved state; return the ids of endpoints that cannot be restored."""
+        networks = tuple(self.by_id.values())
+        vips = {network.id: self._balancer.vips(network.id) for network in networks}
+        report = await self._dataplane.reconcile(
+            WantedState(
+                networks=tuple(network.overlay for network in networks),
+                endpoints=tuple(each.local_endpoint() for each in self._attachments()),
+                peers=tuple(endpoint for network in networks for endpoint in network.remote),
+                vips=(
+                    *self.ingress.vips,
+                    *((network_id, vip) for network_id, each in vips.items() for vip in each),
+                ),
+                routes=tuple(
+                    (each.id, *route) for each in networks for route in each.routes.current.items()
+                ),
+            )
+        )
+        for network in networks:
+            network.remote.changed.clear()
+            self._balancer.add_network(network.id, vips[network.id])
+        for failure in report.failed:
+            log.error("reconcile.failed", kind=failure.kind, id=failure.id, reason=failure.text)
+        if broken := sum(failure.kind == "network" for failure in report.failed):
+            self.error = f"{broken} networks could not be restored"
+        return {*report.gone, *(each.id for each in report.failed if each.kind == "endpoint")}
+
+    def _attachments(self) -> list[Attachment]:
+        return [each for network in self.by_id.values() for each in network.attachments.values()]
