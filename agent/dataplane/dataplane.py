@@ -1,22 +1,16 @@
-"""The asynchronous interface of the data plane: one worker thread, and the periodic checks."""
+"""The asynchronous interface of the data plane."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, field, replace
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Concatenate, ParamSpec, TypeVar
 
 import structlog
 
-from agent.dataplane import drops, firewall, names, preflight
-from agent.dataplane.container_monitor import Port
-from agent.dataplane.fast_kernel import FastKernel
-from agent.dataplane.kernel import Kernel
+from agent.dataplane import drops, names, preflight
 from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
@@ -31,17 +25,15 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
-from agent.dataplane.monitor import Topic
-from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.names import HOST
-from agent.dataplane.objects import OUTBOUND, KernelObject, Sysctl, keyed
-from agent.dataplane.path_probe import PathProber, PathResult
+from agent.dataplane.objects import KernelObject, Sysctl, keyed
+from agent.dataplane.paths import Paths
 from agent.dataplane.reconciler import Reconciler, missing_address
+from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.runner import CheckResult
-from agent.dataplane.sysctl_monitor import Polled, SysctlMonitor
+from agent.dataplane.worker import Worker
 from agent.nft import Table
 from agent.nft.keeper import Keeper
-from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PathFacts, PeerFacts, ProbeFacts
 from swarm.ip import IPAddress, IPNetwork
 from swarm.linux.nftables import Nftables
@@ -49,40 +41,7 @@ from swarm.linux.nftables import Nftables
 P = ParamSpec("P")
 T = TypeVar("T")
 
-CONTAINERS_PER_STEP: Final = 32
-"""Container interfaces that are checked in one step of the worker; an attach waits no longer than that."""
-
-PROBE_PAUSE: Final = 5.0
-"""Seconds between two searches for paths that are due for a probe."""
-PROBE_INTERVAL: Final = (60.0, 600.0)
-"""Seconds between two probes of a path with few and with many other nodes: about one probe a second. If a node has not
-answered, a tenth of it."""
-SILENT_AFTER: Final = 2
-"""Probes without an answer after which a path counts as cut."""
-
-POLL_INTERVAL: Final = 1.0
-"""Seconds between two looks at what sends no notifications: sysctls, the routers' files and iptables-legacy."""
-
-CONTAINER_DELAY: Final = 0.5
-"""Seconds more before a repair inside a container, where a script often changes the network in several commands."""
-
-RETRY_PAUSE: Final = 0.5
-"""Seconds until a failed repair is tried again; doubled each time, up to the check interval."""
-
 log = structlog.get_logger(component="agent.dataplane")
-
-
-@dataclass(slots=True)
-class _Suspects:
-    """What other programs may have changed: networks by id, parts of the host, containers' interfaces and namespaces."""
-
-    networks: set[str] = field(default_factory=set)
-    topics: set[Topic] = field(default_factory=set)
-    ports: set[Port] = field(default_factory=set)
-    containers: set[str] = field(default_factory=set)
-
-    def __bool__(self) -> bool:
-        return bool(self.networks or self.topics or self.ports)
 
 
 class Dataplane:
@@ -96,6 +55,7 @@ class Dataplane:
         gone: called in the event loop with the ids of endpoints whose containers have ended without being
             detached. They are already forgotten.
         routes_changed: called in the event loop when the host reaches a subnet that it did not reach before.
+        problem_changed: called in the event loop when ``problem`` has changed.
 
     Attributes:
         problem: why no network can work on this node, with the remedy; empty if nothing is wrong.
@@ -105,24 +65,19 @@ class Dataplane:
         self,
         settings: DataplaneSettings,
         *,
-        gone: Callable[[tuple[str, ...]], None] | None = None,
+        gone: Callable[[tuple[str, ...]], None] = lambda _: None,
         routes_changed: Callable[[], None] = lambda: None,
+        problem_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._settings = settings
-        self._gone = gone
-        self._routes_changed = routes_changed
+        self._problem_changed = problem_changed
         self._ready = asyncio.Event()
-        self._worker: ThreadPoolExecutor | None = None
-        self._reconciler: Reconciler | None = None
-        self._kernel: FastKernel  # while running
-        self._stats = DataplaneStats()
-        self._watchers: list[Callable[[str], None]] = []
-        self._prober: PathProber | None = None
-        self._probing = asyncio.Lock()
-        self._tracing = asyncio.Lock()
-        self._next_probe: dict[IPAddress, float] = {}
-        self._unanswered: Counter[IPAddress] = Counter()  # probes since the last answer
-        self._destroying = False
+        self._worker = Worker()
+        self._call = self._worker.call
+        self._paths = Paths(settings, self._worker, self.check)
+        events = Events(gone, routes_changed, self._paths.next_probe.clear, self._set_problem)
+        self._repairs = Repairs(settings, self._worker, events)
+        self._attach_seconds = 0.0
         self.problem = ""
 
     @property
@@ -133,21 +88,21 @@ class Dataplane:
     @property
     def fast_path(self) -> str:
         """``on``, or ``off:`` and the reason; empty while the data plane is not running."""
-        return self._kernel.fast_path_status if self._reconciler else ""
+        return self._worker.kernel.fast_path_status if self._worker.reconciler else ""
 
     @property
     def table_repairs(self) -> Counter[str]:
         """How often the keeper has restored an nftables table, by its owner."""
-        return self._reconciler.tables.repairs if self._reconciler else Counter()
+        return self._worker.reconciler.tables.repairs if self._worker.reconciler else Counter()
 
     @property
     def unrepaired(self) -> str:
         """What the keeper or the routing mesh cannot restore on the host or in a router; empty if nothing."""
-        if self._reconciler is None:
+        if self._worker.reconciler is None:
             return ""
-        problems = self._reconciler.tables.problems.copy().items()
+        problems = self._worker.reconciler.tables.problems.copy().items()
         shared = (text for (place, _), text in problems if not place.startswith("/"))
-        return next(shared, self._reconciler.mesh_problem)
+        return next(shared, self._worker.reconciler.mesh_problem)
 
     # --- life cycle --------------------------------------------------------------------------
 
@@ -157,51 +112,29 @@ class Dataplane:
         Raises:
             HostError: the process lacks privileges.
         """
-        with ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane") as worker:
-            loop = asyncio.get_running_loop()
-            kernel = self._kernel = await loop.run_in_executor(worker, FastKernel, self._settings)
-            self._worker, self._reconciler = worker, Reconciler(self._settings, kernel)
+        async with self._worker.running(self._settings):
             try:
-                await self.run_in_router("", drops.stop)
+                await self.run_in_router(HOST, drops.stop)
                 await self._call(Reconciler.read_host_routes)
                 await self._call(Reconciler.underlay_changed)
                 self._ready.set()
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(self._check_periodically())
-                    group.create_task(self._watch(kernel))
-                    group.create_task(self._poll(kernel))
-                    group.create_task(self._probe_periodically())
+                    group.create_task(self._repairs.run())
+                    group.create_task(self._paths.run())
             finally:
                 self._ready.clear()
-                self._close_prober()
-                self._worker = self._reconciler = None
-                # A cancelled task must not wait here. Leaving the executor's context does.
-                worker.submit(kernel.close)
+                self._paths.close()
 
     async def ready(self) -> None:
         """Wait until calls are served."""
         await self._ready.wait()
 
-    async def _call(
-        self, method: Callable[Concatenate[Reconciler, P], T], *args: P.args, **kwargs: P.kwargs
-    ) -> T:
-        """Call a method of the reconciler in the worker thread."""
-        worker, reconciler = self._worker, self._reconciler
-        if worker is None or reconciler is None:
-            raise PreconditionError("the data plane is not running")
-        containers = self._kernel.monitor.containers
-
-        def call() -> T:
-            try:
-                return method(reconciler, *args, **kwargs)
-            finally:
-                containers.subscribe()
-
-        try:
-            return await asyncio.get_running_loop().run_in_executor(worker, call)
-        except SwarmError:
-            self._stats = replace(self._stats, failures=self._stats.failures + 1)
-            raise
+    def _set_problem(self, problem: str) -> None:
+        if problem != self.problem:
+            if problem:
+                log.error("dataplane.broken", reason=problem)
+            self.problem = problem
+            self._problem_changed()
 
     # --- questions ---------------------------------------------------------------------------
 
@@ -233,7 +166,13 @@ class Dataplane:
         return await self._call(Reconciler.outbound_addresses, endpoint_id)
 
     def stats(self) -> DataplaneStats:
-        return self._reconciler.stats(self._stats) if self._reconciler else self._stats
+        own = DataplaneStats(
+            checks=self._repairs.checks,
+            drift=self._repairs.drift,
+            failures=self._worker.failures,
+            attach_seconds=self._attach_seconds,
+        )
+        return self._worker.reconciler.stats(own) if self._worker.reconciler else own
 
     # --- wanted state ------------------------------------------------------------------------
 
@@ -277,8 +216,7 @@ class Dataplane:
         """
         start = time.perf_counter()
         await self._call(Reconciler.attach, endpoint)
-        duration = time.perf_counter() - start
-        self._stats = replace(self._stats, attach_seconds=duration)
+        duration = self._attach_seconds = time.perf_counter() - start
         log.info(
             "endpoint.attached",
             endpoint=endpoint.id[:12],
@@ -386,8 +324,7 @@ class Dataplane:
 
     def keep_table(self, place: str, table: Table) -> None:
         """Have the keeper restore a table that the caller has written, without waiting for the worker."""
-        if self._worker is not None and self._reconciler is not None:
-            self._worker.submit(self._reconciler.tables.adopt, place, table, {})
+        self._worker.submit(lambda reconciler: reconciler.tables.adopt(place, table, {}))
 
     async def run_in_router(self, network_id: str, step: Callable[[Nftables], T]) -> T:
         """Run a function in the worker thread, in the network namespace of a network's router.
@@ -396,11 +333,11 @@ class Dataplane:
             network_id: of a network on this node; :data:`HOST`; or the path of a container's network namespace.
             step: gets nftables of that namespace, must not block, and leaves the data plane's objects alone.
         """
-        return await self._call(lambda reconciler: reconciler.run_in_router(network_id, step))
+        return await self._worker.run_in_router(network_id, step)
 
     def watch(self, callback: Callable[[str], None]) -> None:
         """Report that another program may have changed a place, after everything there was repaired."""
-        self._watchers.append(callback)
+        self._repairs.watchers.append(callback)
 
     def keep_sysctls(
         self, network_id: str, values: Mapping[str, str], *, are_minimums: bool = False
@@ -412,178 +349,26 @@ class Dataplane:
             values: by path below ``/proc/sys``; the caller has set them.
             are_minimums: larger values are right, too.
         """
-        if self._worker is not None:
-            add, scope = self._kernel.monitor.sysctls.add, names.router_name(network_id)
+
+        def keep(_: Reconciler) -> None:
+            add, scope = self._worker.kernel.monitor.sysctls.add, names.router_name(network_id)
             for path, value in values.items():
-                self._worker.submit(
-                    add, scope, Sysctl(path=path, value=value), is_minimum=are_minimums
-                )
+                add(scope, Sysctl(path=path, value=value), is_minimum=are_minimums)
+
+        self._worker.submit(keep)
 
     async def destroy(self) -> None:
         """Remove everything of ours from this host."""
-        self._destroying = True
-        self._watchers.clear()  # they would restore what is removed
-        try:
-            self._close_prober()
-            async with self._probing:  # the prober uses a device that is removed
-                await self._call(Reconciler.destroy)
-        finally:
-            self._destroying = False
+        self._repairs.watchers.clear()  # they would restore what is removed
+        async with self._paths.paused():
+            await self._call(Reconciler.destroy)
         log.info("dataplane.destroyed")
 
-    # --- checks ------------------------------------------------------------------------------
+    # --- checks and examination --------------------------------------------------------------
 
     async def check(self) -> CheckResult:
         """Compare the kernel with the wanted state, repair it, and return what was wrong."""
-        await self._follow_host()
-        steps = [await self._check(Reconciler.check_encryption, time.monotonic())]
-        for network_id in await self._call(Reconciler.network_ids):
-            steps.append(await self._check_place(network_id, force=False))
-            for batch in _batches(await self._call(Reconciler.endpoint_ids, network_id)):
-                steps += [await self._check(Reconciler.check_containers, network_id, batch)]
-        steps.append(await self._check(lambda _: self._kernel.check_fast_path()))
-        steps.append(await self._check_place(HOST, force=False))
-        steps.append(await self._check(Reconciler.check_mesh))  # once the tables protect the host
-        result = _combined(steps)
-        self._report(result)
-        await self._update_problem()
-        return result
-
-    async def _check_place(self, place: str, *, force: bool = True) -> CheckResult:
-        """Check the host or a router with its tables, or the tables in a container."""
-        own = CheckResult()
-        if place == HOST:
-            own = await self._check(Reconciler.check_host)
-        elif not place.startswith("/"):
-            own = await self._check(Reconciler.check_router, place)
-        restored, failures = await self.tables(Keeper.check, place, force=force or own.drift > 0)
-        for callback in self._watchers if force or own.drift or restored else ():
-            callback(place)
-        return replace(own, failures=(*own.failures, *failures))
-
-    async def _follow_host(self) -> bool:
-        """Read the host's own configuration; return whether our objects may have to adapt to it."""
-        try:
-            if new_routes := await self._call(Reconciler.read_host_routes):
-                self._routes_changed()
-            if new_underlay := await self._call(Reconciler.underlay_changed):
-                self._next_probe.clear()
-        except SwarmError as error:
-            log.warning("host.unreadable", reason=str(error))
-            return False
-        return new_routes or new_underlay
-
-    async def _update_problem(self) -> None:
-        try:
-            problem = await self._call(Reconciler.problem)
-        except SwarmError as error:
-            problem = f"cannot read the host's network configuration: {error}"
-        if problem and problem != self.problem:
-            log.error("dataplane.broken", reason=problem)
-        self.problem = problem
-
-    async def _check(self, method: Callable[..., CheckResult], *args: object) -> CheckResult:
-        """Run one step of a check; a failure does not prevent the others."""
-        try:
-            return await self._call(method, *args)
-        except SwarmError as error:
-            return CheckResult(failures=(str(error),))
-
-    def _report(self, result: CheckResult) -> None:
-        checks, drift = self._stats.checks + 1, self._stats.drift + result.drift
-        self._stats = replace(self._stats, checks=checks, drift=drift)
-        if result.drift or result.failures:
-            log.warning("dataplane.drifted", operations=result.drift, failures=result.failures)
-        if result.gone:
-            log.info("endpoints.gone", endpoints=[endpoint[:12] for endpoint in result.gone])
-            if self._gone is not None:
-                self._gone(result.gone)
-
-    async def _check_periodically(self) -> None:
-        while True:
-            await asyncio.sleep(self._settings.check_interval)
-            await self.check()
-
-    async def _poll(self, kernel: Kernel) -> None:
-        """Restore sysctls and the routers' files."""
-        sysctls = kernel.monitor.sysctls
-        while True:
-            await asyncio.sleep(max(POLL_INTERVAL, self._settings.repair_delay))
-            steps = [await self._check(lambda _: _restore_router_files(kernel))]
-            for step in await self._call(lambda _: sysctls.steps()):
-                steps += [await self._check(lambda _, due: _restore_sysctls(sysctls, due), step)]
-            if (result := _combined(steps)).drift or result.failures:
-                self._report(result)
-
-    async def _watch(self, kernel: Kernel) -> None:
-        """Repair what the kernel's notifications are about, and try again what fails."""
-        suspects, retry = _Suspects(), RETRY_PAUSE
-        while True:
-            longest = POLL_INTERVAL if kernel.legacy_iptables else self._settings.check_interval
-            await _readable(kernel.monitor.fileno(), min(retry, longest) if suspects else longest)
-            await asyncio.sleep(self._settings.repair_delay)
-            start = time.monotonic()
-            try:
-                await self._read_notifications(kernel, suspects)
-            except SwarmError as error:
-                log.warning("notifications.unreadable", reason=str(error))
-                continue
-            start += CONTAINER_DELAY if suspects.ports else 0
-            if await self._repair(suspects) or (retry := 2 * retry) > self._settings.check_interval:
-                suspects, retry = _Suspects(), RETRY_PAUSE
-            # A program that keeps changing things must not occupy the worker.
-            await asyncio.sleep(min(time.monotonic() - start, POLL_INTERVAL))
-
-    async def _read_notifications(self, kernel: Kernel, suspects: _Suspects) -> None:
-        (networks, topics), containers = await self._call(
-            lambda reconciler: (reconciler.changes(), kernel.monitor.containers.read())
-        )
-        suspects.networks |= networks
-        suspects.topics |= topics
-        suspects.ports |= containers.ports
-        suspects.containers |= containers.tables
-
-    async def _check_ports(self, ports: Collection[Port]) -> list[CheckResult]:
-        """Check the interfaces of some containers."""
-        steps = []
-        scopes = {scope for scope, _ in ports}
-        for network_id in await self._call(Reconciler.network_ids):
-            if (router := names.router_name(network_id)) in scopes:
-                ids = await self._call(Reconciler.endpoint_ids, network_id)
-                for batch in _batches(
-                    [each for each in ids if (router, names.port_name(each)) in ports]
-                ):
-                    steps += [await self._check(Reconciler.check_containers, network_id, batch)]
-        for batch in _batches([name for scope, name in ports if scope == OUTBOUND]):
-            steps += [await self._check(Reconciler.check_outbound_interfaces, frozenset(batch))]
-        return steps
-
-    async def _repair(self, suspects: _Suspects) -> bool:
-        """Check some routers, containers and parts of the host; return whether nothing failed."""
-        topics = suspects.topics
-        steps = []
-        if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:
-            steps.append(await self._check(Reconciler.check_encryption, time.monotonic()))
-        if Topic.ANYTHING in topics:
-            steps.append(await self._check_place(HOST))
-        elif Topic.FORWARDING in topics:
-            steps.append(await self._check(Reconciler.check_forwarding))
-        steps += [await self._check_place(each) for each in suspects.networks | suspects.containers]
-        if Topic.ANYTHING in topics or suspects.networks:
-            steps.append(await self._check(Reconciler.check_mesh))
-        if suspects.ports:
-            await asyncio.sleep(CONTAINER_DELAY)
-            steps += await self._check_ports(suspects.ports)
-        result = _combined(steps)
-        if steps:
-            self._report(result)
-        if Topic.CONFIGURATION in topics and await self._follow_host():
-            await self.check()
-        elif Topic.CONFIGURATION in topics or Topic.ANYTHING in topics:
-            await self._update_problem()
-        return not result.failures
-
-    # --- examination -------------------------------------------------------------------------
+        return await self._repairs.check()
 
     async def examine_path(self, endpoint_id: str, ip: IPAddress) -> PathFacts:
         """Return how packets from a local endpoint to an address of its network are sent, and what is wrong.
@@ -594,165 +379,10 @@ class Dataplane:
         return await self._call(Reconciler.examine_path, endpoint_id, ip)
 
     async def examine_tunnels(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
-        """Probe the paths to nodes now, adapt to the results, and find rules that drop the probes."""
-        vteps = [vtep for vtep in vteps if vtep != self._settings.vtep]
-        prober = await self._open_prober(vteps)
-        if prober is None:
-            raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
-        start = time.monotonic()
-        results = await _measure(prober, vteps)
-        trace = drops.Trace()
-        if silent := [vtep for vtep, result in results.items() if result is None]:
-            async with self._tracing:
-                port = self._settings.port
-                with drops.listen() as sock:
-                    try:
-                        await self.run_in_router("", lambda nft: drops.start(nft, port, silent))
-                        results |= await _measure(prober, silent)
-                    finally:
-                        # The worker starts and stops tracing even if this task is cancelled, twice.
-                        stopping = self.run_in_router(
-                            "", lambda nft: drops.finish(nft, sock, silent)
-                        )
-                        trace = await asyncio.shield(stopping)
-        device_mtu = await self._call(Reconciler.device_mtu)
-        found = []
-        for vtep, result in results.items():
-            heard = vtep in trace.seen or prober.heard.get(vtep, 0.0) > start
-            facts = ProbeFacts(
-                vtep=str(vtep),
-                device_mtu=device_mtu,
-                heard=heard,
-                drops=tuple(sorted(trace.drops.get(vtep, ()))),
-            )
-            if result is not None:
-                facts = replace(
-                    facts,
-                    answered=True,
-                    mtu=result.mtu + VXLAN_OVERHEAD[vtep.version],
-                    checksum_offload=result.checksum_offload,
-                    changed=await self._apply_path_result(vtep, result),
-                )
-                self._next_probe[vtep] = time.monotonic() + PROBE_INTERVAL[0]
-                self._unanswered[vtep] = 0
-            found.append(facts)
-        return tuple(found)
-
-    # --- path probes -------------------------------------------------------------------------
-
-    async def _probe_periodically(self) -> None:
-        while True:
-            await asyncio.sleep(PROBE_PAUSE)
-            try:
-                await self.probe_paths(only_due=True)
-            except SwarmError as error:
-                log.warning("paths.unprobed", reason=str(error))
-                await asyncio.sleep(PROBE_INTERVAL[0])
+        return await self._paths.examine(vteps)
 
     async def probe_paths(self, *, only_due: bool = False) -> int:
-        """Probe the paths to other nodes, adapt to the results, and return how many nodes answered.
-
-        ``only_due`` leaves out paths that were probed recently.
-        """
-        async with self._probing:
-            prober, answers = await self._open_prober(), 0
-            if prober is None:
-                return 0
-            vteps = sorted(await self._call(Reconciler.vteps), key=lambda ip: ip.packed)
-            interval = min(max(PROBE_INTERVAL[0], len(vteps)), PROBE_INTERVAL[1])
-            for vtep in vteps:
-                now = time.monotonic()
-                if only_due and now < self._next_probe.get(vtep, 0.0):
-                    continue
-                result = await prober.measure(vtep)
-                if self._prober is not prober:
-                    break  # the device is being removed
-                self._next_probe[vtep] = now + interval / (10 if result is None else 1)
-                self._unanswered[vtep] = 0 if result is not None else self._unanswered[vtep] + 1
-                if result is not None:
-                    answers += 1
-                    await self._apply_path_result(vtep, result)
-            return answers
+        return await self._paths.probe(only_due=only_due)
 
     async def peers(self) -> tuple[PeerFacts, ...]:
-        """Return what the paths to other nodes carry."""
-        vteps = await self._call(Reconciler.vteps)
-        table = await self.run_in_router("", lambda nft: nft.list_table("inet", names.TUNNEL_TABLE))
-        received = firewall.received_bytes(table)
-        bypassed = await self._call(lambda _: self._kernel.fast_received_bytes(vteps))
-        return tuple(
-            PeerFacts(
-                vtep=str(vtep),
-                silent=self._unanswered[vtep] >= SILENT_AFTER,
-                received_bytes=received.get(str(vtep), 0) + bypassed[vtep],
-            )
-            for vtep in vteps
-        )
-
-    async def _open_prober(self, others: Collection[IPAddress] = ()) -> PathProber | None:
-        device = await self._call(Reconciler.open_probe_device, others)
-        if device is None or self._destroying:
-            return None
-        if self._prober is None:
-            self._prober = PathProber(device)
-        return self._prober
-
-    async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
-        """Adapt the networks to what a path carries; return whether that is new."""
-        changed = await self._call(Reconciler.apply_path_result, vtep, result)
-        if changed:
-            log.warning("path.changed", peer=str(vtep), **asdict(result))
-            await self.check()
-        return changed
-
-    def _close_prober(self) -> None:
-        if self._prober is not None:
-            self._prober.close()
-            self._prober = None
-
-
-async def _readable(descriptor: int, seconds: float) -> None:
-    """Wait until a descriptor is readable, at most for some seconds."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(descriptor, readable.set)
-    try:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await readable.wait()
-    finally:
-        loop.remove_reader(descriptor)
-
-
-def _batches(items: Sequence[str]) -> list[Sequence[str]]:
-    starts = range(0, len(items), CONTAINERS_PER_STEP)
-    return [items[start : start + CONTAINERS_PER_STEP] for start in starts]
-
-
-def _restore_router_files(kernel: Kernel) -> CheckResult:
-    return CheckResult(drift=sum(map(kernel.restore_router_file, kernel.monitor.namespaces)))
-
-
-def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckResult:
-    wrong, failures = sysctls.read(step), []
-    for polled in wrong:
-        log.info("sysctl.changed", path=polled.wanted.path, value=polled.text.decode().strip())
-        try:
-            sysctls.restore(polled)
-        except SwarmError as error:
-            failures.append(str(error))
-    return CheckResult(drift=len(wrong), failures=tuple(failures))
-
-
-def _combined(steps: Sequence[CheckResult]) -> CheckResult:
-    return CheckResult(
-        drift=sum(step.drift for step in steps),
-        gone=tuple(endpoint for step in steps for endpoint in step.gone),
-        failures=tuple(failure for step in steps for failure in step.failures),
-    )
-
-
-async def _measure(
-    prober: PathProber, vteps: Collection[IPAddress]
-) -> dict[IPAddress, PathResult | None]:
-    results = await asyncio.gather(*map(prober.measure, vteps))
-    return dict(zip(vteps, results, strict=True))
+        return await self._paths.peers()

@@ -533,7 +533,7 @@ def crash(settings: Any, wanted: Any, step: int, name: str, *args: Any) -> bool:
                     os.kill(os.getpid(), signal.SIGKILL)
                 left[0] -= 1
 
-            reconciler = running.plane._reconciler
+            reconciler = running.plane._worker.reconciler
             assert reconciler is not None
             reconciler._runner.fault_point = before
             running.call(name, *args)

@@ -1,0 +1,193 @@
+"""Probes the paths to other nodes, regularly and on request."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+)
+from dataclasses import asdict, replace
+from typing import Final
+
+import structlog
+
+from agent.dataplane import drops, firewall, names
+from agent.dataplane.model import (
+    DataplaneSettings,
+)
+from agent.dataplane.mtu import VXLAN_OVERHEAD
+from agent.dataplane.names import HOST
+from agent.dataplane.path_probe import PathProber, PathResult
+from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.worker import Worker
+from swarm.errors import PreconditionError, SwarmError
+from swarm.facts import PeerFacts, ProbeFacts
+from swarm.ip import IPAddress
+
+PROBE_PAUSE: Final = 5.0
+"""Seconds between two searches for paths that are due for a probe."""
+PROBE_INTERVAL: Final = (60.0, 600.0)
+"""Seconds between two probes of a path with few and with many other nodes: about one probe a second. If a node has not
+answered, a tenth of it."""
+SILENT_AFTER: Final = 2
+"""Probes without an answer after which a path counts as cut."""
+
+log = structlog.get_logger(component="agent.dataplane")
+
+
+class Paths:
+    """The paths to other nodes; ``adapt`` is awaited when one of them carries something else than before."""
+
+    def __init__(
+        self, settings: DataplaneSettings, worker: Worker, adapt: Callable[[], Awaitable[object]]
+    ) -> None:
+        self._settings, self._worker, self._adapt = settings, worker, adapt
+        self._prober: PathProber | None = None
+        self._probing = asyncio.Lock()
+        self._tracing = asyncio.Lock()
+        self.next_probe: dict[IPAddress, float] = {}
+        self._unanswered: Counter[IPAddress] = Counter()  # probes since the last answer
+        self._paused = False
+
+    @contextlib.asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Leave the device for probes alone meanwhile."""
+        self._paused = True
+        try:
+            self.close()
+            async with self._probing:
+                yield
+        finally:
+            self._paused = False
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(PROBE_PAUSE)
+            try:
+                await self.probe(only_due=True)
+            except SwarmError as error:
+                log.warning("paths.unprobed", reason=str(error))
+                await asyncio.sleep(PROBE_INTERVAL[0])
+
+    async def probe(self, *, only_due: bool = False) -> int:
+        """Probe the paths to other nodes, adapt to the results, and return how many nodes answered.
+
+        ``only_due`` leaves out paths that were probed recently.
+        """
+        async with self._probing:
+            prober, answers = await self._open_prober(), 0
+            if prober is None:
+                return 0
+            vteps = sorted(await self._worker.call(Reconciler.vteps), key=lambda ip: ip.packed)
+            interval = min(max(PROBE_INTERVAL[0], len(vteps)), PROBE_INTERVAL[1])
+            for vtep in vteps:
+                now = time.monotonic()
+                if only_due and now < self.next_probe.get(vtep, 0.0):
+                    continue
+                result = await prober.measure(vtep)
+                if self._prober is not prober:
+                    break  # the device is being removed
+                self.next_probe[vtep] = now + interval / (10 if result is None else 1)
+                self._unanswered[vtep] = 0 if result is not None else self._unanswered[vtep] + 1
+                if result is not None:
+                    answers += 1
+                    await self._apply_path_result(vtep, result)
+            return answers
+
+    async def examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
+        """Probe the paths to nodes now, adapt to the results, and find rules that drop the probes."""
+        vteps = [vtep for vtep in vteps if vtep != self._settings.vtep]
+        prober = await self._open_prober(vteps)
+        if prober is None:
+            raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
+        start = time.monotonic()
+        results = await _measure(prober, vteps)
+        trace = drops.Trace()
+        if silent := [vtep for vtep, result in results.items() if result is None]:
+            async with self._tracing:
+                port = self._settings.port
+                with drops.listen() as sock:
+                    try:
+                        await self._worker.run_in_router(
+                            HOST, lambda nft: drops.start(nft, port, silent)
+                        )
+                        results |= await _measure(prober, silent)
+                    finally:
+                        # The worker starts and stops tracing even if this task is cancelled, twice.
+                        stopping = self._worker.run_in_router(
+                            HOST, lambda nft: drops.finish(nft, sock, silent)
+                        )
+                        trace = await asyncio.shield(stopping)
+        device_mtu = await self._worker.call(Reconciler.device_mtu)
+        found = []
+        for vtep, result in results.items():
+            heard = vtep in trace.seen or prober.heard.get(vtep, 0.0) > start
+            facts = ProbeFacts(
+                vtep=str(vtep),
+                device_mtu=device_mtu,
+                heard=heard,
+                drops=tuple(sorted(trace.drops.get(vtep, ()))),
+            )
+            if result is not None:
+                facts = replace(
+                    facts,
+                    answered=True,
+                    mtu=result.mtu + VXLAN_OVERHEAD[vtep.version],
+                    checksum_offload=result.checksum_offload,
+                    changed=await self._apply_path_result(vtep, result),
+                )
+                self.next_probe[vtep] = time.monotonic() + PROBE_INTERVAL[0]
+                self._unanswered[vtep] = 0
+            found.append(facts)
+        return tuple(found)
+
+    async def peers(self) -> tuple[PeerFacts, ...]:
+        """Return what the paths to other nodes carry."""
+        vteps = await self._worker.call(Reconciler.vteps)
+        table = await self._worker.run_in_router(
+            HOST, lambda nft: nft.list_table("inet", names.TUNNEL_TABLE)
+        )
+        received = firewall.received_bytes(table)
+        bypassed = await self._worker.call(lambda _: self._worker.kernel.fast_received_bytes(vteps))
+        return tuple(
+            PeerFacts(
+                vtep=str(vtep),
+                silent=self._unanswered[vtep] >= SILENT_AFTER,
+                received_bytes=received.get(str(vtep), 0) + bypassed[vtep],
+            )
+            for vtep in vteps
+        )
+
+    async def _open_prober(self, others: Collection[IPAddress] = ()) -> PathProber | None:
+        device = await self._worker.call(Reconciler.open_probe_device, others)
+        if device is None or self._paused:
+            return None
+        if self._prober is None:
+            self._prober = PathProber(device)
+        return self._prober
+
+    async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
+        """Adapt the networks to what a path carries; return whether that is new."""
+        changed = await self._worker.call(Reconciler.apply_path_result, vtep, result)
+        if changed:
+            log.warning("path.changed", peer=str(vtep), **asdict(result))
+            await self._adapt()
+        return changed
+
+    def close(self) -> None:
+        if self._prober is not None:
+            self._prober.close()
+            self._prober = None
+
+
+async def _measure(
+    prober: PathProber, vteps: Collection[IPAddress]
+) -> dict[IPAddress, PathResult | None]:
+    results = await asyncio.gather(*map(prober.measure, vteps))
+    return dict(zip(vteps, results, strict=True))

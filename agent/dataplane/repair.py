@@ -1,0 +1,267 @@
+"""The one repair loop: compares the kernel with the wanted state after notifications and regularly, and retries."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+import structlog
+
+from agent.dataplane import names
+from agent.dataplane.container_monitor import Port
+from agent.dataplane.kernel import Kernel
+from agent.dataplane.model import (
+    DataplaneSettings,
+)
+from agent.dataplane.monitor import Topic
+from agent.dataplane.names import HOST
+from agent.dataplane.objects import OUTBOUND
+from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.runner import CheckResult
+from agent.dataplane.sysctl_monitor import Polled, SysctlMonitor
+from agent.dataplane.worker import Worker
+from swarm.errors import SwarmError
+
+CONTAINERS_PER_STEP: Final = 32
+"""Container interfaces that are checked in one step of the worker; an attach waits no longer than that."""
+
+POLL_INTERVAL: Final = 1.0
+"""Seconds between two looks at what sends no notifications: sysctls, the routers' files and iptables-legacy."""
+
+CONTAINER_DELAY: Final = 0.5
+"""Seconds more before a repair inside a container, where a script often changes the network in several commands."""
+
+RETRY_PAUSE: Final = 0.5
+"""Seconds until a failed repair is tried again; doubled each time, up to the check interval."""
+
+log = structlog.get_logger(component="agent.dataplane")
+
+
+@dataclass(slots=True)
+class _Suspects:
+    """What other programs may have changed: networks by id, parts of the host, containers' interfaces and namespaces."""
+
+    networks: set[str] = field(default_factory=set)
+    topics: set[Topic] = field(default_factory=set)
+    ports: set[Port] = field(default_factory=set)
+    containers: set[str] = field(default_factory=set)
+
+    def __bool__(self) -> bool:
+        return bool(self.networks or self.topics or self.ports)
+
+
+class Events(NamedTuple):
+    """Called with what checks find out: ended endpoints, changes of the host, and why no network can work."""
+
+    gone: Callable[[tuple[str, ...]], None]
+    routes_changed: Callable[[], None]
+    underlay_changed: Callable[[], None]
+    problem: Callable[[str], None]
+
+
+class Repairs:
+    """Repairs what other programs change, and counts ``checks`` and the operations that they need (``drift``)."""
+
+    def __init__(self, settings: DataplaneSettings, worker: Worker, events: Events) -> None:
+        self._settings, self._worker, self._events = settings, worker, events
+        self.watchers: list[Callable[[str], None]] = []
+        self.checks = self.drift = 0
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._check_periodically())
+            group.create_task(self._watch(self._worker.kernel))
+            group.create_task(self._poll(self._worker.kernel))
+
+    async def check(self) -> CheckResult:
+        """Compare the kernel with the wanted state, repair it, and return what was wrong."""
+        await self._follow_host()
+        steps = [await self._check(Reconciler.check_encryption, time.monotonic())]
+        for network_id in await self._worker.call(Reconciler.network_ids):
+            steps.append(await self._check_place(network_id, force=False))
+            for batch in _batches(await self._worker.call(Reconciler.endpoint_ids, network_id)):
+                steps += [await self._check(Reconciler.check_containers, network_id, batch)]
+        steps.append(await self._check(lambda _: self._worker.kernel.check_fast_path()))
+        steps.append(await self._check_place(HOST, force=False))
+        steps.append(await self._check(Reconciler.check_mesh))  # once the tables protect the host
+        result = _combined(steps)
+        self._report(result)
+        await self._update_problem()
+        return result
+
+    async def _check_place(self, place: str, *, force: bool = True) -> CheckResult:
+        """Check the host or a router with its tables, or the tables in a container."""
+        own = CheckResult()
+        if place == HOST:
+            own = await self._check(Reconciler.check_host)
+        elif not place.startswith("/"):
+            own = await self._check(Reconciler.check_router, place)
+        restored, failures = await self._worker.call(
+            lambda reconciler: reconciler.tables.check(place, force=force or own.drift > 0)
+        )
+        for callback in self.watchers if force or own.drift or restored else ():
+            callback(place)
+        return replace(own, failures=(*own.failures, *failures))
+
+    async def _follow_host(self) -> bool:
+        """Read the host's own configuration; return whether our objects may have to adapt to it."""
+        try:
+            if new_routes := await self._worker.call(Reconciler.read_host_routes):
+                self._events.routes_changed()
+            if new_underlay := await self._worker.call(Reconciler.underlay_changed):
+                self._events.underlay_changed()
+        except SwarmError as error:
+            log.warning("host.unreadable", reason=str(error))
+            return False
+        return new_routes or new_underlay
+
+    async def _update_problem(self) -> None:
+        try:
+            problem = await self._worker.call(Reconciler.problem)
+        except SwarmError as error:
+            problem = f"cannot read the host's network configuration: {error}"
+        self._events.problem(problem)
+
+    async def _check(self, method: Callable[..., CheckResult], *args: object) -> CheckResult:
+        """Run one step of a check; a failure does not prevent the others."""
+        try:
+            return await self._worker.call(method, *args)
+        except SwarmError as error:
+            return CheckResult(failures=(str(error),))
+
+    def _report(self, result: CheckResult) -> None:
+        self.checks += 1
+        self.drift += result.drift
+        if result.drift or result.failures:
+            log.warning("dataplane.drifted", operations=result.drift, failures=result.failures)
+        if result.gone:
+            log.info("endpoints.gone", endpoints=[endpoint[:12] for endpoint in result.gone])
+            self._events.gone(result.gone)
+
+    async def _check_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(self._settings.check_interval)
+            await self.check()
+
+    async def _poll(self, kernel: Kernel) -> None:
+        """Restore sysctls and the routers' files."""
+        sysctls = kernel.monitor.sysctls
+        while True:
+            await asyncio.sleep(max(POLL_INTERVAL, self._settings.repair_delay))
+            steps = [await self._check(lambda _: _restore_router_files(kernel))]
+            for step in await self._worker.call(lambda _: sysctls.steps()):
+                steps += [await self._check(lambda _, due: _restore_sysctls(sysctls, due), step)]
+            if (result := _combined(steps)).drift or result.failures:
+                self._report(result)
+
+    async def _watch(self, kernel: Kernel) -> None:
+        """Repair what the kernel's notifications are about, and try again what fails."""
+        suspects, retry = _Suspects(), RETRY_PAUSE
+        while True:
+            longest = POLL_INTERVAL if kernel.legacy_iptables else self._settings.check_interval
+            await _readable(kernel.monitor.fileno(), min(retry, longest) if suspects else longest)
+            await asyncio.sleep(self._settings.repair_delay)
+            start = time.monotonic()
+            try:
+                await self._read_notifications(kernel, suspects)
+            except SwarmError as error:
+                log.warning("notifications.unreadable", reason=str(error))
+                continue
+            start += CONTAINER_DELAY if suspects.ports else 0
+            if await self._repair(suspects) or (retry := 2 * retry) > self._settings.check_interval:
+                suspects, retry = _Suspects(), RETRY_PAUSE
+            # A program that keeps changing things must not occupy the worker.
+            await asyncio.sleep(min(time.monotonic() - start, POLL_INTERVAL))
+
+    async def _read_notifications(self, kernel: Kernel, suspects: _Suspects) -> None:
+        (networks, topics), containers = await self._worker.call(
+            lambda reconciler: (reconciler.changes(), kernel.monitor.containers.read())
+        )
+        suspects.networks |= networks
+        suspects.topics |= topics
+        suspects.ports |= containers.ports
+        suspects.containers |= containers.tables
+
+    async def _check_ports(self, ports: Collection[Port]) -> list[CheckResult]:
+        """Check the interfaces of some containers."""
+        steps = []
+        scopes = {scope for scope, _ in ports}
+        for network_id in await self._worker.call(Reconciler.network_ids):
+            if (router := names.router_name(network_id)) in scopes:
+                ids = await self._worker.call(Reconciler.endpoint_ids, network_id)
+                for batch in _batches(
+                    [each for each in ids if (router, names.port_name(each)) in ports]
+                ):
+                    steps += [await self._check(Reconciler.check_containers, network_id, batch)]
+        for batch in _batches([name for scope, name in ports if scope == OUTBOUND]):
+            steps += [await self._check(Reconciler.check_outbound_interfaces, frozenset(batch))]
+        return steps
+
+    async def _repair(self, suspects: _Suspects) -> bool:
+        """Check some routers, containers and parts of the host; return whether nothing failed."""
+        topics = suspects.topics
+        steps = []
+        if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:
+            steps.append(await self._check(Reconciler.check_encryption, time.monotonic()))
+        if Topic.ANYTHING in topics:
+            steps.append(await self._check_place(HOST))
+        elif Topic.FORWARDING in topics:
+            steps.append(await self._check(Reconciler.check_forwarding))
+        steps += [await self._check_place(each) for each in suspects.networks | suspects.containers]
+        if Topic.ANYTHING in topics or suspects.networks:
+            steps.append(await self._check(Reconciler.check_mesh))
+        if suspects.ports:
+            await asyncio.sleep(CONTAINER_DELAY)
+            steps += await self._check_ports(suspects.ports)
+        result = _combined(steps)
+        if steps:
+            self._report(result)
+        if Topic.CONFIGURATION in topics and await self._follow_host():
+            await self.check()
+        elif Topic.CONFIGURATION in topics or Topic.ANYTHING in topics:
+            await self._update_problem()
+        return not result.failures
+
+
+async def _readable(descriptor: int, seconds: float) -> None:
+    """Wait until a descriptor is readable, at most for some seconds."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(descriptor, readable.set)
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await readable.wait()
+    finally:
+        loop.remove_reader(descriptor)
+
+
+def _batches(items: Sequence[str]) -> list[Sequence[str]]:
+    starts = range(0, len(items), CONTAINERS_PER_STEP)
+    return [items[start : start + CONTAINERS_PER_STEP] for start in starts]
+
+
+def _restore_router_files(kernel: Kernel) -> CheckResult:
+    return CheckResult(drift=sum(map(kernel.restore_router_file, kernel.monitor.namespaces)))
+
+
+def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckResult:
+    wrong, failures = sysctls.read(step), []
+    for polled in wrong:
+        log.info("sysctl.changed", path=polled.wanted.path, value=polled.text.decode().strip())
+        try:
+            sysctls.restore(polled)
+        except SwarmError as error:
+            failures.append(str(error))
+    return CheckResult(drift=len(wrong), failures=tuple(failures))
+
+
+def _combined(steps: Sequence[CheckResult]) -> CheckResult:
+    return CheckResult(
+        drift=sum(step.drift for step in steps),
+        gone=tuple(endpoint for step in steps for endpoint in step.gone),
+        failures=tuple(failure for step in steps for failure in step.failures),
+    )
