@@ -9,8 +9,8 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from agent.dataplane import gateways
 from agent.dataplane.model import VxlanCounters
+from agent.dataplane.plan import gateways
 from agent.gossip import Gossip, GossipMember
 from agent.member.member import Lifecycle
 from agent.member.settings import ClusterOptions, InitOptions, JoinOptions, RestoreOptions

@@ -2,7 +2,7 @@
 
 Each port is reserved by a socket that is bound but not listening: no other program can use it, and a port that
 another program uses is refused. Connections are sent to the container's outbound interface
-(:mod:`agent.dataplane.outbound`), in the IP versions that this interface has.
+(:mod:`agent.dataplane.host.outbound`), in the IP versions that this interface has.
 
 A port that is restricted to prefixes is published on the host's addresses in them, and follows these addresses.
 """

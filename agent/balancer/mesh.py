@@ -26,7 +26,7 @@ from agent.balancer.ipv6_relay import Ipv6Relay
 from agent.balancer.mesh_rules import MeshNode, Prefixes
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
-from agent.dataplane.features import has_egress_hook
+from agent.dataplane.kernel.features import has_egress_hook
 from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
 from agent.dataplane.names import HOST
 from agent.endpoints import Endpoint, EndpointTable

@@ -16,7 +16,7 @@ from typing import Final
 from agent.balancer.mesh_rules import HOST_ADDRESSES, LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
 from agent.balancer.rules import MARK, MARK_MASK
 from agent.dataplane.names import MESH_DEVICE, MESH_PEER, MESH_PROTOCOL, MESH_ROUTING_TABLE
-from agent.dataplane.objects import (
+from agent.dataplane.plan.objects import (
     Address,
     KernelObject,
     MeshLink,

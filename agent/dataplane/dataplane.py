@@ -10,7 +10,10 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 import structlog
 
-from agent.dataplane import drops, names, preflight
+from agent.dataplane import names
+from agent.dataplane.drivers import drops
+from agent.dataplane.kernel import preflight
+from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
@@ -26,11 +29,10 @@ from agent.dataplane.model import (
     WantedState,
 )
 from agent.dataplane.names import HOST
-from agent.dataplane.objects import KernelObject, Sysctl, keyed
 from agent.dataplane.paths import Paths
+from agent.dataplane.plan.objects import KernelObject, Sysctl, keyed
 from agent.dataplane.reconciler import Reconciler, missing_address
 from agent.dataplane.repair import Events, Repairs
-from agent.dataplane.runner import CheckResult
 from agent.dataplane.worker import Worker
 from agent.nft import Table
 from agent.nft.keeper import Keeper

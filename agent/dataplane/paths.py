@@ -17,13 +17,15 @@ from typing import Final
 
 import structlog
 
-from agent.dataplane import drops, firewall, names
+from agent.dataplane import names
+from agent.dataplane.drivers import drops
+from agent.dataplane.kernel.path_probe import PathProber, PathResult
 from agent.dataplane.model import (
     DataplaneSettings,
 )
 from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.names import HOST
-from agent.dataplane.path_probe import PathProber, PathResult
+from agent.dataplane.plan import firewall
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from swarm.errors import PreconditionError, SwarmError

@@ -11,10 +11,16 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from typing import Final, Literal, TypeVar
 
-from agent.dataplane import examination, multicast, names, preflight
-from agent.dataplane.encryption import Encryption
-from agent.dataplane.host_forwarding import ForwardingControl
-from agent.dataplane.kernel import Kernel
+from agent.dataplane import names
+from agent.dataplane.host.encryption import Encryption
+from agent.dataplane.host.host_forwarding import ForwardingControl
+from agent.dataplane.host.outbound import IFNAME, OutboundAccess
+from agent.dataplane.host.senders import Senders
+from agent.dataplane.host.underlay import Underlay
+from agent.dataplane.kernel import preflight
+from agent.dataplane.kernel.kernel import Kernel
+from agent.dataplane.kernel.path_probe import PathResult, ProbeDevice
+from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
@@ -29,9 +35,9 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
-from agent.dataplane.monitor import Notifications, Topic
 from agent.dataplane.names import HOST
-from agent.dataplane.objects import (
+from agent.dataplane.plan import examination, multicast
+from agent.dataplane.plan.objects import (
     MESH,
     ContainerInterface,
     ContainerRoutes,
@@ -40,12 +46,8 @@ from agent.dataplane.objects import (
     VethPort,
     keyed,
 )
-from agent.dataplane.outbound import IFNAME, OutboundAccess
-from agent.dataplane.path_probe import PathResult, ProbeDevice
-from agent.dataplane.runner import CheckResult, PlanRunner
-from agent.dataplane.senders import Senders
-from agent.dataplane.underlay import Underlay
-from agent.dataplane.wanted import WantedNetwork, vip_routes
+from agent.dataplane.plan.wanted import WantedNetwork, vip_routes
+from agent.dataplane.watch.monitor import Notifications, Topic
 from agent.nft.keeper import Keeper
 from swarm.errors import (
     ConflictError,

@@ -12,17 +12,17 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.dataplane import names
-from agent.dataplane.container_monitor import Port
-from agent.dataplane.kernel import Kernel
+from agent.dataplane.kernel.kernel import Kernel
+from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import (
     DataplaneSettings,
 )
-from agent.dataplane.monitor import Topic
 from agent.dataplane.names import HOST
-from agent.dataplane.objects import OUTBOUND
+from agent.dataplane.plan.objects import OUTBOUND
 from agent.dataplane.reconciler import Reconciler
-from agent.dataplane.runner import CheckResult
-from agent.dataplane.sysctl_monitor import Polled, SysctlMonitor
+from agent.dataplane.watch.container_monitor import Port
+from agent.dataplane.watch.monitor import Topic
+from agent.dataplane.watch.sysctl_monitor import Polled, SysctlMonitor
 from agent.dataplane.worker import Worker
 from swarm.errors import SwarmError
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Concatenate, ParamSpec, TypeVar
 
-from agent.dataplane.fast_kernel import FastKernel
+from agent.dataplane.kernel.fast_kernel import FastKernel
 from agent.dataplane.model import (
     DataplaneSettings,
 )

@@ -9,7 +9,7 @@ import dataclasses
 import json
 import sys
 
-from agent.dataplane.features import try_features
+from agent.dataplane.kernel.features import try_features
 
 if __name__ == "__main__":
     # A host without IPsec is healthy: it refuses encrypted networks and runs all others.

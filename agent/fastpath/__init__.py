@@ -2,7 +2,7 @@
 
 Established TCP and UDP connections between nodes skip the router's IP stack, the VXLAN device and the host's IP stack.
 The programs learn by watching the ordinary path, and forget after a second, so the agent never writes an entry. It only
-attaches the programs, and empties the cache after every change (:mod:`agent.dataplane.fast_kernel`).
+attaches the programs, and empties the cache after every change (:mod:`agent.dataplane.kernel.fast_kernel`).
 
 - ``cache.h``, ``router.c``, ``host.c``: the programs. ``deploy/build_programs.py`` compiles them.
 - :mod:`~agent.fastpath.fastpath`: ``FastPath`` attaches, repairs and removes them.

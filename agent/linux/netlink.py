@@ -1,7 +1,7 @@
 """Netlink: message framing, attributes and a socket, for every family that the project uses.
 
 Messages: :mod:`agent.linux.rtnetlink` (links, addresses, routes, neighbours),
-:mod:`agent.linux.conntrack` and :mod:`agent.dataplane.xfrm` (IPsec).
+:mod:`agent.linux.conntrack` and :mod:`agent.dataplane.drivers.xfrm` (IPsec).
 
 The agent does not use pyroute2, which has no IPsec API and builds a Python object for every attribute
 (``docs/decisions/0007-own-netlink.md``).

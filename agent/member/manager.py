@@ -24,7 +24,7 @@ from typing import Any, Final
 import structlog
 
 from agent import processes
-from agent.dataplane.host_routes import routes_label
+from agent.dataplane.drivers.host_routes import routes_label
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
 from swarm.backoff import Backoff

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 import structlog
 
 from agent.dataplane import Dataplane, DataplaneSettings, IpsecKey
-from agent.dataplane.host_routes import routes_label
+from agent.dataplane.drivers.host_routes import routes_label
 from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder

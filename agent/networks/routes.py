@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from agent.dataplane.objects import host_network
+from agent.dataplane.plan.objects import host_network
 from agent.endpoints import Endpoint, EndpointTable
 from agent.networks.attachment import Attachment
 from agent.networks.records import addresses_by_key

@@ -11,8 +11,8 @@ from support.nat import translate
 from support.waiting import eventually
 
 from agent.dataplane import IpsecKey, WantedState
-from agent.dataplane.ipsec_keys import spi
 from agent.dataplane.names import TUNNEL_TABLE
+from agent.dataplane.plan.ipsec_keys import spi
 from swarm.facts import EndpointFacts
 from swarmctl.diagnose.names import Located
 from swarmctl.diagnose.path import Path, judge_path

@@ -21,7 +21,7 @@ from support.cluster import Cluster
 from support.mixed import engine_lab, engines_in
 from support.services import Service, make, process, scheduler
 
-from agent.dataplane.path_probe import PROBE_VNI
+from agent.dataplane.kernel.path_probe import PROBE_VNI
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.errors import NotFoundError

@@ -6,7 +6,7 @@ from typing import Any
 
 from support.ingress import CLIENT, Ingress
 
-from agent.dataplane.features import try_features
+from agent.dataplane.kernel.features import try_features
 
 
 def test_every_required_feature_works() -> None:

@@ -14,7 +14,7 @@ from support.cluster import PROGRAM
 from support.engines import Engines, both_orders
 from support.mixed import Mixed
 
-from agent.dataplane.firewalld import INTERFACES
+from agent.dataplane.drivers.firewalld import INTERFACES
 from agent.member.state import RunDirectory, SavedSession
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until

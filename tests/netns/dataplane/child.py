@@ -593,8 +593,8 @@ def cancel_examination(after: float) -> str:
 
 def ipsec(settings: Any, operations: Any = (), wanted: Any = None) -> tuple[dict[Any, Any], Any]:
     """Execute IPsec operations in this namespace; return the resulting state and its counters."""
-    from agent.dataplane.kernel import Kernel
-    from agent.dataplane.objects import ENCRYPTION
+    from agent.dataplane.kernel.kernel import Kernel
+    from agent.dataplane.plan.objects import ENCRYPTION
 
     kernel = Kernel(settings)
     try:

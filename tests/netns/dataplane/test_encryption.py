@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from agent.dataplane import firewall
-from agent.dataplane.ipsec_keys import block_policy
 from agent.dataplane.model import IpsecKey
-from agent.dataplane.objects import Delete, IpsecPolicy, KernelObject, Put, keyed
-from agent.dataplane.planner import plan
+from agent.dataplane.plan import firewall
+from agent.dataplane.plan.ipsec_keys import block_policy
+from agent.dataplane.plan.objects import Delete, IpsecPolicy, KernelObject, Put, keyed
+from agent.dataplane.plan.planner import plan
 from swarm.errors import HostError
 
 pytestmark = pytest.mark.netns

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.dataplane import features
+from agent.dataplane.kernel import features
 
 pytestmark = pytest.mark.netns
 

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from agent.dataplane.executor import delete_links
+from agent.dataplane.kernel.executor import delete_links
 from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import RouteSocket, create_veth, delete_link
 from swarm.linux.netns import in_new_netns, own_netns

@@ -8,7 +8,7 @@ import itertools
 import pytest
 from support.groups import listeners, send
 
-from agent.dataplane.multicast import MAX_RECEIVERS, link_local
+from agent.dataplane.plan.multicast import MAX_RECEIVERS, link_local
 from swarm.network_options import parse_options
 from swarmctl.lab.processes import wait_until
 

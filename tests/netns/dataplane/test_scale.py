@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from agent.dataplane import LocalEndpoint, RemoteEndpoint, WantedState, preflight
+from agent.dataplane import LocalEndpoint, RemoteEndpoint, WantedState
+from agent.dataplane.kernel import preflight
 from agent.linux.sysctl import ROOT
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from pyroute2 import IPRoute
 
-from agent.dataplane import host_routes
+from agent.dataplane.drivers import host_routes
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, Rule
 from swarm.linux.netns import in_new_netns, own_netns

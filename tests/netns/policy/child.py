@@ -133,7 +133,7 @@ def dns_start(netns):
 
 def assume_esp():
     """Accept encrypted networks in a kernel without ESP, which they need only once there are keys."""
-    from agent.dataplane import ipsec
+    from agent.dataplane.drivers import ipsec
 
     ipsec.check_support = lambda _: None
 

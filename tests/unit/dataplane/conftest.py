@@ -22,7 +22,7 @@ from agent.dataplane.model import (
     RemoteEndpoint,
     VxlanCounters,
 )
-from agent.dataplane.objects import (
+from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
     MESH,

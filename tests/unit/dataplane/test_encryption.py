@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from agent.dataplane import ipsec_keys
 from agent.dataplane.model import DataplaneSettings, WantedState
-from agent.dataplane.objects import (
+from agent.dataplane.plan import ipsec_keys
+from agent.dataplane.plan.objects import (
     Delete,
     IpsecPolicy,
     Put,

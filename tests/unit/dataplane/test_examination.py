@@ -10,7 +10,7 @@ import pytest
 
 from agent import nft
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.objects import ContainerInterface, FdbEntry, Neighbour, Table
+from agent.dataplane.plan.objects import ContainerInterface, FdbEntry, Neighbour, Table
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import NotFoundError
 from swarm.facts import EndpointFacts, PathFacts

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 
-from agent.dataplane import OverlayNetwork, OverlaySubnet, firewall, multicast
+from agent.dataplane import OverlayNetwork, OverlaySubnet
+from agent.dataplane.plan import firewall, multicast
 
 SUBNET = OverlaySubnet(
     cidr=ipaddress.ip_network("10.0.0.0/24"), gateway=ipaddress.ip_address("10.0.0.1"), vni=4097

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from agent.dataplane import firewall, iptables
-from agent.dataplane.host_forwarding import ForwardingControl
-from agent.dataplane.objects import (
+from agent.dataplane.drivers import iptables
+from agent.dataplane.host.host_forwarding import ForwardingControl
+from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.plan import firewall
+from agent.dataplane.plan.objects import (
     FORWARDING,
     AcceptRule,
     HostForwarding,
@@ -17,8 +19,7 @@ from agent.dataplane.objects import (
     Table,
     TrustedInterface,
 )
-from agent.dataplane.planner import plan
-from agent.dataplane.runner import PlanRunner
+from agent.dataplane.plan.planner import plan
 from swarm.errors import HostError
 
 

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.dataplane import ipsec_keys
-from agent.dataplane.ipsec_keys import GRACE, IpsecKeyring
 from agent.dataplane.model import IpsecKey
+from agent.dataplane.plan import ipsec_keys
+from agent.dataplane.plan.ipsec_keys import GRACE, IpsecKeyring
 from swarm.errors import InvalidArgumentError
 
 ONE, TWO = ipaddress.ip_address("1.2.3.4"), ipaddress.ip_address("5.6.7.8")

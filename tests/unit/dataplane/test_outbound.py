@@ -8,20 +8,20 @@ from typing import Any
 
 import pytest
 
-from agent.dataplane.host_forwarding import ForwardingControl
+from agent.dataplane.host.host_forwarding import ForwardingControl
+from agent.dataplane.host.outbound import OutboundAccess
+from agent.dataplane.kernel.runner import PlanRunner
 from agent.dataplane.model import DataplaneSettings, WantedState
 from agent.dataplane.names import ROUTER_LINK_LOCAL
-from agent.dataplane.objects import (
+from agent.dataplane.plan.objects import (
     Address,
     ContainerInterface,
     Neighbour,
     Route,
     Sysctl,
 )
-from agent.dataplane.outbound import OutboundAccess
-from agent.dataplane.planner import plan
+from agent.dataplane.plan.planner import plan
 from agent.dataplane.reconciler import Reconciler
-from agent.dataplane.runner import PlanRunner
 from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError
 from swarm.routes import HostRoute
 

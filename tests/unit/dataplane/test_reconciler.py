@@ -13,7 +13,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, WantedState
-from agent.dataplane.objects import (
+from agent.dataplane.plan.objects import (
     TUNNEL,
     Alias,
     ContainerInterface,
@@ -24,9 +24,9 @@ from agent.dataplane.objects import (
     VethPort,
     VxlanDevice,
 )
-from agent.dataplane.planner import plan
+from agent.dataplane.plan.planner import plan
+from agent.dataplane.plan.wanted import WantedNetwork
 from agent.dataplane.reconciler import Reconciler
-from agent.dataplane.wanted import WantedNetwork
 from swarm.errors import (
     ConflictError,
     HostError,

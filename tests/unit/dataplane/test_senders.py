@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.dataplane.model import DataplaneSettings, WantedState
-from agent.dataplane.objects import TUNNEL, SetElement, Table
+from agent.dataplane.plan.objects import TUNNEL, SetElement, Table
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import HostError
 

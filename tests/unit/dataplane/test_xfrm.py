@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.dataplane import xfrm
-from agent.dataplane.ipsec_keys import block_policy
-from agent.dataplane.objects import IpsecPolicy, SecurityAssociation
+from agent.dataplane.drivers import xfrm
+from agent.dataplane.plan.ipsec_keys import block_policy
+from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
 from swarm.errors import WireError
 
 ONE, TWO = ipaddress.ip_address("1.2.3.4"), ipaddress.ip_address("5.6.7.8")

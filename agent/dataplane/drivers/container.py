@@ -1,0 +1,226 @@
+"""The interface inside a container: read and configured in the container's network namespace."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from agent.dataplane.names import MESH_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
+from agent.dataplane.plan import firewall
+from agent.dataplane.plan.objects import ContainerInterface, Table
+from agent.linux.netlink import Message, attribute
+from agent.linux.rtnetlink import (
+    LOOPBACK,
+    NUD_PERMANENT,
+    RouteEntry,
+    RouteSocket,
+    Rule,
+    create_rule,
+    delete_address,
+    delete_route,
+    put_address,
+    put_neighbour,
+    put_route,
+    set_arp_retries,
+    set_link,
+)
+from agent.linux.sysctl import IpSysctls
+from agent.nft import compare
+from swarm.errors import HostError, InvalidArgumentError, NotFoundError
+from swarm.ip import IPAddress, IPInterface, IPNetwork
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
+
+REPLY_TABLE: Final = 6007
+"""Routing table, and priority of its rule, for replies into the routing mesh: the default route leads elsewhere."""
+
+ARP_INTERVAL: Final = 20
+"""Milliseconds between two ARP requests, which go to the router and no further.
+
+A container may answer a new one before its node has heard of it. At the kernel's usual interval of a second the
+answer would be delayed by that; so it takes 20 ms at most.
+"""
+
+ARP_ATTEMPTS: Final = 50
+"""Requests until an address is considered unreachable."""
+
+_RTPROT_KERNEL, _RTA_PREFSRC = 2, 7
+
+
+def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface | None:
+    """Return the interface as it is; None if it does not exist, or lacks something that every interface has.
+
+    If the namespace's path no longer exists although the port does (its first process has ended, another is
+    still running), the interface cannot be read, and is assumed to be right.
+
+    Args:
+        wanted: says where it is.
+        port_index: of the other end of the veth pair.
+    """
+    try:
+        with in_netns(wanted.netns), RouteSocket() as netlink:
+            link = netlink.link(wanted.name)
+            if link is None or link.peer != port_index or not link.up:
+                return None
+            addresses = netlink.addresses()
+            entries = _route_entries(netlink, wanted, link.index)
+            if _missing_subnets(wanted, entries) or not _has_basics(netlink, wanted, link.index):
+                return None
+            routes = _own_routes(entries)
+            reply_routes = _reply_routes(netlink, wanted, link.index)
+            udp_replies = wanted.udp_replies and _has_replies_table(wanted)
+    except (NotFoundError, InvalidArgumentError):
+        return wanted
+    return ContainerInterface(
+        ifname=wanted.ifname,
+        netns=wanted.netns,
+        name=link.name,
+        mac=link.mac,
+        mtu=link.mtu,
+        addresses=frozenset(address for index, address in addresses if index == link.index),
+        routes=routes,
+        ipv6=link.ipv6,
+        reply_routes=reply_routes,
+        udp_replies=udp_replies,
+    )
+
+
+def configure(wanted: ContainerInterface) -> None:
+    """Bring the interface into its wanted state."""
+    with in_netns(wanted.netns), RouteSocket() as netlink:
+        link = netlink.link(wanted.name)
+        if link is None:
+            raise NotFoundError(f"the container no longer has an interface {wanted.name}")
+        index = link.index
+        # The MTU comes first: below 1280 the kernel removes IPv6 from an interface with all its settings, and
+        # above that it enables it again with defaults.
+        if (link.mtu, link.mac) != (wanted.mtu, wanted.mac):
+            netlink.request(set_link(index, mtu=wanted.mtu, mac=wanted.mac))
+            link = netlink.link(wanted.name) or link
+        if wanted.ipv6:
+            _enable_ipv6(wanted.name)
+        elif link.ipv6:
+            # Nothing would filter packets from a link-local address. Disabling IPv6 would do the same, but
+            # opening sysctls takes longer with each network namespace on the host: 3 ms with 1000.
+            netlink.request(set_link(index, link_local=False))
+        netlink.results([set_arp_retries(index, interval=ARP_INTERVAL, attempts=ARP_ATTEMPTS)])
+        requests = [set_link(LOOPBACK, up=True), set_link(index, up=True)]
+        # IPv6 subnets are behind the router, not on the link, so they get no prefix route.
+        requests += [
+            put_address(index, address, prefix_route=address.version == 4)
+            for address in sorted(wanted.addresses, key=str)
+        ]
+        entries = _route_entries(netlink, wanted, index) if link.up else []
+        if link.up:  # the kernel adds the route to a subnet only along with a new address
+            requests += [
+                _put_subnet_route(each, index) for each in _missing_subnets(wanted, entries)
+            ]
+        if wanted.ipv6:
+            requests.append(put_neighbour(index, ROUTER_LINK_LOCAL.ip, wanted.gateway_mac))
+        requests += [
+            put_route(
+                target, protocol=ROUTE_PROTOCOL, index=index, via=via, onlink=via.version == 4
+            )
+            for target, via in sorted(wanted.routes, key=str)
+        ]
+        for source, via in wanted.reply_routes:
+            default = ipaddress.ip_network((bytes(len(source.packed)), 0))
+            requests += [
+                put_route(default, protocol=MESH_PROTOCOL, index=index, via=via, table=REPLY_TABLE),
+                create_rule(_reply_rule(source)),
+            ]
+        if link.up:  # it is not new, so it may have outdated routes and addresses
+            requests += [
+                delete_route(target, protocol=ROUTE_PROTOCOL, index=index, via=via)
+                for target, via in _own_routes(entries) - wanted.routes
+            ]
+            own = (address for link_index, address in netlink.addresses() if link_index == index)
+            requests += [delete_address(index, address) for address in wanted.outdated(own)]
+        netlink.request(*requests)
+        if wanted.udp_replies and not _has_replies_table(wanted):
+            with Nftables() as nft:
+                nft.run(firewall.command(_replies_table(wanted), put=True))
+
+
+def _reply_rule(source: IPAddress) -> Rule:
+    return Rule(version=source.version, table=REPLY_TABLE, priority=REPLY_TABLE, source=source)
+
+
+def _reply_routes(
+    netlink: RouteSocket, wanted: ContainerInterface, index: int
+) -> frozenset[tuple[IPAddress, IPAddress]]:
+    """Return the wanted reply routes that exist, with their rules."""
+    return frozenset(
+        (source, via)
+        for source, via in wanted.reply_routes
+        if _reply_rule(source) in netlink.rules(source.version)
+        and any(
+            (route.table, route.ifindex, route.via) == (REPLY_TABLE, index, via)
+            for route in netlink.routes(source.version)
+        )
+    )
+
+
+def _replies_table(wanted: ContainerInterface) -> Table:
+    return firewall.replies_table(wanted.name, (address.ip for address in wanted.addresses))
+
+
+def _has_replies_table(wanted: ContainerInterface) -> bool:
+    table = _replies_table(wanted).definition
+    with Nftables() as nft:
+        return not compare.difference(table, compare.read(nft, table))
+
+
+def _route_entries(
+    netlink: RouteSocket, wanted: ContainerInterface, index: int
+) -> list[RouteEntry]:
+    """Return all routes through a container's interface."""
+    versions = (4, 6) if wanted.ipv6 else (4,)
+    return [
+        each for version in versions for each in netlink.routes(version) if each.ifindex == index
+    ]
+
+
+def _own_routes(entries: Iterable[RouteEntry]) -> frozenset[tuple[IPNetwork, IPAddress]]:
+    return frozenset(
+        (route.target, route.via)
+        for route in entries
+        if route.protocol == ROUTE_PROTOCOL and route.via is not None
+    )
+
+
+def _missing_subnets(
+    wanted: ContainerInterface, entries: Collection[RouteEntry]
+) -> list[IPInterface]:
+    """Return the IPv4 addresses whose subnet is not on the link."""
+    on_link = {each.target for each in entries if each.direct}
+    return [
+        each
+        for each in wanted.addresses
+        if each.version == 4 and each.network.num_addresses > 1 and each.network not in on_link
+    ]
+
+
+def _put_subnet_route(address: IPInterface, index: int) -> Message:
+    """Add the route that the kernel adds for an address."""
+    route = put_route(address.network, protocol=_RTPROT_KERNEL, index=index)
+    return route._replace(body=route.body + attribute(_RTA_PREFSRC, address.ip))
+
+
+def _has_basics(netlink: RouteSocket, wanted: ContainerInterface, index: int) -> bool:
+    """Tell whether ``lo`` is up, and the IPv6 next hop has its neighbour entry."""
+    loopback = netlink.link("lo")
+    next_hop = (index, NUD_PERMANENT, wanted.gateway_mac, ROUTER_LINK_LOCAL.ip)
+    return (loopback is None or loopback.up) and (
+        not wanted.ipv6 or next_hop in netlink.neighbours()
+    )
+
+
+def _enable_ipv6(interface: str) -> None:
+    directory = f"net/ipv6/conf/{interface}"
+    with IpSysctls() as sysctls:
+        if sysctls.read(f"{directory}/accept_dad") is None:
+            raise HostError("IPv6 is disabled in this kernel (boot option ipv6.disable)")
+        for name in ("accept_dad", "accept_ra", "disable_ipv6", "addr_gen_mode"):
+            sysctls.write(f"{directory}/{name}", "0")

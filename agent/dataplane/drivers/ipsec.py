@@ -1,0 +1,155 @@
+"""IPsec policies and associations of the host's network namespace: read, changed, and tested for support."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from agent.dataplane.drivers import xfrm
+from agent.dataplane.model import DataplaneSettings, IpsecKey
+from agent.dataplane.plan import firewall, ipsec_keys
+from agent.dataplane.plan.objects import (
+    Delete,
+    IpsecPolicy,
+    Operation,
+    Put,
+    SecurityAssociation,
+)
+from agent.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
+from swarm.errors import ConflictError, HostError, InvariantError
+from swarm.ip import IPAddress
+from swarm.linux.netns import in_new_netns
+from swarm.linux.nftables import Nftables
+
+_UNSUPPORTED: Final = frozenset(
+    {
+        errno.EPROTONOSUPPORT,
+        errno.EOPNOTSUPP,
+        errno.ENOSYS,
+        errno.ENOENT,
+        errno.EAFNOSUPPORT,
+        errno.EINVAL,
+    }
+)
+"""How kernels without ESP, without the cipher or without IPsec answer."""
+
+
+def observe(vtep: IPAddress) -> Iterator[IpsecPolicy | SecurityAssociation]:
+    """Yield our policies and associations; none if this kernel has no IPsec."""
+    try:
+        netlink = NetlinkSocket(NETLINK_XFRM)
+    except OSError as error:
+        if error.errno in _UNSUPPORTED:
+            return
+        raise
+    with netlink:
+        for body in netlink.dump(xfrm.ALL_POLICIES):
+            if (policy := xfrm.parse_policy(body)) is not None:
+                yield policy
+        for body in netlink.dump(xfrm.ALL_ASSOCIATIONS):
+            if (association := xfrm.parse_association(body, vtep)) is not None:
+                yield association
+
+
+def apply(settings: DataplaneSettings, operations: Sequence[Operation]) -> None:
+    """Create, replace or delete policies and associations, up to the first failure."""
+    try:
+        netlink = NetlinkSocket(NETLINK_XFRM)
+    except OSError as error:
+        raise HostError(_unsupported(settings, "no IPsec")) from error
+    with netlink:
+        for creates, group in itertools.groupby(operations, key=_creates_association):
+            batch = list(group)
+            if creates:
+                _create_associations(netlink, settings.source, batch)
+            else:
+                _request(netlink, batch, list(map(_message, batch)))
+
+
+def _creates_association(operation: Operation) -> bool:
+    return isinstance(operation, Put) and isinstance(operation.object, SecurityAssociation)
+
+
+def _message(operation: Operation) -> Message:
+    match operation:
+        case Put(IpsecPolicy() as policy):
+            return xfrm.put_policy(policy)
+        case Delete(IpsecPolicy() as policy):
+            return xfrm.delete_policy(policy)
+        case Delete(SecurityAssociation() as association):
+            return xfrm.delete_association(association)
+        case _:
+            raise InvariantError(f"{operation} is not about IPsec")
+
+
+def _create_associations(
+    netlink: NetlinkSocket, vtep: IPAddress, operations: Sequence[Operation]
+) -> None:
+    """Create associations. The kernel cannot replace one, so one with other keys is deleted first."""
+    items = [each.object for each in operations if isinstance(each.object, SecurityAssociation)]
+    results = netlink.results([xfrm.create_association(item) for item in items])
+    for operation, item, (number, text) in zip(operations, items, results, strict=True):
+        if number not in {0, errno.EEXIST}:
+            raise NetlinkError(f"the kernel rejected {operation}: {text}", number)
+        if number == 0:
+            continue
+        body = netlink.get(xfrm.get_association(item))
+        existing = None if body is None else xfrm.parse_association(body, vtep)
+        if body is not None and existing is None:
+            raise ConflictError(
+                f"another program's IPsec association uses SPI {item.spi:#010x} "
+                f"to {item.destination}"
+            )
+        if existing != item:
+            replacement = [xfrm.delete_association(item), xfrm.create_association(item)]
+            _request(netlink, [operation, operation], replacement)
+
+
+def _request(
+    netlink: NetlinkSocket, operations: Sequence[Operation], messages: Sequence[Message]
+) -> None:
+    try:
+        netlink.request(*messages)
+    except NetlinkError as error:
+        text = f"the kernel rejected {operations[error.position]}: {error}"
+        raise NetlinkError(text, error.number) from error
+
+
+def check_support(settings: DataplaneSettings) -> None:
+    """Create everything that an encrypted network needs in a temporary namespace.
+
+    Raises:
+        HostError: this kernel cannot encrypt; the text says what is missing.
+    """
+    with in_new_netns():
+        ring = ipsec_keys.IpsecKeyring(live=(IpsecKey(lamport=1, key=bytes(range(16))),))
+        association = next(ipsec_keys.associations(settings.vtep, settings.vtep, ring))
+        policy = ipsec_keys.block_policy(settings.port, settings.vtep.version)
+        try:
+            with NetlinkSocket(NETLINK_XFRM) as netlink:
+                netlink.request(xfrm.put_policy(policy), xfrm.create_association(association))
+        except (NetlinkError, OSError) as error:
+            number = error.number if isinstance(error, NetlinkError) else error.errno
+            if number not in _UNSUPPORTED:
+                raise
+            raise HostError(_unsupported(settings, str(error))) from error
+        tables = firewall.ipsec_tables(settings.port, None)
+        try:
+            with Nftables() as nft:
+                nft.run("\n".join(firewall.command(table, put=True) for table in tables))
+        except HostError as error:
+            raise HostError(
+                f"the kernel rejects the nftables rules of encrypted networks ({error}); it needs "
+                "CONFIG_NFT_XFRM and CONFIG_NF_TABLES_NETDEV"
+            ) from error
+
+
+def _unsupported(settings: DataplaneSettings, reason: str) -> str:
+    module, option = ("esp4", "INET_ESP") if settings.vtep.version == 4 else ("esp6", "INET6_ESP")
+    return (
+        f"this kernel has no ESP with AES-GCM, which encrypted networks need ({reason}): "
+        f"run 'modprobe -a xfrm_user {module} gcm', or use a kernel built with CONFIG_XFRM_USER, "
+        f"CONFIG_{option} and CONFIG_CRYPTO_GCM"
+    )

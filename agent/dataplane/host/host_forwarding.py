@@ -1,0 +1,131 @@
+"""Lets the host forward container traffic alongside its other firewalls.
+
+A host that did not forward before must not become a router: what its interfaces exchange is dropped, except for our
+packets. Bridges that appear later belong to container engines and virtual machines, which expect a forwarding host.
+They may send, and receive replies and what was sent to a published port.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from agent.dataplane.drivers import firewalld, iptables
+from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.plan import firewall
+from agent.dataplane.plan.objects import (
+    FORWARDING,
+    AcceptRule,
+    HostForwarding,
+    KernelObject,
+    Key,
+    ScopeState,
+    SetElement,
+    Table,
+    TrustedInterface,
+    keyed,
+)
+from swarm.errors import SwarmError
+
+
+class ForwardingControl:
+    """Switches the host's forwarding on and off."""
+
+    def __init__(self, runner: PlanRunner) -> None:
+        self._runner = runner
+        self._versions: frozenset[int] = frozenset()
+        # IP versions that the host did not forward before, and the bridges that it had then.
+        self._closed: frozenset[int] = frozenset()
+        self._bridges: frozenset[str] = frozenset()
+
+    def enable(self, versions: Collection[int]) -> None:
+        """Forward our packets of some IP versions.
+
+        Raises:
+            HostError: the kernel refused.
+        """
+        if self._versions.issuperset(versions):
+            return
+        kernel = self._runner.kernel
+        before = self._versions, self._closed, self._bridges
+        if not self._versions:
+            self._recall()
+        closed = {version for version in versions if not kernel.forwards(version)}
+        if closed and not self._closed:
+            self._bridges = kernel.bridges()
+        self._closed |= closed
+        self._versions |= frozenset(versions)
+        wanted = self.objects()
+        own, others = _split(wanted)
+        try:
+            observed = kernel.observe(FORWARDING, wanted)
+            self._runner.apply(FORWARDING, own, _split(observed)[0])
+        except SwarmError:
+            self._versions, self._closed, self._bridges = before
+            raise
+        # Another firewall that fails must not prevent containers; the next check reports it.
+        self._runner.repair(FORWARDING, others, _split(observed)[1])
+
+    def disable(self) -> None:
+        """Restore the host's forwarding, unless interfaces of ours or later bridges need it."""
+        kernel = self._runner.kernel
+        if kernel.needs_forwarding():
+            return
+        self._recall()
+        self._versions = frozenset({4, 6})  # an earlier agent may have enabled both
+        wanted = self.objects()
+        # Even if the kernel refuses below, the next `enable` must start again.
+        self._versions = frozenset()
+        observed = kernel.observe(FORWARDING, wanted)
+        if kernel.bridges() - self._bridges:
+            removed: list[KernelObject] = list(_split(observed)[1].values())
+        else:
+            removed = [item for item in observed.values() if not isinstance(item, HostForwarding)]
+            removed += [HostForwarding(version=version) for version in self._closed]
+        self._runner.apply(FORWARDING, {}, keyed(removed))
+
+    def remove_leftovers(self) -> None:
+        """Disable forwarding if an earlier agent was killed before it could."""
+        if not self._versions:
+            self.disable()
+
+    def repair(self) -> tuple[int, list[str]]:
+        """Bring the kernel into the wanted state; return the number of differences, and what failed."""
+        if not self._versions:
+            return 0, []
+        wanted = self.objects()
+        observed = self._runner.kernel.observe(FORWARDING, wanted)
+        return self._runner.repair(FORWARDING, wanted, observed)
+
+    def _recall(self) -> None:
+        """Read from the kernel what an earlier agent found when it enabled forwarding."""
+        observed = self._runner.kernel.observe(FORWARDING, {}).values()
+        self._closed = frozenset(
+            version
+            for item in observed
+            if isinstance(item, Table)
+            for version in firewall.closed_versions(item.definition.chains)
+        )
+        self._bridges = frozenset(item.value for item in observed if isinstance(item, SetElement))
+
+    def objects(self) -> dict[Key, KernelObject]:
+        found: list[KernelObject] = [HostForwarding(version=each) for each in self._versions]
+        if self._closed:
+            found.append(firewall.closed_table(self._closed))
+            found += map(firewall.earlier_bridge, self._bridges)
+        found += [
+            AcceptRule(version=version, match=match)
+            for version in self._versions
+            if self._runner.kernel.has_iptables(version)
+            for match in iptables.MATCHES
+        ]
+        if self._runner.kernel.has_firewalld():
+            found += [TrustedInterface(interface=each) for each in firewalld.INTERFACES]
+        return keyed(found)
+
+
+def _split(state: ScopeState) -> tuple[dict[Key, KernelObject], dict[Key, KernelObject]]:
+    """Return our own objects, and what we have in other firewalls."""
+    others: dict[Key, KernelObject] = {
+        key: item for key, item in state.items() if isinstance(item, AcceptRule | TrustedInterface)
+    }
+    return {key: item for key, item in state.items() if key not in others}, others

@@ -1,0 +1,294 @@
+"""Outbound access: how containers reach the world outside the overlay.
+
+An overlay has no default route. A container that needs one gets a second interface, ``gw0``: a veth pair to the
+host, with an address that only this node knows, which the host translates to its own (masquerade). It has IPv6 if
+the container's network or the data path has.
+
+Neither end has a route to the pool, only to the other end. So only the addresses in use can hide something, and
+they come from a range that the host has no route to.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Container, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from agent.dataplane import names
+from agent.dataplane.host.host_forwarding import ForwardingControl
+from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.model import DataplaneSettings, LocalEndpoint
+from agent.dataplane.plan import firewall
+from agent.dataplane.plan.objects import (
+    OUTBOUND,
+    Address,
+    ContainerInterface,
+    KernelObject,
+    Key,
+    Route,
+    VethPort,
+    container_link,
+    keyed,
+)
+from swarm.errors import ConflictError, ExhaustedError, SwarmError
+from swarm.ip import IPAddress, IPNetwork
+from swarm.routes import HostRoute
+
+IFNAME: Final = "gw0"
+"""Name of the interface in the container; endpoints never have it."""
+
+_DEFAULT_ROUTE: Final[Mapping[int, IPNetwork]] = {
+    4: ipaddress.ip_network("0.0.0.0/0"),
+    6: ipaddress.ip_network("::/0"),
+}
+_GATEWAY: Final = 1
+"""Number of the host's address in both address pools."""
+
+POOLS: Final = (
+    *(ipaddress.IPv4Network(f"172.{second}.192.0/18") for second in range(30, 15, -1)),
+    *map(ipaddress.IPv4Network, ("192.168.192.0/18", "198.19.192.0/18", "169.254.64.0/18")),
+)
+"""Automatic IPv4 pools, by preference. They avoid the start of a /16, where sites put routers and servers."""
+POOL6: Final = ipaddress.IPv6Network("fd6f:7673:7761:726d::/64")
+
+_PREFIX: Final = {4: 32, 6: 64}
+"""Of the container's addresses. IPv6 addresses never get a route to their prefix."""
+
+
+class _Lease(NamedTuple):
+    """The addresses of both ends of an outbound interface, in one IP version."""
+
+    address: IPAddress
+    gateway: IPAddress
+
+
+class OutboundAccess:
+    """The outbound interfaces of all containers on this node.
+
+    Attributes:
+        endpoints: those with an outbound interface, by id.
+        mtu: MTU of the interfaces in bytes.
+        host_routes: what new addresses must avoid.
+    """
+
+    def __init__(
+        self, settings: DataplaneSettings, runner: PlanRunner, forwarding: ForwardingControl
+    ) -> None:
+        self._settings = settings
+        self._runner = runner
+        self._forwarding = forwarding
+        self.endpoints: dict[str, LocalEndpoint] = {}
+        self.mtu = 1500
+        self.host_routes: tuple[HostRoute, ...] = ()
+        # By endpoint and IP version. An interface keeps its addresses, across restarts and changes of the pool.
+        self._leases: dict[str, dict[int, _Lease]] = {}
+
+    def attach(self, endpoint: LocalEndpoint) -> None:
+        """Give a container outbound access. A failure changes nothing."""
+        if not self.endpoints:
+            self.recall()
+        before = self.objects()
+        self.add(endpoint)
+        try:
+            self._forwarding.enable(self._versions(endpoint))
+            self._runner.change(OUTBOUND, before, self.objects())
+        except SwarmError as error:
+            self.forget(endpoint.id)
+            if not self.endpoints:
+                self._runner.undo(error, self._remove)
+            raise
+
+    def detach(self, endpoint_id: str) -> None:
+        """Remove a container's outbound access, if it has any."""
+        endpoint = self.endpoints.get(endpoint_id)
+        if endpoint is None:
+            return
+        before, leases = self.objects(), self._leases[endpoint_id]
+        self.forget(endpoint_id)
+        try:
+            if self.endpoints:
+                self._runner.apply(OUTBOUND, self.objects(), before)
+            else:
+                self._remove()
+        except SwarmError:
+            self.endpoints[endpoint_id], self._leases[endpoint_id] = endpoint, leases
+            raise
+
+    def _remove(self) -> None:
+        self._runner.kernel.remove_outbound_access()
+        self._runner.operations += 1
+        self._forwarding.disable()
+
+    def addresses(self, endpoint_id: str) -> tuple[IPAddress, ...]:
+        """Return the addresses of a container's outbound interface, IPv4 first; none without one."""
+        endpoint = self.endpoints.get(endpoint_id)
+        if endpoint is None:
+            return ()
+        leases = self._leases[endpoint_id]
+        return tuple(leases[version].address for version in self._versions(endpoint))
+
+    def needs(self, subjects: Container[object]) -> bool:
+        """Tell whether one of the interfaces, or of the containers' addresses, is among ``subjects``."""
+        return any(
+            subject in subjects
+            for each in self.endpoints
+            for subject in (names.outbound_name(each), *self.addresses(each))
+        )
+
+    def recall(self) -> None:
+        """Forget all endpoints, and read from the kernel which addresses their interfaces have."""
+        self.endpoints.clear()
+        self._leases.clear()
+        self.host_routes = self._runner.kernel.routes()
+        observed = self._runner.kernel.observe(OUTBOUND, {}).values()
+        owners = {
+            item.ifname: item.endpoint_id
+            for item in observed
+            if isinstance(item, VethPort) and item.endpoint_id
+        }
+        gateways = {
+            (item.ifname, item.address.version): item.address.ip
+            for item in observed
+            if isinstance(item, Address)
+            and not (item.address.version == 6 and item.address.is_link_local)
+        }
+        for item in observed:
+            if isinstance(item, Route) and item.kind == "unicast" and item.ifname in owners:
+                ip = item.target.network_address
+                gateway = (
+                    gateways.get((item.ifname, ip.version)) or self._pool(ip.version)[_GATEWAY]
+                )
+                self._leases.setdefault(owners[item.ifname], {})[ip.version] = _Lease(ip, gateway)
+
+    def add(self, endpoint: LocalEndpoint) -> None:
+        """Note that a container needs outbound access, without changing the kernel.
+
+        Raises:
+            ConflictError: the container has it through another network.
+            ExhaustedError: all addresses are in use.
+        """
+        others = [other for other in self.endpoints.values() if other.id != endpoint.id]
+        if any(other.netns == endpoint.netns for other in others):
+            raise ConflictError(
+                f"container {endpoint.container} has outbound access through another network"
+            )
+        leases = dict(self._leases.get(endpoint.id, {}))
+        for version in self._versions(endpoint):
+            if version not in leases:
+                leases[version] = self._new_lease(version)
+        self._leases[endpoint.id], self.endpoints[endpoint.id] = leases, endpoint
+
+    def _new_lease(self, version: int) -> _Lease:
+        pool = self._pool(version)
+        used = {int(ip) for each in self._leases.values() for ip in each.get(version, ())}
+        numbers = range(int(pool[_GATEWAY]) + 1, int(pool.broadcast_address))
+        number = next((each for each in numbers if each not in used), None)
+        if number is None:
+            raise ExhaustedError(
+                f"all outbound addresses in {pool} are in use: start the daemon with a larger --outbound-pool"
+            )
+        return _Lease(pool[number - int(pool.network_address)], pool[_GATEWAY])
+
+    def forget(self, endpoint_id: str) -> None:
+        """Forget an endpoint, without changing the kernel."""
+        self.endpoints.pop(endpoint_id, None)
+        self._leases.pop(endpoint_id, None)
+
+    def repair(self) -> tuple[int, list[str]]:
+        """Bring the kernel into the wanted state; return the number of differences, and what failed."""
+        for endpoint_id in self._leases.keys() - self.endpoints.keys():
+            del self._leases[endpoint_id]
+        self._move_gateways()
+        kernel, wanted = self._runner.kernel, self.objects()
+        observed = kernel.observe(OUTBOUND, wanted)
+        if wanted:
+            self._forwarding.enable(
+                {each for one in self.endpoints.values() for each in self._versions(one)}
+            )
+            result = self._runner.repair(OUTBOUND, wanted, observed)
+            table = firewall.outbound_table(self._settings.port)
+            if observed.get(table.key) != table:
+                kernel.forget_untranslated(
+                    {ip for each in self.endpoints for ip in self.addresses(each)}
+                )
+            return result
+        if observed:
+            self._remove()
+        else:
+            self._forwarding.remove_leftovers()
+        return len(observed), []
+
+    def repair_interfaces(self, ports: Container[str]) -> tuple[int, list[str]]:
+        """Like :meth:`repair`, but only inside containers; ``ports`` are the names of the host's ends."""
+        wanted = keyed(
+            item
+            for endpoint in self.endpoints.values()
+            if names.outbound_name(endpoint.id) in ports
+            for item in self._interface_objects(endpoint)
+            if isinstance(item, ContainerInterface)
+        )
+        observed = self._runner.kernel.observe_containers(OUTBOUND, wanted)
+        return self._runner.repair(OUTBOUND, wanted, observed)
+
+    def _move_gateways(self) -> None:
+        """Give up addresses of the host that hide a part of one of its routes."""
+        gateway = self._pool(4)[_GATEWAY]
+        former = {each[4].gateway for each in self._leases.values() if 4 in each} - {gateway}
+        hiding = {ip for ip in former if any(ip in route.target for route in self.host_routes)}
+        for leases in self._leases.values():
+            if 4 in leases and leases[4].gateway in hiding:
+                leases[4] = leases[4]._replace(gateway=gateway)
+
+    def _pool(self, version: int) -> IPNetwork:
+        if version == 6:
+            return self._settings.outbound_pool6 or POOL6
+        free = (pool for pool in POOLS if not any(each.overlaps(pool) for each in self.host_routes))
+        return self._settings.outbound_pool or next(free, POOLS[-1])
+
+    def _versions(self, endpoint: LocalEndpoint) -> tuple[int, ...]:
+        """Return the IP versions of an endpoint's outbound interface."""
+        ipv6 = any(each.version == 6 for each in (self._settings.vtep, *endpoint.addresses))
+        return (4, 6) if ipv6 else (4,)
+
+    # --- kernel objects ----------------------------------------------------------------------
+
+    def objects(self) -> dict[Key, KernelObject]:
+        """Return everything that the host must have; nothing while no container needs it."""
+        if not self.endpoints:
+            return {}
+        found: list[KernelObject] = [firewall.outbound_table(self._settings.port)]
+        for endpoint in self.endpoints.values():
+            found += self._interface_objects(endpoint)
+        return keyed(found)
+
+    def _interface_objects(self, endpoint: LocalEndpoint) -> Iterator[KernelObject]:
+        name = names.outbound_name(endpoint.id)
+        addresses = self.addresses(endpoint.id)
+        routes: set[tuple[IPNetwork, IPAddress]] = set()
+        for ip in addresses:
+            gateway = self._leases[endpoint.id][ip.version].gateway
+            next_hop = gateway if ip.version == 4 else names.ROUTER_LINK_LOCAL.ip
+            routes.add((_DEFAULT_ROUTE[ip.version], next_hop))
+            yield Address(ifname=name, address=ipaddress.ip_interface(gateway))
+        interface = ContainerInterface(
+            ifname=name,
+            netns=endpoint.netns,
+            name=IFNAME,
+            mac=names.outbound_mac(endpoint.id),
+            mtu=self.mtu,
+            addresses=frozenset(
+                ipaddress.ip_interface((ip, _PREFIX[ip.version])) for ip in addresses
+            ),
+            routes=frozenset(routes),
+            ipv6=len(addresses) > 1,
+            gateway_mac=names.router_mac("exit"),
+        )
+        sysctls = {
+            "ipv4/conf/{}/rp_filter": "1",
+            "ipv4/conf/{}/forwarding": "1",
+            "ipv4/conf/{}/send_redirects": "0",
+            "ipv6/conf/{}/disable_ipv6": str(int(not interface.ipv6)),
+        }
+        if interface.ipv6:
+            sysctls["ipv6/conf/{}/accept_ra"] = "0"
+        yield from container_link(interface, endpoint.id, sysctls)

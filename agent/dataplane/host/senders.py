@@ -1,0 +1,105 @@
+"""Accepts VXLAN packets from members of the cluster only.
+
+VXLAN has no authentication: anyone who can reach the port could send frames into every network that is not encrypted.
+So a set in the kernel has the addresses that packets are accepted from. It remains in effect without this process.
+
+The addresses are the tunnel addresses of all remote endpoints, and those at which gossip reaches the members: the
+first packet of a new member may arrive before the records of its endpoints.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable
+
+from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.plan import firewall
+from agent.dataplane.plan.objects import TUNNEL, KernelObject, Key, ScopeState, SetElement, keyed
+from swarm.errors import HostError, SwarmError
+from swarm.ip import IPAddress
+
+
+class Senders:
+    """The addresses that this node accepts VXLAN packets from.
+
+    The methods get the tunnel addresses of all remote endpoints (``vteps``).
+    """
+
+    @property
+    def complete(self) -> bool:
+        """Whether all members are known, so that nothing of an earlier process is accepted."""
+        return self._inherited is not None and not self._inherited
+
+    def __init__(self, settings: DataplaneSettings, runner: PlanRunner) -> None:
+        self._settings = settings
+        self._runner = runner
+        self._members: frozenset[IPAddress] = frozenset()
+        # What an earlier process accepted. It stays until gossip knows all members again.
+        self._inherited: frozenset[IPAddress] | None = None
+        self._state: dict[Key, KernelObject] = {}
+
+    def set_members(
+        self, addresses: Iterable[IPAddress], *, complete: bool
+    ) -> frozenset[IPAddress]:
+        """Add members, or replace all of them; return the new ones.
+
+        The next :meth:`repair` writes them into the kernel, and removes those that have left.
+        """
+        before, found = self._members, frozenset(addresses)
+        if complete:
+            self._inherited = frozenset()
+        self._members = found if complete else before | found
+        return found - before
+
+    def accept(self, vteps: Iterable[IPAddress]) -> None:
+        """Accept packets from further nodes, before anything is sent to them."""
+        missing = {
+            key: item for key, item in self._elements(vteps).items() if key not in self._state
+        }
+        if not missing:
+            return
+        try:
+            self._runner.apply(TUNNEL, missing, {})
+            self._state |= missing
+        except SwarmError:  # somebody has removed the table
+            self.protect(_addresses(self._state | missing))
+
+    def protect(self, vteps: Iterable[IPAddress]) -> None:
+        """Create the rules, before the first VXLAN device; raise HostError if that fails."""
+        _, failures = self.repair(vteps)
+        if failures:
+            raise HostError(
+                f"this node cannot reject VXLAN packets from unknown hosts: {failures[0]}"
+            )
+
+    def repair(self, vteps: Iterable[IPAddress]) -> tuple[int, list[str]]:
+        """Bring the kernel into the wanted state; return the number of differences, and what failed."""
+        table = firewall.tunnel_table(self._settings.port, self._settings.vtep.version)
+        observed = self._runner.kernel.observe(TUNNEL, keyed([table]))
+        if self._inherited is None:
+            self._inherited = frozenset(_addresses(observed))
+        before = self._state
+        self._state = keyed([table]) | self._elements(self._inherited.union(self._members, vteps))
+        outdated = before.keys() & observed.keys() - self._state.keys()  # nodes that have left
+        drift, failures = self._runner.repair(TUNNEL, self._state, observed)
+        return drift - len(outdated), failures
+
+    def remove(self) -> tuple[int, list[str]]:
+        """Remove the rules: without networks, nothing receives VXLAN packets."""
+        self._state = {}
+        self._inherited = frozenset()
+        return self._runner.repair(TUNNEL, {}, self._runner.kernel.observe(TUNNEL, {}))
+
+    def _elements(self, addresses: Iterable[IPAddress]) -> dict[Key, KernelObject]:
+        """Return the set elements for other nodes; no packet comes from this one."""
+        own = self._settings.vtep
+        return keyed(
+            firewall.accepted_sender(ip)
+            for ip in addresses
+            if ip.version == own.version and ip != own
+        )
+
+
+def _addresses(state: ScopeState) -> Iterable[IPAddress]:
+    return (ipaddress.ip_address(i.value) for i in state.values() if isinstance(i, SetElement))

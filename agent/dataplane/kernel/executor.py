@@ -1,0 +1,291 @@
+"""Executes the operations of a plan in the kernel. Runs in the scope's network namespace."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from agent.dataplane.drivers import (
+    container,
+    container_routes,
+    firewalld,
+    forwarding,
+    ipsec,
+    iptables,
+)
+from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.names import BROADCAST_MAC, DEVICE_GROUP, MESH_PEER, OUTBOUND_PREFIX
+from agent.dataplane.plan import firewall, objects
+from agent.dataplane.plan.objects import Operation, Put
+from agent.linux import ethtool, rtnetlink
+from agent.linux.netlink import Message, NetlinkError
+from agent.linux.rtnetlink import LOOPBACK, NTF_EXT_LEARNED, NUD_NOARP, RouteSocket
+from agent.linux.sysctl import IpSysctls
+from swarm.errors import ConflictError, HostError, InvalidArgumentError, InvariantError
+from swarm.linux.netns import in_netns, open_netns, own_netns, same_netns
+from swarm.linux.nftables import Nftables
+
+_BATCHES: Final = {
+    objects.Table: "nftables",
+    objects.SetElement: "nftables",
+    objects.IpsecPolicy: "ipsec",
+    objects.SecurityAssociation: "ipsec",
+    objects.Address: "netlink",
+    objects.Neighbour: "netlink",
+    objects.FdbEntry: "netlink",
+    objects.FloodEntry: "netlink",
+    objects.Route: "netlink",
+    objects.RoutingRule: "netlink",
+    objects.Alias: "netlink",
+}
+"""Consecutive operations on these objects go to the kernel together."""
+
+_ROUTE_KINDS: Final = {
+    "unicast": rtnetlink.RTN_UNICAST,
+    "local": rtnetlink.RTN_LOCAL,
+    "unreachable": rtnetlink.RTN_UNREACHABLE,
+}
+
+
+def execute(
+    operations: Sequence[Operation], *, settings: DataplaneSettings, host: int, nft: Nftables
+) -> None:
+    """Execute operations in order, up to the first failure; ``host`` is the host's network namespace.
+
+    Raises:
+        ConflictError: another program's object is in the way.
+        NotFoundError: a container's namespace no longer exists.
+        HostError: the kernel refused.
+    """
+    with RouteSocket() as netlink, IpSysctls() as sysctls:
+        for kind, group in itertools.groupby(
+            operations, lambda each: _BATCHES.get(type(each.object))
+        ):
+            batch = list(group)
+            if kind == "nftables":
+                commands = [
+                    firewall.command(
+                        operation.object,
+                        put=isinstance(operation, Put),
+                        replaces=isinstance(operation, Put) and operation.replaces,
+                    )
+                    for operation in batch
+                    if isinstance(operation.object, objects.Table | objects.SetElement)
+                ]
+                nft.run("\n".join(commands))
+            elif kind == "ipsec":
+                ipsec.apply(settings, batch)
+            elif kind == "netlink":
+                _request(netlink, batch)
+            else:
+                for operation in batch:
+                    _execute(operation, netlink, sysctls, host)
+
+
+def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, host: int) -> None:
+    item = operation.object
+    if isinstance(item, objects.VxlanDevice | objects.VethPort | objects.MeshLink):
+        if not isinstance(operation, Put):
+            delete_links(
+                rtnetlink.delete_link(item.ifname), lambda: not netlink.find_index(item.ifname)
+            )
+            return
+        if not netlink.find_index(item.ifname):
+            if isinstance(item, objects.VxlanDevice):
+                create_vxlan(item, host)
+            elif isinstance(item, objects.VethPort):
+                _create_port(item, netlink, host)
+            elif item.netns:
+                _create_mesh_link(item, netlink)
+        netlink.request(rtnetlink.set_link(netlink.index(item.ifname), up=True, mtu=item.mtu))
+    elif isinstance(item, objects.HostForwarding):
+        forwarding.enable(item.version, on=isinstance(operation, Put))
+    elif isinstance(item, objects.AcceptRule):
+        iptables.change(item, put=isinstance(operation, Put))
+    elif isinstance(item, objects.TrustedInterface):
+        firewalld.change(item, put=isinstance(operation, Put))
+    elif not isinstance(operation, Put):
+        return  # these disappear with their interface, or may stay
+    elif isinstance(item, objects.ContainerInterface):
+        container.configure(item)
+    elif isinstance(item, objects.ContainerRoutes):
+        container_routes.configure(item)
+    elif isinstance(item, objects.Sysctl):
+        sysctls.write(item.path, item.value)
+    elif isinstance(item, objects.ChecksumOffload):
+        ethtool.set_checksum_offload(item.ifname, on=item.enabled)
+
+
+# --- links -----------------------------------------------------------------------------------
+
+
+def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool = False) -> None:
+    """Create a VXLAN device in the calling thread's namespace; its UDP socket is in the host's."""
+    netns = own_netns()
+    try:
+        with in_netns(host), RouteSocket() as netlink:
+            netlink.request(
+                rtnetlink.create_vxlan(
+                    device.ifname,
+                    vni=device.vni,
+                    port=device.port,
+                    local=device.local,
+                    source_ports=device.source_ports,
+                    netns=netns,
+                    mtu=device.mtu,
+                    mac=device.mac,
+                    group=DEVICE_GROUP,
+                    dont_fragment=dont_fragment,
+                    checksum=device.checksum,
+                )
+            )
+    except NetlinkError as error:
+        if error.number == errno.EEXIST:
+            raise ConflictError(
+                f"another device of this host uses VNI {device.vni} on port {device.port}"
+            ) from error
+        if error.number == errno.EOPNOTSUPP:
+            raise HostError(
+                "this kernel has no VXLAN: run 'modprobe vxlan', or use a kernel built with CONFIG_VXLAN"
+            ) from error
+        raise
+    finally:
+        os.close(netns)
+
+
+def _create_port(port: objects.VethPort, netlink: RouteSocket, host: int) -> None:
+    netns = open_netns(port.netns) if port.netns else os.dup(host)
+    try:
+        if port.netns and same_netns(netns, host):
+            raise InvalidArgumentError("a container must have a network namespace of its own")
+        netlink.request(
+            rtnetlink.create_veth(
+                port.ifname,
+                peer=port.peer_name,
+                peer_netns=netns,
+                mtu=port.mtu,
+                mac=port.mac,
+                peer_mac=port.peer_mac,
+                group=DEVICE_GROUP,
+            )
+        )
+        if port.ifname.startswith(OUTBOUND_PREFIX):
+            # In a router the default sysctls prevent link-local addresses; the host's are not ours to change.
+            netlink.request(rtnetlink.set_link(netlink.index(port.ifname), link_local=False))
+    except NetlinkError as error:
+        if error.number == errno.EEXIST:
+            raise ConflictError(
+                f"the container already has an interface {port.peer_name}"
+            ) from error
+        raise
+    finally:
+        os.close(netns)
+
+
+def _create_mesh_link(link: objects.MeshLink, netlink: RouteSocket) -> None:
+    netns = open_netns(link.netns)
+    try:
+        netlink.request(
+            rtnetlink.create_veth(link.ifname, peer=MESH_PEER, peer_netns=netns, mtu=link.mtu)
+        )
+    finally:
+        os.close(netns)
+
+
+def delete_links(request: Message, is_gone: Callable[[], bool]) -> None:
+    """Delete links, and return as soon as they are gone, which takes 2 ms.
+
+    The kernel answers 25 to 50 ms later (``rcu_barrier`` in ``netdev_run_todo``), so a thread waits for that.
+    """
+    netlink = RouteSocket()
+    errors: list[NetlinkError] = []
+
+    def send() -> None:
+        with netlink:
+            try:
+                netlink.request(request)
+            except NetlinkError as error:
+                errors.append(error)
+
+    thread = threading.Thread(target=send, name="link-removal", daemon=True)
+    thread.start()
+    while thread.is_alive():
+        thread.join(0.0005)
+        if is_gone():
+            return
+    if errors:
+        raise errors[0]
+
+
+# --- addresses, neighbours, routes -----------------------------------------------------------
+
+
+def _request(netlink: RouteSocket, operations: Sequence[Operation]) -> None:
+    indexes: dict[str | None, int] = {None: 0}
+    sent: list[Operation] = []
+    messages: list[Message] = []
+    for operation in operations:
+        ifname, put = operation.object.ifname, isinstance(operation, Put)
+        if ifname not in indexes:
+            index = netlink.find_index(ifname or "")
+            if not index:
+                if put:
+                    raise NetlinkError(f"there is no interface {ifname}", errno.ENODEV)
+                continue  # it is gone with everything on it
+            indexes[ifname] = index
+        sent.append(operation)
+        messages.append(_message(operation, indexes[ifname]))
+    try:
+        netlink.request(*messages)
+    except NetlinkError as error:
+        raise NetlinkError(
+            f"the kernel rejected {sent[error.position]}: {error}", error.number
+        ) from error
+
+
+def _message(operation: Operation, index: int) -> Message:
+    put = isinstance(operation, Put)
+    match operation.object:
+        case objects.Neighbour(ip=ip, mac=mac, permanent=False) if put:
+            return rtnetlink.put_neighbour(index, ip, mac, state=NUD_NOARP, flags=NTF_EXT_LEARNED)
+        case objects.Neighbour(ip=ip, mac=mac):
+            if put:
+                return rtnetlink.put_neighbour(index, ip, mac)
+            return rtnetlink.delete_neighbour(index, ip)
+        case objects.FdbEntry(mac=mac, vtep=vtep):
+            make = rtnetlink.put_fdb_entry if put else rtnetlink.delete_fdb_entry
+            return make(index, mac, vtep)
+        case objects.FloodEntry(vtep=vtep):
+            make = rtnetlink.append_fdb_entry if put else rtnetlink.delete_fdb_entry
+            return make(index, BROADCAST_MAC, vtep)
+        case objects.Route() as route:
+            return _route_message(route, index, put=put)
+        case objects.RoutingRule(rule=rule):
+            return rtnetlink.create_rule(rule) if put else rtnetlink.delete_rule(rule)
+        case objects.Address(address=address, prefix_route=prefix_route):
+            if put:
+                return rtnetlink.put_address(index, address, prefix_route=prefix_route)
+            return rtnetlink.delete_address(index, address)
+        case objects.Alias(text=text):
+            return rtnetlink.set_link(index, alias=text if put else "")
+        case other:
+            raise InvariantError(f"{other} is not a netlink object")
+
+
+def _route_message(route: objects.Route, index: int, *, put: bool) -> Message:
+    if put and route.local and index:
+        return rtnetlink.append_loopback_route(index, protocol=route.protocol)
+    make = partial(rtnetlink.put_route, onlink=route.via is not None)
+    return (make if put else rtnetlink.delete_route)(
+        route.target,
+        protocol=route.protocol,
+        index=index or (LOOPBACK if route.local else None),
+        via=route.via,
+        kind=_ROUTE_KINDS[route.kind],
+        table=route.table,
+    )

@@ -1,0 +1,354 @@
+"""The kernel's side of the data plane: namespaces, and the state of each scope. For one worker thread."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final, TypeVar
+
+from agent.dataplane.drivers import firewalld, forwarding, host_routes, ipsec, iptables
+from agent.dataplane.kernel import executor, features, observer
+from agent.dataplane.kernel.path_probe import ProbeDevice
+from agent.dataplane.model import MAX_MTU, DataplaneSettings, EncryptionStatus, VxlanCounters
+from agent.dataplane.mtu import ETHERNET_MTU
+from agent.dataplane.names import (
+    DEVICE_GROUP,
+    HOST,
+    IPSEC_TABLE,
+    MESH_DEVICE,
+    MESH_MARK_TABLE,
+    MULTICAST_TABLE,
+    TABLE,
+    outbound_name,
+)
+from agent.dataplane.plan import firewall, multicast
+from agent.dataplane.plan.objects import (
+    ENCRYPTION,
+    IpsecPolicy,
+    KernelObject,
+    Key,
+    Operation,
+    ScopeState,
+    SecurityAssociation,
+    SetElement,
+    keyed,
+)
+from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
+from agent.linux import conntrack
+from agent.linux.netlink import NetlinkError
+from agent.linux.rtnetlink import (
+    LOOPBACK,
+    Link,
+    RouteSocket,
+    delete_link_group,
+    loopback_up,
+)
+from agent.nft.table import delete_commands
+from swarm.errors import NotFoundError
+from swarm.ip import IPAddress
+from swarm.linux.netns import (
+    NetnsDirectory,
+    in_netns,
+    in_new_netns,
+    netns_exists,
+    own_netns,
+)
+from swarm.linux.nftables import Nftables, NftablesError
+from swarm.routes import HostRoute
+
+T = TypeVar("T")
+
+_MAX_CONTEXTS: Final = 64
+
+
+@functools.cache
+def _can_copy_packets() -> bool:
+    with in_new_netns(), Nftables() as nft:
+        try:
+            nft.run(multicast.PROBE)
+        except NftablesError:
+            return False
+    return True
+
+
+def _multicast_dropped(nft: Nftables) -> int:
+    """Read the counting chains only: the lists of receivers can be long."""
+    dropped = 0
+    for family in multicast.FAMILIES.values():
+        with contextlib.suppress(NftablesError):  # the network has no such table
+            for chain in multicast.COUNTING_CHAINS:
+                listing = nft.query(f"list chain {family} {MULTICAST_TABLE} {chain}")
+                dropped += multicast.dropped_packets(listing)
+    return dropped
+
+
+class Kernel:
+    """Creates and removes routers, and reads and changes what is in a scope."""
+
+    def __init__(self, settings: DataplaneSettings) -> None:
+        self._settings = settings
+        self._host = own_netns()
+        self._routers = NetnsDirectory(settings.run_dir / "netns")
+        self._nftables: dict[str, Nftables] = {}
+        self._probe_device: ProbeDevice | None = None
+        self.legacy_iptables: tuple[bytes, ...] = ()
+        """Not empty if the host has old iptables, which must be polled."""
+        with self._inside(HOST):
+            self.monitor: Monitor = Monitor()
+            self.monitor.watch(HOST)
+
+    def close(self) -> None:
+        """Release everything; the kernel's state stays."""
+        self.close_probe_device()
+        while self._nftables:
+            self._nftables.popitem()[1].close()
+        self.monitor.close()
+        os.close(self._host)
+
+    @contextlib.contextmanager
+    def _inside(self, scope: str) -> Iterator[None]:
+        """Run the body in a scope's network namespace; errors of system calls become HostErrors."""
+        router = scope.partition("/")[0]
+        netns = self.monitor.namespaces.get(router) if router else self._host
+        try:
+            with in_netns(self._routers.path(router) if netns is None else netns):
+                yield
+        except OSError as error:
+            raise NetlinkError(f"a system call failed: {error}", error.errno or 0) from error
+
+    def _nft(self, scope: str) -> Nftables:
+        """Return nftables of a scope, called in its namespace.
+
+        The latest contexts are kept, because closing one after a deletion delays the next change by 13 ms.
+        Not all of them are, because libnftables cannot use more than 1024 descriptors.
+        """
+        name = scope.partition("/")[0]
+        context = self._nftables.pop(name, None) or Nftables()
+        self._nftables[name] = context
+        if len(self._nftables) > _MAX_CONTEXTS:
+            self._nftables.pop(next(iter(self._nftables))).close()
+        return context
+
+    # --- scopes ------------------------------------------------------------------------------
+
+    def observe(self, scope: str, wanted: ScopeState) -> dict[Key, KernelObject]:
+        """Return our objects in a scope; some kinds only if ``wanted`` has them."""
+        self.monitor.expect(scope, wanted.values())
+        with self._inside(scope):
+            return observer.observe(scope, wanted, self._nft(scope), self._settings.source)
+
+    def observe_containers(self, router: str, wanted: ScopeState) -> dict[Key, KernelObject]:
+        """Return the wanted container interfaces as they are."""
+        with self._inside(router):
+            return keyed(observer.observe_containers(wanted))
+
+    def apply(self, scope: str, operations: Sequence[Operation]) -> None:
+        """Execute operations in a scope; see :func:`agent.dataplane.kernel.executor.execute`."""
+        with self._inside(scope):
+            nft = self._nft(scope)
+            executor.execute(operations, settings=self._settings, host=self._host, nft=nft)
+        self.monitor.follow(scope, operations)
+
+    def run(self, scope: str, step: Callable[[Nftables], T]) -> T:
+        """Run a function in a scope's network namespace."""
+        with self._inside(scope):
+            return step(self._nft(scope))
+
+    def notifications(self) -> dict[str, Notifications]:
+        """Return what has changed since the last call, by the router's name or :data:`HOST`."""
+        with self._inside(HOST):
+            found = self.monitor.read()
+            before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_sizes()
+        if before != self.legacy_iptables:
+            found.setdefault(HOST, Notifications()).subjects.add(Topic.FORWARDING)
+        return found
+
+    # --- routers -----------------------------------------------------------------------------
+
+    def routers(self) -> tuple[str, ...]:
+        """Return the names of all routers, whoever created them."""
+        return self._routers.names()
+
+    def create_router(self, name: str) -> bool:
+        """Create a router's namespace unless it exists; return whether it was created."""
+        self.restore_router_file(name)
+        created = not netns_exists(self._routers.path(name))
+        if created:
+            self._routers.create(name)
+        with self._inside(name):
+            loopback_up()
+            self.monitor.watch(name)
+        return created
+
+    def restore_router_file(self, name: str) -> bool:
+        """Mount a running router again if somebody has removed its file; return whether that was necessary."""
+        netns = self.monitor.namespaces.get(name)
+        if netns is None:
+            return False
+        with contextlib.suppress(OSError):
+            if os.path.samestat(self._routers.path(name).stat(), os.fstat(netns)):
+                return False
+        self._routers.remove(name)
+        self._routers.keep(name, f"/proc/self/fd/{netns}")
+        return True
+
+    def remove_router(self, name: str) -> None:
+        """Remove a router with everything in it, if it exists."""
+        with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
+            # The devices first: the namespace ends some time later, and would keep their VNIs until then.
+            executor.delete_links(
+                delete_link_group(DEVICE_GROUP), lambda: len(netlink.links()) == 1
+            )
+        self._release(name)
+        self._routers.remove(name)
+
+    def _release(self, router: str) -> None:
+        """Close the sockets that keep a router's namespace alive."""
+        self.monitor.unwatch(router)
+        if context := self._nftables.pop(router, None):
+            context.close()
+
+    def remove_routers_directory(self) -> None:
+        """Remove the directory of the router namespaces."""
+        self._routers.remove_directory()
+
+    def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
+        """Return the traffic of a router's devices."""
+        with self._inside(router), RouteSocket() as netlink:
+            links = [netlink.link(device) for device in devices]
+            dropped = _multicast_dropped(self._nft(router))
+        counters = [link.counters for link in links if link is not None]
+        return VxlanCounters(
+            rx_packets=sum(row[0] for row in counters),
+            tx_packets=sum(row[1] for row in counters),
+            rx_bytes=sum(row[2] for row in counters),
+            tx_bytes=sum(row[3] for row in counters),
+            multicast_dropped=dropped,
+        )
+
+    # --- the host ----------------------------------------------------------------------------
+
+    def underlay(self) -> Link | None:
+        """Return the interface that carries the tunnels; None if no interface has the tunnel address.
+
+        If ``lo`` has it, as is usual with BGP to the host, packets leave through the uplink.
+        """
+        with self._inside(HOST), RouteSocket() as netlink:
+            links = {link.index: link for link in netlink.links()}
+            source = self._settings.source
+            index = next((i for i, address in netlink.addresses() if address.ip == source), 0)
+            if index == LOOPBACK:
+                return host_routes.uplink() or replace(links[index], mtu=ETHERNET_MTU)
+        return links.get(index)
+
+    def uplink_mtu(self) -> int:
+        """Return the MTU of the interface through which the host reaches the outside."""
+        with self._inside(HOST):
+            link = host_routes.uplink()
+        return ETHERNET_MTU if link is None else min(link.mtu, MAX_MTU)
+
+    def routes(self) -> tuple[HostRoute, ...]:
+        """Return the host's routes, except for ours, default routes and link-local ones."""
+        with self._inside(HOST):
+            return host_routes.host_routes()
+
+    def forwards(self, version: int) -> bool:
+        """Tell whether the host forwards packets of an IP version."""
+        with self._inside(HOST):
+            return forwarding.is_enabled(version)
+
+    def bridges(self) -> frozenset[str]:
+        """Return the names of the host's bridges."""
+        with self._inside(HOST), RouteSocket() as netlink:
+            return frozenset(link.name for link in netlink.links() if link.kind == "bridge")
+
+    def needs_forwarding(self) -> bool:
+        """Tell whether the host has an interface of ours whose packets it forwards."""
+        with self._inside(HOST), RouteSocket() as netlink:
+            return any(
+                link.name == MESH_DEVICE or (link.alias and link.name == outbound_name(link.alias))
+                for link in netlink.links()
+            )
+
+    def has_lasting_routers(self) -> bool:
+        """Tell whether routers outlive this process."""
+        return self._routers.is_lasting()
+
+    def has_iptables(self, version: int) -> bool:
+        """Tell whether the host filters an IP version with iptables."""
+        with self._inside(HOST):
+            return iptables.is_used(version, self._nft(HOST))
+
+    def has_firewalld(self) -> bool:
+        """Tell whether firewalld filters what the host forwards."""
+        with self._inside(HOST):
+            return firewalld.is_used(self._nft(HOST))
+
+    def remove_outbound_access(self) -> None:
+        """Remove all outbound interfaces with their rules, and the rules of the routing mesh."""
+        with self._inside(HOST), RouteSocket() as netlink:
+            netlink.request(delete_link_group(DEVICE_GROUP))
+            for table in (TABLE, f"{TABLE}-outbound", MESH_MARK_TABLE):
+                self._nft(HOST).run("\n".join(delete_commands(f"inet {table}")))
+
+    def forget_untranslated(self, sources: Collection[IPAddress]) -> None:
+        """Delete unanswered connections that began without masquerading: they would never get it."""
+        packed = {ip.packed for ip in sources}
+        with self._inside(HOST):
+            conntrack.delete_if(
+                lambda each: each.source in packed and not (each.translated or each.answered),
+                packed,
+            )
+
+    def has_egress_hook(self) -> bool:
+        """Tell whether nftables can see packets as they leave a device."""
+        return features.has_egress_hook()
+
+    def can_copy_packets(self) -> bool:
+        """Tell whether nftables can copy packets, which multicast and broadcast need."""
+        return _can_copy_packets()
+
+    def container_exists(self, netns: str) -> bool:
+        """Tell whether a container's network namespace exists."""
+        return netns_exists(netns)
+
+    def check_encryption_support(self) -> None:
+        """Raise HostError if this kernel cannot carry encrypted networks."""
+        with self._inside(HOST):
+            ipsec.check_support(self._settings)
+
+    def encryption_status(self) -> EncryptionStatus:
+        """Return the state of IPsec, and how many packets were dropped to protect encrypted networks."""
+        found = self.observe(ENCRYPTION, {}).values()
+        with self._inside(HOST):
+            nft = self._nft(HOST)
+            listings = [nft.list_table(family, IPSEC_TABLE) or [] for family in ("inet", "netdev")]
+        dropped_in, dropped_out = firewall.dropped_packets(listings)
+        policies = [item for item in found if isinstance(item, IpsecPolicy) and item.spi]
+        return EncryptionStatus(
+            vnis=frozenset(int(item.value) for item in found if isinstance(item, SetElement)),
+            peers=frozenset(policy.remote for policy in policies if policy.remote is not None),
+            associations=sum(isinstance(item, SecurityAssociation) for item in found),
+            dropped_in=dropped_in,
+            dropped_out=dropped_out,
+        )
+
+    # --- path probes -------------------------------------------------------------------------
+
+    def open_probe_device(self) -> ProbeDevice | None:
+        """Return the device for path probes, None without an underlay."""
+        underlay = self.underlay()
+        if self._probe_device is None and underlay is not None:
+            with self._inside(HOST):
+                self._probe_device = ProbeDevice.create(self._settings, underlay.mtu, self._host)
+        elif self._probe_device is not None and underlay is not None:
+            self._probe_device.follow_underlay(underlay.mtu)
+        return self._probe_device
+
+    def close_probe_device(self) -> None:
+        if self._probe_device is not None:
+            self._probe_device.close()
+            self._probe_device = None

@@ -1,0 +1,234 @@
+"""Reads the state of a scope from the kernel. Runs in the scope's network namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from agent.dataplane.drivers import (
+    container,
+    container_routes,
+    firewalld,
+    forwarding,
+    ipsec,
+    iptables,
+)
+from agent.dataplane.names import (
+    BROADCAST_MAC,
+    DEVICE_GROUP,
+    FORWARD_TABLE,
+    IPSEC_TABLE,
+    MESH_DEVICE,
+    MESH_PEER,
+    MESH_PROTOCOL,
+    MESH_ROUTING_TABLE,
+    MULTICAST_TABLE,
+    OUTBOUND_PREFIX,
+    PORT_PREFIX,
+    ROUTE_PROTOCOL,
+    TABLE,
+    TUNNEL_TABLE,
+    VXLAN_PREFIX,
+)
+from agent.dataplane.plan import objects
+from agent.dataplane.plan.objects import (
+    ENCRYPTION,
+    FORWARDING,
+    MESH,
+    OUTBOUND,
+    TUNNEL,
+    KernelObject,
+    Key,
+    ScopeState,
+    keyed,
+)
+from agent.linux import ethtool
+from agent.linux.rtnetlink import (
+    NUD_NOARP,
+    NUD_PERMANENT,
+    RTN_LOCAL,
+    RTN_UNICAST,
+    RTN_UNREACHABLE,
+    Link,
+    RouteEntry,
+    RouteSocket,
+)
+from agent.linux.sysctl import IpSysctls
+from agent.nft import Chain, Table, compare
+from swarm.ip import IPAddress
+from swarm.linux.nftables import Listing, Nftables
+
+_MAIN_PRIORITY = 32766
+_TABLES = {
+    TUNNEL: (("inet", TUNNEL_TABLE),),
+    OUTBOUND: (("inet", TABLE),),
+    FORWARDING: (("inet", FORWARD_TABLE),),
+    ENCRYPTION: (("inet", IPSEC_TABLE), ("netdev", IPSEC_TABLE)),
+}
+_ROUTER_TABLES = (
+    ("netdev", TABLE),
+    ("ip6", TABLE),
+    ("inet", TABLE),
+    ("ip", MULTICAST_TABLE),
+    ("ip6", MULTICAST_TABLE),
+)
+
+
+def observe(
+    scope: str, wanted: ScopeState, nft: Nftables, vtep: IPAddress
+) -> dict[Key, KernelObject]:
+    """Return our objects in a scope.
+
+    Sysctls, offloads and container interfaces are only read if ``wanted`` has them, because others may also
+    configure those. A table counts as changed unless ``wanted`` has it.
+    """
+    if scope.endswith(MESH):
+        with RouteSocket() as netlink:
+            return keyed((*_mesh_objects(netlink, wanted, scope == MESH), *_settings(wanted)))
+    found: list[KernelObject] = []
+    for family, table in _TABLES.get(scope, _ROUTER_TABLES):
+        if (listing := nft.list_table(family, table)) is not None:
+            found += _table_objects(family, table, listing, wanted)
+    if scope == ENCRYPTION:
+        found += ipsec.observe(vtep)
+    elif scope == FORWARDING:
+        found += _settings(wanted)
+        for version in {
+            item.version for item in wanted.values() if isinstance(item, objects.AcceptRule)
+        }:
+            found += iptables.observe(version)
+        found += firewalld.observe(nft)
+    elif scope != TUNNEL:
+        prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else (VXLAN_PREFIX, PORT_PREFIX, "lo")
+        with RouteSocket() as netlink:
+            links = [link for link in netlink.links() if link.name.startswith(prefixes)]
+            if scope == OUTBOUND:  # the host's own interfaces may have similar names
+                links = [link for link in links if link.group == DEVICE_GROUP]
+            found += _netlink_objects(netlink, links)
+        found += _settings(wanted)
+        found += observe_containers(wanted)
+    return keyed(found)
+
+
+def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
+    """Yield the wanted interfaces and routes of containers as they are."""
+    with RouteSocket() as netlink:
+        for item in wanted.values():
+            if isinstance(item, objects.ContainerInterface):
+                port = netlink.link(item.ifname)
+                observed = None if port is None else container.observe(item, port.index)
+                if observed is not None:
+                    yield observed
+            elif isinstance(item, objects.ContainerRoutes):
+                yield container_routes.observe(item)
+
+
+def _table_objects(
+    family: str, name: str, listing: Listing, wanted: ScopeState
+) -> Iterator[KernelObject]:
+    table = wanted.get((objects.Table, family, name))
+    if not isinstance(table, objects.Table) or compare.difference(table.definition, listing):
+        chains = {item["chain"]["name"]: Chain() for item in listing if "chain" in item}
+        changed = Table(name=f"{family} {name}", chains=chains)
+        table = objects.Table(family=family, name=name, definition=changed)
+    yield table
+    for key, elements in compare.listed_elements(listing).items():
+        for value, data in elements.items():
+            yield objects.SetElement(family=family, table=name, set=key, value=value, data=data)
+
+
+def _mesh_objects(
+    netlink: RouteSocket, wanted: ScopeState, on_host: bool
+) -> Iterator[KernelObject]:
+    """Yield what belongs to one end of the routing mesh's link."""
+    end, names = MESH_DEVICE if on_host else MESH_PEER, {}
+    for link in filter(None, [netlink.link(end)]) if on_host else netlink.links():
+        if link.name == end:
+            yield objects.MeshLink(ifname=end, mtu=link.mtu if link.up else 0)
+        if link.name.startswith((end, VXLAN_PREFIX)):
+            names[link.index] = link.name
+    for index, address in netlink.addresses():
+        if (item := objects.Address(ifname=names.get(index, ""), address=address)).key in wanted:
+            yield item
+    for index, state, mac, ip in () if on_host else netlink.neighbours():
+        if state == NUD_NOARP and index in names and ip is not None and ip.is_link_local:
+            yield objects.Neighbour(ifname=names[index], ip=ip, mac=mac, permanent=False)
+    for version in (4, 6):
+        for route in netlink.routes(version):
+            if route.protocol == MESH_PROTOCOL and route.ifindex in names:
+                yield objects.Route(
+                    target=route.target,
+                    kind="local" if route.kind == RTN_LOCAL else "unicast",
+                    ifname=names[route.ifindex],
+                    via=route.via,
+                    table=route.table,
+                    protocol=MESH_PROTOCOL,
+                )
+        for rule in netlink.rules(version):
+            if rule.table == MESH_ROUTING_TABLE if on_host else 0 < rule.priority < _MAIN_PRIORITY:
+                yield objects.RoutingRule(rule=rule)
+
+
+def _netlink_objects(netlink: RouteSocket, links: list[Link]) -> Iterator[KernelObject]:
+    names = {link.index: link.name for link in links}
+    for link in links:
+        yield from _link_objects(link)
+        if link.kind == "vxlan":
+            for mac, vtep in netlink.fdb_entries(link.index):
+                if mac == BROADCAST_MAC:
+                    yield objects.FloodEntry(ifname=link.name, vtep=vtep)
+                else:
+                    yield objects.FdbEntry(ifname=link.name, mac=mac, vtep=vtep)
+    for index, address in netlink.addresses():
+        if index in names and not address.ip.is_loopback:
+            yield objects.Address(ifname=names[index], address=address)
+    for entry in netlink.neighbours():
+        if entry.state & NUD_PERMANENT and entry.ip is not None and entry.ifindex in names:
+            yield objects.Neighbour(ifname=names[entry.ifindex], ip=entry.ip, mac=entry.mac)
+    for version in (4, 6):
+        for route in netlink.routes(version):
+            if route.protocol == ROUTE_PROTOCOL:
+                yield from _route_objects(route, names)
+
+
+def _link_objects(link: Link) -> Iterator[KernelObject]:
+    # MTU 0 for a link that is down: creating it again corrects both.
+    mtu = link.mtu if link.up else 0
+    if link.kind == "vxlan" and link.local is not None:
+        yield objects.VxlanDevice(
+            ifname=link.name,
+            vni=link.vni,
+            port=link.port,
+            local=link.local,
+            mac=link.mac,
+            mtu=mtu,
+            source_ports=link.source_ports,
+        )
+    elif link.kind == "veth":
+        yield objects.VethPort(ifname=link.name, endpoint_id=link.alias, mac=link.mac, mtu=mtu)
+        if link.alias:
+            yield objects.Alias(ifname=link.name, text=link.alias)
+
+
+def _route_objects(route: RouteEntry, names: Mapping[int, str]) -> Iterator[objects.Route]:
+    if route.kind == RTN_UNICAST and route.ifindex in names:
+        yield objects.Route(
+            target=route.target, kind="unicast", ifname=names[route.ifindex], via=route.via
+        )
+    elif route.kind == RTN_LOCAL:
+        yield objects.Route(target=route.target, kind="local")
+    elif route.kind == RTN_UNREACHABLE:
+        yield objects.Route(target=route.target, kind="unreachable")
+
+
+def _settings(wanted: ScopeState) -> Iterator[KernelObject]:
+    with IpSysctls() as sysctls:
+        for item in wanted.values():
+            if isinstance(item, objects.ChecksumOffload):
+                enabled = ethtool.checksum_offload(item.ifname)
+                yield objects.ChecksumOffload(ifname=item.ifname, enabled=enabled)
+            elif isinstance(item, objects.HostForwarding) and forwarding.is_enabled(item.version):
+                yield item
+            elif isinstance(item, objects.Sysctl):
+                value = sysctls.read(item.path)
+                if value is not None:
+                    yield objects.Sysctl(path=item.path, value=value, ifname=item.ifname)

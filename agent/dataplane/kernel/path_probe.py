@@ -1,0 +1,268 @@
+"""Probes the paths to other nodes for their MTU, and for whether offloaded checksums arrive intact.
+
+Some networks silently drop packets above a size that the interface does not know of (VLANs of hosting
+companies), and some network cards write wrong checksums into VXLAN packets (vmxnet3). Connections between
+containers then hang indefinitely. The data plane finds both within 7 s after it has heard of a node (2 s for the
+probes of a bad path), or within 10 minutes if a path changes later. It adapts the MTU or computes checksums itself.
+
+Each node has a VXLAN device with a VNI of its own in a namespace of its own, with the tunnel address inside as
+well as outside, and an echo service behind it. Docker engines do not answer, so silence proves nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import socket
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+from agent.dataplane import names
+from agent.dataplane.kernel.executor import create_vxlan
+from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.mtu import overlay_mtu
+from agent.dataplane.plan.objects import VxlanDevice
+from agent.linux import rtnetlink
+from agent.linux.rtnetlink import RouteSocket, loopback_up
+from swarm.ip import IPAddress
+from swarm.linux.netns import in_new_netns
+
+PROBE_VNI: Final = 1
+"""Managers allocate higher ones."""
+PROBE_PORT: Final = 7
+
+NONCE: Final = 16
+"""Bytes at the beginning of a probe; the answer consists of them."""
+SMALL: Final = 128
+"""Size of an IP packet that every path carries."""
+MIN_MTU: Final = {4: 576, 6: 1280}
+"""What every path must carry by its standard, by IP version."""
+MTU_STEP: Final = 4
+FIRST_TIMEOUT, MIN_TIMEOUT, TIMEOUT_FACTOR = 1.0, 0.1, 8
+"""Seconds to wait for the first answer; later ones get a multiple of what that took."""
+FEW, MANY = 3, 5
+"""Attempts until a packet counts as dropped; a lossy path must not be taken for one with a small MTU."""
+
+_HEADERS: Final = {4: 28, 6: 48}
+_SO_NO_CHECK, _UDP_NO_CHECK6_TX, _UDP_NO_CHECK6_RX = 11, 101, 102
+_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE = 10, 23, 3
+
+
+@dataclass(slots=True)
+class ProbeDevice:
+    """The VXLAN device for probes and its sockets; created and changed in the worker thread.
+
+    Attributes:
+        mtu: the device's MTU, which is the size of the largest probe.
+        echo: answers the probes of other nodes.
+        offloaded: sends probes whose checksum the hardware computes.
+        plain: sends probes without checksum.
+        peers: the tunnel endpoints that it reaches.
+    """
+
+    version: int
+    mtu: int
+    netlink: RouteSocket
+    index: int
+    echo: socket.socket
+    offloaded: socket.socket
+    plain: socket.socket
+    peers: frozenset[IPAddress] = field(default=frozenset())
+
+    @classmethod
+    def create(cls, settings: DataplaneSettings, underlay_mtu: int, host: int) -> ProbeDevice:
+        """Create the device in a new namespace, which ends with it.
+
+        Raises:
+            ConflictError: another device uses its VNI, for example of an agent that has just ended.
+            HostError: the kernel refused.
+        """
+        vtep = settings.vtep
+        mtu = overlay_mtu(underlay_mtu, vtep.version, encrypted=False)
+        device = VxlanDevice.create(settings, PROBE_VNI, mtu)
+        with in_new_netns():
+            create_vxlan(device, host, dont_fragment=True)
+            loopback_up()
+            netlink = RouteSocket()
+            index = netlink.index(device.ifname)
+            netlink.request(
+                rtnetlink.set_link(index, up=True),
+                rtnetlink.put_address(index, ipaddress.ip_interface(vtep), prefix_route=False),
+            )
+            echo, offloaded, plain = (_open_socket(vtep.version) for _ in range(3))
+        echo.bind((str(vtep), PROBE_PORT))
+        for sock in (echo, plain):
+            _disable_checksum(sock, vtep.version)
+        return cls(vtep.version, device.mtu, netlink, index, echo, offloaded, plain)
+
+    def follow_underlay(self, underlay_mtu: int) -> None:
+        """Adapt the size of the largest probe."""
+        mtu = overlay_mtu(underlay_mtu, self.version, encrypted=False)
+        if mtu != self.mtu and mtu >= MIN_MTU[self.version]:
+            self.netlink.request(rtnetlink.set_link(self.index, mtu=mtu))
+            self.mtu = mtu
+
+    def set_peers(self, peers: Collection[IPAddress]) -> None:
+        """Make exactly these tunnel endpoints reachable."""
+        for peer in self.peers.symmetric_difference(peers):
+            mac, target = names.vxlan_mac(peer, PROBE_VNI), ipaddress.ip_network(peer)
+            if peer in self.peers:
+                self.netlink.request(
+                    rtnetlink.delete_route(target, protocol=names.ROUTE_PROTOCOL, index=self.index),
+                    rtnetlink.delete_neighbour(self.index, peer),
+                    rtnetlink.delete_fdb_entry(self.index, mac, peer),
+                )
+            else:
+                self.netlink.request(
+                    rtnetlink.put_fdb_entry(self.index, mac, peer),
+                    rtnetlink.put_neighbour(self.index, peer, mac),
+                    rtnetlink.put_route(target, protocol=names.ROUTE_PROTOCOL, index=self.index),
+                )
+        self.peers = frozenset(peers)
+
+    def close(self) -> None:
+        """Remove the device."""
+        self.netlink.results([rtnetlink.delete_link_group(names.DEVICE_GROUP)])
+        for each in (self.netlink, self.echo, self.offloaded, self.plain):
+            each.close()
+
+
+def _open_socket(version: int) -> socket.socket:
+    sock = socket.socket(socket.AF_INET if version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
+    sock.setblocking(False)
+    if version == 4:
+        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)
+    else:
+        sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE)
+        sock.setsockopt(socket.IPPROTO_UDP, _UDP_NO_CHECK6_RX, 1)
+    return sock
+
+
+def _disable_checksum(sock: socket.socket, version: int) -> None:
+    if version == 4:
+        sock.setsockopt(socket.SOL_SOCKET, _SO_NO_CHECK, 1)
+    else:
+        sock.setsockopt(socket.IPPROTO_UDP, _UDP_NO_CHECK6_TX, 1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PathResult:
+    """The result of probing the path to another node.
+
+    Attributes:
+        mtu: size of the largest IP packet inside the tunnel that arrives, bytes.
+        checksum_offload: whether packets with offloaded checksums arrive.
+    """
+
+    mtu: int
+    checksum_offload: bool
+
+
+class PathProber:
+    """Probes paths from the event loop, and answers the probes of other nodes.
+
+    Attributes:
+        heard: when each of the nodes that the device reaches has last sent a probe, in monotonic seconds.
+    """
+
+    def __init__(self, device: ProbeDevice) -> None:
+        self._device = device
+        self._answers: dict[bytes, asyncio.Future[None]] = {}
+        self.heard: dict[IPAddress, float] = {}
+        self._closed = False
+        loop = asyncio.get_running_loop()
+        loop.add_reader(device.echo, self._answer)
+        for sock in (device.offloaded, device.plain):
+            loop.add_reader(sock, self._receive, sock)
+
+    def close(self) -> None:
+        """Stop, before the device is closed; a measurement in progress ends without a result."""
+        self._closed = True
+        for answer in self._answers.values():
+            if not answer.done():
+                answer.set_exception(ConnectionAbortedError())
+        loop = asyncio.get_running_loop()
+        for sock in (self._device.echo, self._device.offloaded, self._device.plain):
+            loop.remove_reader(sock)
+
+    def _answer(self) -> None:
+        try:
+            nonce, sender = self._device.echo.recvfrom(NONCE)
+            if (peer := ipaddress.ip_address(sender[0])) in self._device.peers:
+                self.heard[peer] = time.monotonic()
+            self._device.echo.sendto(nonce, sender)
+        except OSError:
+            return  # the sender is not known (any more)
+
+    def _receive(self, sock: socket.socket) -> None:
+        try:
+            answer = self._answers.get(sock.recv(NONCE))
+        except OSError:
+            return
+        if answer is not None and not answer.done():
+            answer.set_result(None)
+
+    async def measure(self, peer: IPAddress) -> PathResult | None:
+        """Probe the path to another node; None if it does not answer."""
+        start = time.monotonic()
+        if not await self._arrives(peer, SMALL, FEW, FIRST_TIMEOUT):
+            return None
+        elapsed = time.monotonic() - start
+        timeout = min(FIRST_TIMEOUT, max(MIN_TIMEOUT, TIMEOUT_FACTOR * elapsed))
+        offload = await self._arrives(peer, SMALL, MANY, timeout, offload=True)
+        mtu = self._device.mtu
+        if not await self._arrives(peer, mtu, MANY, timeout):
+            mtu = await self._find_mtu(peer, timeout)
+        if not (mtu and offload) and not await self._arrives(peer, SMALL, FEW, timeout):
+            return None  # the node has disappeared in the meantime
+        return PathResult(mtu=mtu, checksum_offload=offload) if mtu else None
+
+    async def _find_mtu(self, peer: IPAddress, seconds: float) -> int:
+        """Return the size of the largest packet that arrives, a multiple of MTU_STEP; 0 if none does."""
+        minimum = MIN_MTU[self._device.version]
+        if not await self._arrives(peer, minimum, MANY, seconds):
+            return 0
+        good, bad = minimum // MTU_STEP, -(-self._device.mtu // MTU_STEP)
+        while bad - good > 1:
+            middle = (good + bad) // 2
+            if await self._arrives(peer, middle * MTU_STEP, FEW, seconds):
+                good = middle
+            else:
+                bad = middle
+        return good * MTU_STEP
+
+    async def _arrives(
+        self,
+        peer: IPAddress,
+        size: int,
+        attempts: int,
+        seconds: float,
+        *,
+        offload: bool = False,
+    ) -> bool:
+        """Tell whether one of several packets of ``size`` bytes is answered, each within some seconds."""
+        sock = self._device.offloaded if offload else self._device.plain
+        padding = bytes(size - _HEADERS[self._device.version] - NONCE)
+        for _ in range(attempts):
+            if self._closed:
+                return False
+            nonce = os.urandom(NONCE)
+            answer = self._answers[nonce] = asyncio.get_running_loop().create_future()
+            try:
+                sock.sendto(nonce + padding, (str(peer), PROBE_PORT))
+                async with asyncio.timeout(seconds):
+                    await answer
+            except TimeoutError:
+                continue
+            except ConnectionAbortedError:
+                return False
+            except OSError:
+                await asyncio.sleep(seconds)  # too large or unreachable: as if it were lost
+            else:
+                return True
+            finally:
+                del self._answers[nonce]
+        return False

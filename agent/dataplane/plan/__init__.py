@@ -1,0 +1,1 @@
+"""What the kernel should have, as values, and the plans that lead there. Pure."""

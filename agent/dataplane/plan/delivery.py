@@ -1,0 +1,53 @@
+"""Describes how a router delivers packets to groups, floating addresses and gateways' prefixes. Pure."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address
+
+from agent.dataplane.plan import gateways
+from agent.dataplane.plan.objects import host_network
+from agent.dataplane.plan.wanted import WantedNetwork
+from swarm.facts import DeliveryFacts
+from swarm.ip import IPAddress, IPNetwork
+
+
+def delivery_facts(network: WantedNetwork, endpoint_id: str, ip: IPAddress) -> DeliveryFacts | None:
+    """Return how packets from a local endpoint reach an address; None if it is none of these."""
+    endpoint, options = network.endpoints[endpoint_id], network.requested.options
+    if all(address.version != ip.version for address in endpoint.addresses):
+        return None
+    subnet = network.requested.subnet_of(ip)
+    routed = subnet is not None or any(
+        ip in target for target, _ in gateways.container_routes(network.requested, endpoint)
+    )
+    directed = subnet is not None and ip.version == 4 and ip == subnet.cidr.broadcast_address
+    if ip.is_multicast or directed or ip == IPv4Address("255.255.255.255"):
+        return DeliveryFacts(
+            kind="multicast" if ip.is_multicast else "broadcast",
+            routed=directed or ip.version == 6 or options.explicit,
+            scope=network.multicast.scope,
+            receivers=max(network.multicast.receivers(ip.version) - 1, 0),
+            nodes=len(network.vteps),
+            rate=options.rate,
+        )
+    if (floating := options.floating_at(ip)) is not None:
+        return _route_facts(network, "floating", host_network(ip), floating.name, routed=True)
+    routes = [route for route in options.routes if ip in route.prefix]
+    if subnet is not None or not routes:
+        return None
+    route = max(routes, key=lambda each: each.prefix.prefixlen)
+    return _route_facts(network, "gateway", route.prefix, str(route.via), routed=routed)
+
+
+def _route_facts(
+    network: WantedNetwork, kind: str, target: IPNetwork, wanted: str, *, routed: bool
+) -> DeliveryFacts:
+    holder = network.routes.get(target)
+    known = holder in network.owners or holder in network.remote
+    return DeliveryFacts(
+        kind=kind,
+        routed=routed,
+        target=str(target),
+        wanted=wanted,
+        holder=str(holder) if known else "",
+    )

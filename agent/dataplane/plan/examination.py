@@ -1,0 +1,158 @@
+"""Compares the kernel objects on the path to an address with the wanted state, and describes the differences. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from agent.dataplane import names
+from agent.dataplane.plan import multicast, objects
+from agent.dataplane.plan.delivery import delivery_facts
+from agent.dataplane.plan.objects import KernelObject, Operation, Put, ScopeState
+from agent.dataplane.plan.planner import plan
+from agent.dataplane.plan.wanted import WantedNetwork
+from swarm.facts import DifferenceFacts, KeyFacts, PathFacts
+from swarm.ip import IPAddress
+
+_FINGERPRINT: Final = 8
+"""Digits of a key's hash that are shown."""
+
+
+def router_facts(
+    network: WantedNetwork, endpoint_id: str, ip: IPAddress, observed: ScopeState | None
+) -> PathFacts:
+    """Return the path from a local endpoint to an address of the same network, without encryption.
+
+    Args:
+        network: has the endpoint.
+        endpoint_id: of the sender.
+        ip: of the receiver.
+        observed: the state of the network's router; None if there is no router.
+    """
+    remote = None if ip in network.owners else network.remote.get(ip)
+    port, mac = names.port_name(endpoint_id), "" if remote is None else remote.mac
+    delivery = delivery_facts(network, endpoint_id, ip)
+    group = delivery is not None and bool(delivery.scope)
+    if observed is None:
+        missing = f"the router of network {network.requested.name} is missing on this node"
+        differences = [DifferenceFacts(kind="router", text=missing)]
+    else:
+        operations = [
+            each
+            for each in plan(network.objects(), observed)
+            if (group if _copies(each.object) else _is_on_path(each.object, port, ip, mac))
+        ]
+        differences = list(explain(operations, observed))
+    vtep = str(network.settings.vtep if ip in network.owners else "")
+    return PathFacts(
+        mtu=network.mtu,
+        vtep=vtep if remote is None else str(remote.vtep),
+        mac=mac,
+        encrypted=network.requested.encrypted,
+        differences=tuple(differences),
+        delivery=delivery,
+    )
+
+
+def _copies(item: KernelObject) -> bool:
+    """Tell whether an object is only for multicast and broadcast."""
+    match item:
+        case objects.Table(name=name) | objects.SetElement(table=name):
+            return name == names.MULTICAST_TABLE
+        case objects.Neighbour(ip=ip):
+            return ip in multicast.ALL_NODES.values()
+        case objects.Route(target=target):
+            return target.network_address in multicast.ALL_NODES.values()
+    return isinstance(item, objects.FloodEntry)
+
+
+def _is_on_path(item: KernelObject, port: str, ip: IPAddress, mac: str) -> bool:
+    if item.ifname is not None and item.ifname.startswith(names.PORT_PREFIX):
+        return item.ifname == port
+    match item:
+        case objects.Neighbour():
+            return item.ip == ip
+        case objects.Route():
+            return item.kind == "unreachable" or ip in item.target
+        case objects.FdbEntry():
+            return item.mac == mac
+        case _:
+            return True
+
+
+def explain(operations: Iterable[Operation], observed: ScopeState) -> Iterator[DifferenceFacts]:
+    """Yield a sentence about each object that a plan would change."""
+    for operation in operations:
+        item, old = operation.object, observed.get(operation.object.key)
+        kind, name, value = _describe(item)
+        if not isinstance(operation, Put):
+            text = f"{name} should not exist"
+        elif old is None:
+            text = f"{name} is missing"
+        else:
+            was = _describe(old)[2]
+            text = f"{name} is {was} instead of {value}" if was != value else f"{name} has changed"
+        yield DifferenceFacts(kind=kind, text=text)
+
+
+def _describe(item: KernelObject) -> tuple[str, str, str]:
+    """Return kind, name and value of an object."""
+    match item:
+        case objects.Neighbour():
+            return "neighbour", f"the neighbour entry of {item.ip}", item.mac
+        case objects.FdbEntry():
+            return "forwarding", f"the forwarding entry of {item.mac}", str(item.vtep)
+        case objects.Route():
+            return (
+                "route",
+                f"the route to {item.target}",
+                f"via {item.via}" if item.via else item.kind,
+            )
+        case objects.FloodEntry():
+            return "forwarding", f"the entry that copies packets to {item.vtep}", ""
+        case objects.ContainerRoutes():
+            targets = ", ".join(sorted(str(target) for target, _ in item.routes)) or "empty"
+            return "interface", f"the list of routes through {item.name}", targets
+        case objects.ContainerInterface():
+            addresses = ", ".join(sorted(map(str, item.addresses)))
+            value = f"{addresses} with MTU {item.mtu} and MAC {item.mac}"
+            return "interface", f"the container's interface {item.name}", value
+        case objects.VethPort():
+            return "interface", f"the router's interface {item.ifname}", f"MTU {item.mtu}"
+        case objects.IpsecPolicy():
+            return "encryption", f"the IPsec policy for {item.remote or 'other nodes'}", ""
+        case objects.SecurityAssociation():
+            ends = f"{item.source} to {item.destination}"
+            return "encryption", f"the IPsec association {item.spi:#010x} from {ends}", ""
+        case objects.Table():
+            return "router", f"the nftables table {item.family} {item.name}", ""
+        case objects.SetElement():
+            return "router", f"{item.value} in the nftables set {item.set}", ""
+        case objects.Sysctl():
+            return "router", f"the setting {item.path}", item.value
+        case objects.VxlanDevice():
+            return "router", f"the VXLAN device {item.ifname}", f"MTU {item.mtu}"
+        case _:
+            return "router", f"{type(item).__name__} {item.ifname}", ""
+
+
+def key_facts(peer: IPAddress, wanted: ScopeState, observed: ScopeState) -> Iterator[KeyFacts]:
+    """Yield the IPsec associations with a node: the one that encrypts now, and all that decrypt."""
+    encrypting = {
+        item.spi
+        for item in observed.values()
+        if isinstance(item, objects.IpsecPolicy) and item.remote == peer
+    }
+    for key, item in observed.items():
+        if (
+            not isinstance(item, objects.SecurityAssociation)
+            or peer not in {item.source, item.destination}
+            or (item.outbound and item.spi not in encrypting)  # of an earlier key
+        ):
+            continue
+        material, expected = item.key_material, wanted.get(key)
+        if material is None and isinstance(expected, objects.SecurityAssociation):
+            material = expected.key_material  # the kernel hides it
+        digest = hashlib.sha256(material or b"").hexdigest()
+        yield KeyFacts(spi=item.spi, outbound=item.outbound, fingerprint=digest[:_FINGERPRINT])

@@ -1,0 +1,487 @@
+"""Kernel objects as values, and the two operations on them.
+
+Objects that are planned together form a *scope*: the router of one network, or one of the scopes below,
+which are in the host's network namespace. The state of a scope, wanted or observed, maps keys to objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from ipaddress import IPv4Network, IPv6Network
+from typing import ClassVar, Final, Literal
+
+from agent import nft
+from agent.dataplane import names
+from agent.dataplane.model import DataplaneSettings
+from agent.linux.rtnetlink import RT_TABLE_MAIN, Rule
+from swarm.ip import IPAddress, IPInterface, IPNetwork
+
+TUNNEL: Final = "/tunnel"
+"""Scope: nftables rules for the VXLAN packets of all networks."""
+
+OUTBOUND: Final = "/outbound"
+"""Scope: interfaces and rules that connect containers with the world outside the overlay."""
+
+FORWARDING: Final = "/forwarding"
+"""Scope: the host's forwarding, and the rules that limit it to our packets."""
+
+ENCRYPTION: Final = "/encryption"
+"""Scope: IPsec, and the nftables rules that keep encrypted networks inside it."""
+
+MESH: Final = "/mesh"
+"""Scope: the host's end of the routing mesh's link. After a router's name, the scope of the other end."""
+
+Key = tuple[Hashable, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KernelObject:
+    """Base class of all kernel objects.
+
+    Attributes:
+        identifiers: attributes that the key consists of. Two objects with the same key replace each other.
+        ifname: the interface that the object disappears with, if any.
+    """
+
+    identifiers: ClassVar[tuple[str, ...]] = ("ifname",)
+    ifname: str | None = None
+
+    @property
+    def key(self) -> Key:
+        return (type(self), *(getattr(self, name) for name in self.identifiers))
+
+    @property
+    def order(self) -> int:
+        """Plans create objects in ascending and delete them in descending order."""
+        raise NotImplementedError
+
+    def matches(self, observed: KernelObject) -> bool:
+        """Tell whether an observed object with the same key is in this wanted state."""
+        return self == observed
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sysctl(KernelObject):
+    """A sysctl of a network namespace, or of an interface in it."""
+
+    identifiers: ClassVar = ("path",)
+    path: str
+    value: str
+
+    @property
+    def order(self) -> int:
+        # New interfaces copy the defaults, so those come first.
+        return 1 if self.ifname is None else 4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VxlanDevice(KernelObject):
+    """A VXLAN device.
+
+    Attributes:
+        source_ports: first and last UDP source port; IPsec recognises encrypted networks by it.
+        checksum: whether packets have a UDP checksum. NAT cannot correct one that is encrypted.
+    """
+
+    ifname: str
+    vni: int
+    port: int
+    local: IPAddress
+    mac: str
+    mtu: int
+    source_ports: tuple[int, int]
+    checksum: bool = field(default=True, compare=False)  # changes only with `local` or `mac`
+    order: ClassVar[int] = 2
+
+    @classmethod
+    def create(
+        cls, settings: DataplaneSettings, vni: int, mtu: int, *, encrypted: bool = False
+    ) -> VxlanDevice:
+        """Return this node's device for a VNI."""
+        return cls(
+            ifname=names.vxlan_name(vni),
+            vni=vni,
+            port=settings.port,
+            local=settings.source,
+            mac=names.vxlan_mac(settings.vtep, vni),
+            mtu=mtu,
+            source_ports=names.ENCRYPTED_SOURCE_PORTS if encrypted else names.PLAIN_SOURCE_PORTS,
+            checksum=not (encrypted and settings.behind_nat),
+        )
+
+    @property
+    def fixed(self) -> tuple[object, ...]:
+        """What can only be changed by creating the device anew."""
+        return (self.vni, self.port, self.local, self.mac, self.source_ports)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VethPort(KernelObject):
+    """The router's or host's end of a veth pair that leads to a container.
+
+    Attributes:
+        endpoint_id: read from the interface's alias, which is set last: a port without it was left
+            incomplete by a crash, and is created anew.
+        netns, peer_name, peer_mac: describe the container's end, for creating it; without ``netns`` it is in the host's
+            namespace.
+    """
+
+    ifname: str
+    endpoint_id: str
+    mac: str
+    mtu: int
+    netns: str = field(default="", compare=False)
+    peer_name: str = field(default="", compare=False)
+    peer_mac: str = field(default="", compare=False)
+    order: ClassVar[int] = 3
+
+    @property
+    def fixed(self) -> tuple[object, ...]:
+        """What can only be changed by creating the port anew."""
+        return (self.endpoint_id, self.mac)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeshLink(KernelObject):
+    """One end of the veth pair between the host and the ingress router; the host's has that router's ``netns``."""
+
+    ifname: str
+    mtu: int
+    netns: str = field(default="", compare=False)
+    order: ClassVar[int] = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerInterface(KernelObject):
+    """The container's end of a veth pair, with its configuration.
+
+    Attributes:
+        ifname: name of the other end.
+        netns: path of the container's network namespace.
+        name, mac, mtu: the interface's name, MAC and MTU.
+        addresses: the wanted ones, or all that were observed: users may add their own.
+        routes: (target, next hop) of our routes.
+        ipv6: whether IPv6 is enabled. Without it, the interface does not even have a link-local address.
+        reply_routes: (source, next hop) of replies to clients of the routing mesh.
+        udp_replies: whether such replies in UDP get their source address corrected.
+        gateway_mac: MAC of the other end, the IPv6 next hop: no packet waits for neighbour discovery.
+    """
+
+    ifname: str
+    netns: str
+    name: str
+    mac: str
+    mtu: int
+    addresses: frozenset[IPInterface]
+    routes: frozenset[tuple[IPNetwork, IPAddress]]
+    ipv6: bool
+    reply_routes: frozenset[tuple[IPAddress, IPAddress]] = frozenset()
+    udp_replies: bool = False
+    gateway_mac: str = field(default="", compare=False)
+    order: ClassVar[int] = 4
+
+    def matches(self, observed: KernelObject) -> bool:
+        return (
+            isinstance(observed, ContainerInterface)
+            and (self.name, self.mac, self.mtu, self.ipv6)
+            == (observed.name, observed.mac, observed.mtu, observed.ipv6)
+            and self.addresses <= observed.addresses
+            and not self.outdated(observed.addresses)
+            and (self.routes, self.reply_routes, self.udp_replies)
+            == (observed.routes, observed.reply_routes, observed.udp_replies)
+        )
+
+    def outdated(self, addresses: Iterable[IPInterface]) -> list[IPInterface]:
+        """Return those of some addresses that are wanted, but with another prefix length."""
+        own = {address.ip for address in self.addresses}
+        return [each for each in addresses if each.ip in own and each not in self.addresses]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerRoutes(KernelObject):
+    """The routes that a network's options add to a container.
+
+    Attributes:
+        ifname, netns, name: as for :class:`ContainerInterface`.
+        routes: (target, next hop); a target without a next hop is on the link.
+    """
+
+    ifname: str
+    netns: str
+    name: str
+    routes: frozenset[tuple[IPNetwork, IPAddress | None]]
+    order: ClassVar[int] = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChecksumOffload(KernelObject):
+    """Whether a device may leave checksums to the hardware; only wanted where that is broken."""
+
+    ifname: str
+    enabled: bool
+    order: ClassVar[int] = 4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Address(KernelObject):
+    """An address of an interface."""
+
+    identifiers: ClassVar = ("ifname", "address")
+    ifname: str
+    address: IPInterface
+    prefix_route: bool = field(default=True, compare=False)
+    order: ClassVar[int] = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Neighbour(KernelObject):
+    """A static neighbour entry. Those of the routing mesh are not ``permanent``, which tells the scopes apart."""
+
+    identifiers: ClassVar = ("ifname", "ip")
+    ifname: str
+    ip: IPAddress
+    mac: str
+    permanent: bool = True
+    order: ClassVar[int] = 6
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FdbEntry(KernelObject):
+    """A forwarding entry of a VXLAN device: the tunnel endpoint that a MAC address is behind."""
+
+    identifiers: ClassVar = ("ifname", "mac")
+    ifname: str
+    mac: str
+    vtep: IPAddress
+    order: ClassVar[int] = 7
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FloodEntry(KernelObject):
+    """One of the tunnel endpoints to which a VXLAN device sends each broadcast frame."""
+
+    identifiers: ClassVar = ("ifname", "vtep")
+    ifname: str
+    vtep: IPAddress
+    order: ClassVar[int] = 7
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Table(KernelObject):
+    """An nftables table; see :mod:`agent.dataplane.plan.firewall`.
+
+    Attributes:
+        definition: its chains and sets. Of an observed table that is not as wanted, only the names of the chains.
+        devices: interfaces of the same scope that its chains are attached to.
+    """
+
+    identifiers: ClassVar = ("family", "name")
+    family: str
+    name: str
+    definition: nft.Table = field(repr=False)
+    devices: frozenset[str] = field(default=frozenset(), compare=False)
+
+    @property
+    def order(self) -> int:
+        return 8 if self.devices else 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SetElement(KernelObject):
+    """An element of a set in an nftables table; in a map, ``value`` is the key of ``data``."""
+
+    identifiers: ClassVar = ("family", "table", "set", "value")
+    family: str
+    table: str
+    set: str
+    value: str
+    data: str = ""
+    order: ClassVar[int] = 9
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Route(KernelObject):
+    """A route to an interface, to the router itself (local), or an unreachable one; ``via`` is the next hop."""
+
+    identifiers: ClassVar = ("local", "target", "table")
+    target: IPNetwork
+    kind: Literal["unicast", "local", "unreachable"]
+    via: IPAddress | None = None
+    table: int = RT_TABLE_MAIN
+    protocol: int = names.ROUTE_PROTOCOL
+
+    @property
+    def order(self) -> int:
+        return 10 if self.via is None else 11  # after the route to the next hop
+
+    @property
+    def local(self) -> bool:
+        return self.kind == "local"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoutingRule(KernelObject):
+    """A rule that selects a routing table."""
+
+    identifiers: ClassVar = ("rule",)
+    rule: Rule
+    order: ClassVar[int] = 12
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Alias(KernelObject):
+    """The alias of a port, the endpoint's id: it marks the port as complete."""
+
+    ifname: str
+    text: str
+    order: ClassVar[int] = 11
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostForwarding(KernelObject):
+    """The host forwards packets of an IP version."""
+
+    identifiers: ClassVar = ("version",)
+    version: int
+    order: ClassVar[int] = 12
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AcceptRule(KernelObject):
+    """A rule in iptables' FORWARD chain that accepts packets of one of our interfaces."""
+
+    identifiers: ClassVar = ("version", "match")
+    version: int
+    match: str
+    order: ClassVar[int] = 11
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrustedInterface(KernelObject):
+    """Our interfaces that firewalld trusts; ``interface`` is a name or, with a plus sign, a prefix."""
+
+    identifiers: ClassVar = ("interface",)
+    interface: str
+    order: ClassVar[int] = 11
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IpsecPolicy(KernelObject):
+    """An outbound IPsec policy for the VXLAN packets of encrypted networks.
+
+    Attributes:
+        local, remote: tunnel endpoints; None for the policy that applies to all others.
+        port: UDP destination port of the VXLAN packets.
+        version: IP version.
+        spi: SPI of the association that encrypts the packets; None if they are dropped.
+    """
+
+    identifiers: ClassVar = ("local", "remote", "port", "version")
+    local: IPAddress | None
+    remote: IPAddress | None
+    port: int
+    version: int
+    spi: int | None
+
+    @property
+    def order(self) -> int:
+        return 10 if self.spi is None else 13
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecurityAssociation(KernelObject):
+    """An ESP security association (SA).
+
+    Attributes:
+        source, destination: tunnel endpoints.
+        spi: identifies it together with the destination.
+        key_material: AES key and salt; None if the kernel does not reveal keys.
+        outbound: whether this node is the source.
+        packets: sent so far; only observed.
+    """
+
+    identifiers: ClassVar = ("destination", "spi")
+    source: IPAddress
+    destination: IPAddress
+    spi: int
+    key_material: bytes | None = field(repr=False)
+    outbound: bool = field(compare=False)
+    packets: int = field(default=0, compare=False)
+
+    @property
+    def order(self) -> int:
+        return 12 if self.outbound else 11
+
+    def matches(self, observed: KernelObject) -> bool:
+        return self == observed or (
+            isinstance(observed, SecurityAssociation)
+            and observed.key_material is None  # assumed to be right
+            and self.source == observed.source
+        )
+
+
+ScopeState = Mapping[Key, KernelObject]
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """Create the object, or replace the one with the same key. Repeating it changes nothing.
+
+    Attributes:
+        replaces: there is an object with that key. nftables cannot overwrite an element of a map.
+    """
+
+    object: KernelObject
+    replaces: bool = field(default=False, compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """Delete the object if it exists."""
+
+    object: KernelObject
+
+
+Operation = Put | Delete
+
+
+def host_network(ip: IPAddress) -> IPNetwork:
+    """Return the network that has only this address; ``ip_network(ip)`` would write and parse it as text."""
+    kind = IPv4Network if ip.version == 4 else IPv6Network
+    return kind((int(ip), ip.max_prefixlen))
+
+
+def keyed(objects: Iterable[KernelObject]) -> dict[Key, KernelObject]:
+    """Return objects by key."""
+    return {item.key: item for item in objects}
+
+
+def container_link(
+    interface: ContainerInterface, endpoint_id: str, sysctls: Mapping[str, str]
+) -> Iterator[KernelObject]:
+    """Yield a container's interface, and what the other end of the veth pair needs.
+
+    Args:
+        interface: of the container.
+        endpoint_id: of the endpoint that the interface belongs to.
+        sysctls: of the other end; ``{}`` in a path stands for its name.
+    """
+    ifname, addresses = interface.ifname, [address.ip for address in interface.addresses]
+    yield VethPort(
+        ifname=ifname,
+        endpoint_id=endpoint_id,
+        mac=interface.gateway_mac,
+        mtu=interface.mtu,
+        netns=interface.netns,
+        peer_name=interface.name,
+        peer_mac=interface.mac,
+    )
+    if interface.netns:
+        yield interface
+    for path, value in sysctls.items():
+        yield Sysctl(path=f"net/{path.format(ifname)}", value=value, ifname=ifname)
+    for ip in addresses:
+        yield Neighbour(ifname=ifname, ip=ip, mac=interface.mac)
+        yield Route(target=host_network(ip), kind="unicast", ifname=ifname)
+    yield Alias(ifname=ifname, text=endpoint_id)

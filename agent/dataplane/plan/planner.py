@@ -1,0 +1,76 @@
+"""The difference between the wanted and the observed state of a scope, as a plan. Pure."""
+
+from __future__ import annotations
+
+from agent.dataplane.plan.objects import (
+    Address,
+    Delete,
+    KernelObject,
+    Operation,
+    Put,
+    ScopeState,
+    SetElement,
+    Table,
+    VethPort,
+    VxlanDevice,
+)
+
+
+def plan(
+    wanted: ScopeState, observed: ScopeState, *, create_first: bool = False
+) -> tuple[Operation, ...]:
+    """Return the operations that lead from the observed to the wanted state.
+
+    Deletions leave out what disappears with its interface or table. An object whose content changes is
+    replaced, not deleted first.
+
+    Args:
+        wanted: what there must be.
+        observed: what there is. It may be a part of the scope's objects if ``wanted`` is the same part.
+        create_first: whether to delete last, so that packets always find either the old or the new state.
+    """
+    lost_links = {
+        old.ifname
+        for key, old in observed.items()
+        if isinstance(old, VxlanDevice | VethPort) and not _is_same_device(old, wanted.get(key))
+    }
+    new_tables = {
+        (new.family, new.name)
+        for key, new in wanted.items()
+        if isinstance(new, Table) and (observed.get(key) != new or new.devices & lost_links)
+    }
+    old_tables = {
+        (old.family, old.name)
+        for key, old in observed.items()
+        if isinstance(old, Table) and key not in wanted
+    }
+    kept: dict[object, KernelObject] = {}
+    deletes: list[Delete] = []
+    for key, old in observed.items():
+        if isinstance(old, SetElement) and (old.family, old.table) in new_tables | old_tables:
+            continue  # the table is deleted, or created anew without elements
+        if isinstance(old, Table) and (old.family, old.name) in new_tables:
+            continue
+        if old.ifname in lost_links:
+            if isinstance(old, VxlanDevice | VethPort):
+                deletes.append(Delete(old))
+        elif key in wanted:
+            kept[key] = old
+        else:
+            deletes.append(Delete(old))
+    puts = [
+        Put(new, replaces=key in kept)
+        for key, new in wanted.items()
+        if key not in kept or not new.matches(kept[key])
+    ]
+    deletes.sort(key=lambda operation: -operation.object.order)
+    puts.sort(key=lambda operation: operation.object.order)
+    if create_first:
+        return (*puts, *deletes)
+    # With its last IPv4 address, an interface would also lose its routes and neighbours.
+    last = [each for each in deletes if isinstance(each.object, Address)]
+    return (*(each for each in deletes if not isinstance(each.object, Address)), *puts, *last)
+
+
+def _is_same_device(old: VxlanDevice | VethPort, new: KernelObject | None) -> bool:
+    return isinstance(new, type(old)) and new.fixed == old.fixed

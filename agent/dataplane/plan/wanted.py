@@ -1,0 +1,373 @@
+"""What one network needs on this node: its endpoints, and the kernel objects derived from them. Pure.
+
+IPv4 and IPv6 share all code paths; only the objects differ.
+"""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from agent.dataplane import names
+from agent.dataplane.model import (
+    DataplaneSettings,
+    LocalEndpoint,
+    OverlayNetwork,
+    OverlaySubnet,
+    RemoteEndpoint,
+)
+from agent.dataplane.plan import firewall, gateways
+from agent.dataplane.plan.multicast import Multicast
+from agent.dataplane.plan.objects import (
+    Address,
+    ChecksumOffload,
+    ContainerInterface,
+    ContainerRoutes,
+    FdbEntry,
+    KernelObject,
+    Key,
+    Neighbour,
+    Route,
+    ScopeState,
+    Sysctl,
+    VxlanDevice,
+    container_link,
+    host_network,
+    keyed,
+)
+from swarm.errors import ConflictError, InvalidArgumentError
+from swarm.ip import IPAddress, IPNetwork
+
+HALF_CLOSE_TIMEOUT: Final = 3600
+"""Seconds for which a half-closed TCP connection may be silent. The kernel's 60 lose slow answers."""
+
+_SYSCTLS: Final = (
+    ("net/ipv4/ip_forward", "1"),
+    # A redirect would tell a container that the other one is on its own link.
+    ("net/ipv4/conf/all/send_redirects", "0"),
+    ("net/ipv4/conf/default/send_redirects", "0"),
+    ("net/ipv4/conf/all/accept_redirects", "0"),
+    # The kernel uses the larger value of "all" and the interface: 0 here, 1 on each port.
+    ("net/ipv4/conf/all/rp_filter", "0"),
+    ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", str(HALF_CLOSE_TIMEOUT)),
+    # A late or reordered segment would otherwise pass untranslated, and make its receiver reset the connection.
+    ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
+)
+_SYSCTLS_IPV6: Final = (
+    ("net/ipv6/conf/default/disable_ipv6", "0"),
+    ("net/ipv6/conf/all/forwarding", "1"),
+    ("net/ipv6/conf/default/forwarding", "1"),
+    # Ports get the link-local address fe80::1, and VXLAN devices need none.
+    ("net/ipv6/conf/default/addr_gen_mode", "1"),
+    ("net/ipv6/conf/default/accept_dad", "0"),
+    ("net/ipv6/conf/default/accept_ra", "0"),
+)
+_SYSCTLS_WITHOUT_IPV6: Final = (("net/ipv6/conf/default/disable_ipv6", "1"),)
+_PORT_SYSCTLS: Final = {
+    "ipv4/conf/{}/proxy_arp": "1",
+    "ipv4/conf/{}/rp_filter": "1",  # against forged source addresses
+    "ipv4/neigh/{}/proxy_delay": "0",  # 0.8 s by default
+}
+
+
+@dataclass(slots=True)
+class WantedNetwork:
+    """A network with its endpoints.
+
+    Attributes:
+        requested: the network as requested.
+        mtu: the requested MTU in bytes, capped at what the underlay allows.
+        settings: the node's settings.
+        checksum_offload: whether the hardware may compute checksums.
+        can_copy: whether the kernel can copy packets, for ``multicast``.
+        endpoints: local ones by id.
+        owners: id of the local endpoint that has an address, a MAC or a port's name.
+        remote: remote endpoints by address; those with the address of a local one are not used.
+        vips: service addresses that the router answers for.
+        routes: for each floating address and gateway's prefix that has a holder, the holder's own address.
+    """
+
+    requested: OverlayNetwork
+    mtu: int
+    settings: DataplaneSettings
+    checksum_offload: bool = True
+    can_copy: bool = True
+    multicast: Multicast = field(init=False)
+    endpoints: dict[str, LocalEndpoint] = field(default_factory=dict)
+    owners: dict[IPAddress | str, str] = field(default_factory=dict)
+    remote: dict[IPAddress, RemoteEndpoint] = field(default_factory=dict)
+    vips: set[IPAddress] = field(default_factory=set)
+    routes: dict[IPNetwork, IPAddress] = field(default_factory=dict)
+    _sharing: dict[tuple[str, str], set[IPAddress]] = field(default_factory=dict)
+    """Remote addresses by device and MAC, because they share a forwarding entry."""
+    _fdb_keys: dict[IPAddress, tuple[str, str]] = field(default_factory=dict)
+    """The device and MAC of each remote address."""
+
+    def __post_init__(self) -> None:
+        self.multicast = Multicast(self.requested, supported=self.can_copy)
+
+    # --- local endpoints ---------------------------------------------------------------------
+
+    def check_endpoint(self, endpoint: LocalEndpoint) -> None:
+        """Check that an endpoint can be attached.
+
+        Raises:
+            InvalidArgumentError: an address is not one of this network.
+            ConflictError: an address the MAC or the id's beginning belongs to another container.
+        """
+        for address in endpoint.addresses:
+            subnet = self._subnet(address.ip)
+            if subnet.cidr != address.network:
+                raise InvalidArgumentError(
+                    f"{address} does not have the prefix length of {subnet.cidr}"
+                )
+            if not _is_assignable(address.ip, subnet):
+                raise InvalidArgumentError(
+                    f"{address} is the gateway or not a host address of network {self.requested.name}"
+                )
+        for value in _unique_values(endpoint):
+            if (owner := self.owners.get(value)) is not None:
+                raise ConflictError(
+                    f"{value} belongs to container {self.endpoints[owner].container}"
+                )
+
+    def add_endpoint(self, endpoint: LocalEndpoint) -> None:
+        self.endpoints[endpoint.id] = endpoint
+        self.owners.update(dict.fromkeys(_unique_values(endpoint), endpoint.id))
+        self.multicast.add(endpoint)
+
+    def remove_endpoint(self, endpoint_id: str) -> None:
+        endpoint = self.endpoints.pop(endpoint_id)
+        for value in _unique_values(endpoint):
+            del self.owners[value]
+        self.multicast.remove(endpoint)
+
+    def add_with_objects(self, endpoint: LocalEndpoint) -> tuple[ScopeState, ScopeState]:
+        """Add an endpoint; return the affected part of the router's state before and after that.
+
+        Remote endpoints with one of its addresses are affected, too, because the local one takes precedence.
+        """
+        ips = self.affected(address.ip for address in endpoint.addresses)
+        before = keyed((*self.remote_objects(ips), *self.multicast.links_around(endpoint)))
+        before |= keyed(self.route_objects(ips))
+        self.add_endpoint(endpoint)
+        after = keyed((*self.remote_objects(ips), *self.multicast.links_around(endpoint)))
+        return before, after | keyed((*self.route_objects(ips), *self.endpoint_objects(endpoint)))
+
+    # --- remote endpoints --------------------------------------------------------------------
+
+    @property
+    def vteps(self) -> frozenset[IPAddress]:
+        """The tunnel endpoints of all other nodes with endpoints on this network."""
+        return frozenset({endpoint.vtep for endpoint in self.remote.values()})
+
+    def check_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
+        """Raise InvalidArgumentError if a record cannot be about this network."""
+        if endpoint.network_id != self.requested.id:
+            raise InvalidArgumentError(f"{endpoint.ip} is on network {endpoint.network_id}")
+        subnet = self._subnet(endpoint.ip)
+        if subnet.cidr.prefixlen != endpoint.prefixlen or not _is_assignable(endpoint.ip, subnet):
+            raise InvalidArgumentError(
+                f"{endpoint.ip}/{endpoint.prefixlen} is not a container's address in {subnet.cidr}"
+            )
+        if not _is_tunnel_address(endpoint.vtep, self.settings.vtep.version):
+            raise InvalidArgumentError(f"{endpoint.vtep} cannot be another node's tunnel address")
+
+    def add_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
+        self.remove_remote_endpoint(endpoint.ip)
+        self.remote[endpoint.ip] = endpoint
+        key = self._fdb_keys[endpoint.ip] = self._fdb_key(endpoint)
+        self._sharing.setdefault(key, set()).add(endpoint.ip)
+
+    def remove_remote_endpoint(self, ip: IPAddress) -> None:
+        if self.remote.pop(ip, None) is not None:
+            key = self._fdb_keys.pop(ip)
+            self._sharing[key].discard(ip)
+            if not self._sharing[key]:
+                del self._sharing[key]
+
+    def affected(
+        self, ips: Iterable[IPAddress], added: Iterable[RemoteEndpoint] = ()
+    ) -> list[IPAddress]:
+        """Return these addresses, and those that share a forwarding entry with them or with ``added``."""
+        found = dict.fromkeys(ips)
+        keys = {self._fdb_keys[ip] for ip in found if ip in self._fdb_keys}
+        for key in keys.union(map(self._fdb_key, added)):
+            found |= dict.fromkeys(self._sharing.get(key, ()))
+        return list(found)
+
+    def _fdb_key(self, endpoint: RemoteEndpoint) -> tuple[str, str]:
+        return self._device(endpoint.ip), endpoint.mac
+
+    def _device(self, ip: IPAddress) -> str:
+        return names.vxlan_name(self.requested.vni_of(self._subnet(ip)))
+
+    def _subnet(self, ip: IPAddress) -> OverlaySubnet:
+        subnet = self.requested.subnet_of(ip)
+        if subnet is None:
+            raise InvalidArgumentError(f"{ip} is not in a subnet of network {self.requested.name}")
+        return subnet
+
+    # --- kernel objects ----------------------------------------------------------------------
+
+    def needs(self, subject: object) -> bool:
+        """Tell whether the router has objects for an IP address, a MAC address or an interface name."""
+        if subject in self.owners or subject in self.remote or subject in self.vips:
+            return True
+        if self.multicast.needs(subject) or any(
+            subject == target.network_address for target in gateways.targets(self.requested.options)
+        ):
+            return True
+        devices = [names.vxlan_name(vni) for vni in self.requested.vnis]
+        own = (subnet.gateway for subnet in self.requested.subnets)
+        return subject in {"lo", *devices, *own} or any(
+            (device, subject) in self._sharing for device in devices
+        )
+
+    def objects(self) -> dict[Key, KernelObject]:
+        """Return everything that the network's router must have."""
+        found = [*self._router_objects(), *self.remote_objects(self.remote), *vip_routes(self.vips)]
+        found += (*self.route_objects(), *self._flood_entries())
+        for endpoint in self.endpoints.values():
+            found += self.endpoint_objects(endpoint)
+        return keyed(found)
+
+    def _router_objects(self) -> Iterator[KernelObject]:
+        ipv6 = _SYSCTLS_IPV6 if self.requested.has_ipv6 else _SYSCTLS_WITHOUT_IPV6
+        for path, value in _SYSCTLS + ipv6:
+            yield Sysctl(path=path, value=value)
+        for subnet in self.requested.subnets:
+            yield Address(ifname="lo", address=ipaddress.ip_interface(subnet.gateway))
+            yield firewall.local_address(subnet.gateway)
+            # Packets to unknown addresses fail at once.
+            yield Route(target=subnet.cidr, kind="unreachable")
+        for vni in self.requested.vnis:
+            yield from self._vxlan_objects(vni)
+        yield from firewall.router_tables([names.vxlan_name(vni) for vni in self.requested.vnis])
+        yield from self.multicast.router_objects()
+
+    def _vxlan_objects(self, vni: int) -> Iterator[KernelObject]:
+        name = names.vxlan_name(vni)
+        yield VxlanDevice.create(self.settings, vni, self.mtu, encrypted=self.requested.encrypted)
+        # Docker's engines route between the subnets of a network before they send, so a frame of one subnet
+        # may have a source address of another. A strict reverse path filter would drop it.
+        for key in ("rp_filter", "proxy_arp"):
+            yield Sysctl(path=f"net/ipv4/conf/{name}/{key}", value="0", ifname=name)
+        if not self.checksum_offload:
+            yield ChecksumOffload(ifname=name, enabled=False)
+
+    def endpoint_objects(self, endpoint: LocalEndpoint) -> Iterator[KernelObject]:
+        """Yield what the router needs for a local endpoint."""
+        name = names.port_name(endpoint.id)
+        interface = ContainerInterface(
+            ifname=name,
+            netns=endpoint.netns,
+            name=endpoint.ifname,
+            mac=endpoint.mac,
+            mtu=self.mtu,
+            addresses=frozenset(endpoint.addresses),
+            routes=frozenset(self._container_routes(endpoint)),
+            ipv6=any(address.version == 6 for address in endpoint.addresses),
+            reply_routes=frozenset(self._reply_routes(endpoint) if endpoint.mesh_protocols else ()),
+            udp_replies="udp" in endpoint.mesh_protocols,
+            gateway_mac=names.router_mac(self.requested.id),
+        )
+        yield from container_link(interface, endpoint.id, _PORT_SYSCTLS)
+        if interface.ipv6:
+            yield Address(ifname=name, address=names.ROUTER_LINK_LOCAL)
+        yield firewall.accepted_mac(endpoint.mac)
+        for address in endpoint.addresses:
+            yield firewall.local_address(address.ip)
+        yield from self.multicast.endpoint_objects(endpoint)
+        options = self.requested.options
+        if endpoint.netns and (options.explicit or options.routes):
+            routes = frozenset(gateways.container_routes(self.requested, endpoint))
+            yield ContainerRoutes(
+                ifname=name, netns=endpoint.netns, name=endpoint.ifname, routes=routes
+            )
+
+    def _reply_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPAddress, IPAddress]]:
+        for ip in (address.ip for address in endpoint.addresses):
+            yield ip, self._subnet(ip).gateway if ip.version == 4 else names.ROUTER_LINK_LOCAL.ip
+
+    def _container_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPNetwork, IPAddress]]:
+        """Yield the routes of a container to the network's subnets.
+
+        In IPv4 its own subnet is on the link, where the router answers ARP requests, and the others are behind
+        the gateway. In IPv6 all are behind the router's link-local address.
+        """
+        addresses = (address.ip for address in endpoint.addresses)
+        own = {subnet.cidr: subnet for subnet in map(self._subnet, addresses)}
+        hops = {cidr.version: subnet.gateway for cidr, subnet in own.items()}
+        for cidr in (subnet.cidr for subnet in self.requested.subnets):
+            if cidr.version == 6 and 6 in hops:
+                yield cidr, names.ROUTER_LINK_LOCAL.ip
+            elif cidr.version == 4 and 4 in hops and cidr not in own:
+                yield cidr, hops[4]
+
+    def remote_objects(self, ips: Collection[IPAddress]) -> Iterator[KernelObject]:
+        """Yield what the router needs for remote endpoints; nothing for unknown addresses."""
+        for ip in ips:
+            endpoint = self.remote.get(ip)
+            if endpoint is None or ip in self.owners:
+                continue
+            key = device, mac = self._fdb_keys[ip]
+            # If records place a MAC behind different nodes, the result must not depend on their order.
+            last = max(self._sharing[key], key=lambda other: (other.version, other))
+            yield Neighbour(ifname=device, ip=ip, mac=mac)
+            yield FdbEntry(ifname=device, mac=mac, vtep=self.remote[last].vtep)
+            yield Route(target=host_network(ip), kind="unicast", ifname=device)
+
+    def remote_state(self, ips: Collection[IPAddress]) -> ScopeState:
+        """Return the part of the router's state that a change of these remote endpoints can affect."""
+        return keyed((*self.remote_objects(ips), *self.route_objects(ips), *self._flood_entries()))
+
+    def _flood_entries(self) -> Iterator[KernelObject]:
+        """Yield what sends multicast and broadcast packets to the network's other nodes."""
+        return self.multicast.flood_entries(endpoint.vtep for endpoint in self.remote.values())
+
+    def route_objects(self, holders: Collection[IPAddress] | None = None) -> Iterator[Route]:
+        """Yield the routes to floating addresses and gateways' prefixes: all, or those through some addresses."""
+        for target in gateways.targets(self.requested.options):
+            via = self.routes.get(target)
+            if holders is not None and via not in holders:
+                continue
+            if via is not None and via in self.owners:
+                port = names.port_name(self.owners[via])
+                yield Route(target=target, kind="unicast", ifname=port, via=via)
+            elif via is not None and via in self.remote:
+                yield Route(target=target, kind="unicast", ifname=self._device(via), via=via)
+            else:
+                yield Route(target=target, kind="unreachable")
+
+
+def vip_routes(vips: Iterable[IPAddress]) -> Iterator[Route]:
+    """Yield the routes with which a router answers for service addresses."""
+    for ip in vips:
+        yield Route(target=host_network(ip), kind="local")
+
+
+def _unique_values(endpoint: LocalEndpoint) -> list[IPAddress | str]:
+    """Return what no two endpoints of a network may have in common."""
+    addresses = [address.ip for address in endpoint.addresses]
+    return [*addresses, endpoint.mac, names.port_name(endpoint.id)]
+
+
+def _is_assignable(ip: IPAddress, subnet: OverlaySubnet) -> bool:
+    """Tell whether a container can have an address: not the gateway, the network or the broadcast address."""
+    cidr = subnet.cidr
+    if ip == subnet.gateway:
+        return False
+    if cidr.num_addresses <= 2:
+        return True
+    return ip != cidr.network_address and (cidr.version == 6 or ip != cidr.broadcast_address)
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _is_tunnel_address(vtep: IPAddress, version: int) -> bool:
+    return vtep.version == version and not (
+        vtep.is_multicast or vtep.is_unspecified or vtep.is_loopback
+    )

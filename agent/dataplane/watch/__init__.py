@@ -1,0 +1,1 @@
+"""Notices changes by other programs: on the host, in routers and in containers."""

@@ -1,0 +1,201 @@
+"""Notices when a program changes what we have configured inside a container.
+
+A socket in a container's network namespace would keep that alive after the container has ended. So the sockets
+are in an empty namespace of their own, and receive the notifications of all namespaces that have an id (nsid)
+there. Two sockets serve any number of containers.
+
+Source: Linux ``net/core/net_namespace.c``, and ``do_one_broadcast`` in ``net/netlink/af_netlink.c``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import socket
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from agent.dataplane import names
+from agent.dataplane.plan.objects import ContainerInterface
+from agent.linux import rtnetlink, subscription
+from agent.linux.netlink import (
+    NETLINK_NETFILTER,
+    NETLINK_ROUTE,
+    Message,
+    NetlinkError,
+    NetlinkSocket,
+    attribute,
+    attributes,
+    split,
+    to_int,
+)
+from agent.linux.subscription import DELADDR, DELNEIGH, DELNSID, DELROUTE, DELRULE, NEWLINK
+from swarm.errors import SwarmError
+from swarm.linux.netns import in_new_netns, open_netns
+
+Port = tuple[str, str]
+"""Identifies a container's interface: the scope and the name of its other end."""
+
+_NEWNSID, _GETNSID, _NETNSA_NSID, _NETNSA_FD = 88, 90, 1, 3
+_RTGENMSG: Final = bytes(4)
+_NEWTABLE, _NEWGEN = 10 << 8, 10 << 8 | 15  # netfilter/nf_tables.h
+_DELETIONS: Final = {10 << 8 | each for each in (2, 5, 8, 11)}  # table, chain, rule, set
+_ADDITIONS: Final = {10 << 8 | each for each in (3, 6)}  # chain, rule
+_ROUTE_FILTER: Final = (
+    subscription.IGNORE_OWN,
+    *subscription.accept(NEWLINK, DELADDR, DELROUTE, DELNEIGH, DELRULE, DELNSID),
+    *subscription.OVERWRITES,
+)
+
+log = structlog.get_logger(component="agent.dataplane")
+
+
+@dataclass(slots=True)
+class ContainerChanges:
+    """What other programs may have changed in containers.
+
+    Attributes:
+        ports: interfaces to compare with their wanted state.
+        tables: paths of the network namespaces in which one of our nftables tables was changed.
+    """
+
+    ports: set[Port] = field(default_factory=set)
+    tables: set[str] = field(default_factory=set)
+
+
+class ContainerMonitor:
+    """Notifications of all containers.
+
+    Raises:
+        OSError: the process lacks a privilege.
+    """
+
+    def __init__(self) -> None:
+        with in_new_netns(), contextlib.ExitStack() as stack:
+            self._netlink = stack.enter_context(NetlinkSocket())
+            groups = (*subscription.ROUTE_GROUPS, subscription.NSID_GROUP)
+            self.sockets: list[socket.socket] = []
+            try:
+                for protocol, numbers, clauses in (
+                    (NETLINK_ROUTE, groups, _ROUTE_FILTER),
+                    (NETLINK_NETFILTER, (subscription.NFTABLES_GROUP,), ()),
+                ):
+                    sock = subscription.subscribe(protocol, numbers, clauses, peers=True)
+                    self.sockets.append(stack.enter_context(sock))
+            except OSError as error:  # the periodic check remains
+                log.warning("containers.unwatched", reason=str(error), needs="CAP_NET_BROADCAST")
+            self._closing = stack.pop_all()
+        self._numbers = itertools.count()
+        self._new: dict[Port, ContainerInterface] = {}
+        self._nsids: dict[Port, int] = {}
+        self._creating: set[int] = set()
+        self._containers: dict[int, dict[Port, ContainerInterface]] = {}
+
+    def close(self) -> None:
+        self._closing.close()
+
+    def __contains__(self, port: Port) -> bool:
+        return port in self._nsids or port in self._new
+
+    def add(self, scope: str, interface: ContainerInterface) -> None:
+        """Watch an interface from the next call of :meth:`subscribe` on."""
+        self._new[scope, interface.ifname] = interface
+
+    def remove(self, port: Port) -> None:
+        self._new.pop(port, None)
+        if (nsid := self._nsids.pop(port, None)) is not None:
+            del self._containers[nsid][port]
+            if not self._containers[nsid]:
+                del self._containers[nsid]
+
+    def subscribe(self) -> None:
+        """Begin to watch the added interfaces. Doing it after all of them are configured spares notifications."""
+        nsids: dict[str, int] = {}
+        for port, interface in tuple(self._new.items()):
+            self.remove(port)
+            with contextlib.suppress(SwarmError):  # the container has ended
+                if interface.netns not in nsids:
+                    nsids[interface.netns] = self._nsid(interface.netns)
+                nsid = self._nsids[port] = nsids[interface.netns]
+                self._containers.setdefault(nsid, {})[port] = interface
+
+    def _nsid(self, path: str) -> int:
+        """Give a namespace an id unless it has one, and return that. The id lasts as long as the namespace."""
+        netns, number = open_netns(path), next(self._numbers) % (1 << 31)
+        try:
+            body = _RTGENMSG + attribute(_NETNSA_FD, netns)
+            try:
+                self._netlink.request(Message(_NEWNSID, 0, body + attribute(_NETNSA_NSID, number)))
+            except NetlinkError as error:
+                if error.number != errno.EEXIST:
+                    raise
+                return _parse_nsid(self._netlink.get(Message(_GETNSID, 0, body)) or b"")
+            return number
+        finally:
+            os.close(netns)
+
+    def read(self) -> ContainerChanges:
+        """Return what has happened since the last call."""
+        changed, with_tables = set[int](), set[int]()
+        for data, nsid in self._receive(NETLINK_ROUTE):
+            if data is None:
+                changed.update(self._containers)
+                continue
+            for kind, _, _, body in split(data):
+                if nsid is None and kind == DELNSID:
+                    for port in tuple(self._containers.get(_parse_nsid(body), ())):
+                        self.remove(port)
+                elif nsid is not None and nsid not in changed and self._matters(nsid, kind, body):
+                    changed.add(nsid)
+        for data, nsid in self._receive(NETLINK_NETFILTER):
+            if data is None:
+                with_tables.update(self._containers)
+            elif nsid is not None and self._changes_table(nsid, data):
+                with_tables.add(nsid)
+        changes = ContainerChanges()
+        for nsid in changed | with_tables:
+            for port, interface in self._containers.get(nsid, {}).items():
+                changes.ports.add(port)
+                if nsid in with_tables:
+                    changes.tables.add(interface.netns)
+        return changes
+
+    def _receive(self, protocol: int) -> Iterator[tuple[bytes | None, int | None]]:
+        for sock in self.sockets:
+            if sock.proto == protocol:
+                yield from subscription.receive(sock)
+
+    def _changes_table(self, nsid: int, data: bytes) -> bool:
+        """Tell whether notifications are about a change to one of our tables, other than its creation."""
+        changed = False
+        for kind, _, _, body in split(data):
+            if kind == _NEWGEN:  # the end of a transaction
+                self._creating.discard(nsid)
+            elif names.TABLE.encode() in body:
+                if kind == _NEWTABLE:
+                    self._creating.add(nsid)
+                changed |= kind in _DELETIONS or (kind in _ADDITIONS and nsid not in self._creating)
+        return changed
+
+    def _matters(self, nsid: int, kind: int, body: bytes) -> bool:
+        interfaces = self._containers.get(nsid, {}).values()
+        if not interfaces or kind == DELNSID:
+            return False
+        if kind == DELNEIGH:  # the kernel also expires entries that it has learned
+            return rtnetlink.parse_neighbour(body).ip == names.ROUTER_LINK_LOCAL.ip
+        if kind != NEWLINK:
+            return True
+        link = rtnetlink.parse_link(body)
+        return (link.index == rtnetlink.LOOPBACK and not link.up) or any(
+            each.name == link.name and (each.mac, each.mtu, True) != (link.mac, link.mtu, link.up)
+            for each in interfaces
+        )
+
+
+def _parse_nsid(body: bytes) -> int:
+    return to_int(attributes(body, len(_RTGENMSG)).get(_NETNSA_NSID))

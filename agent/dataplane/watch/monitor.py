@@ -1,0 +1,359 @@
+"""Notices when another program changes our objects, or the host's own configuration.
+
+The kernel sends notifications about links, addresses, routes, rules, neighbours, forwarding, tc, nftables and IPsec.
+Most are about our own changes. An nftables transaction names the thread that made it, and some other notifications
+name the socket. The rest are reduced to their *subject*, an address or an interface name, and count only if that is
+still wanted. :mod:`~agent.dataplane.watch.container_monitor` and :mod:`~agent.dataplane.watch.sysctl_monitor` watch the inside
+of containers and the sysctls.
+
+Source: rtnetlink(7); Linux ``include/uapi/linux/{netconf,xfrm}.h``, ``netfilter/nf_tables.h``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import errno
+import os
+import select
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Final
+
+from agent.dataplane import names
+from agent.dataplane.drivers import xfrm
+from agent.dataplane.names import HOST
+from agent.dataplane.plan.objects import (
+    ContainerInterface,
+    KernelObject,
+    Operation,
+    Put,
+    Sysctl,
+    VethPort,
+)
+from agent.dataplane.watch.container_monitor import ContainerMonitor
+from agent.dataplane.watch.sysctl_monitor import SysctlMonitor
+from agent.linux import rtnetlink
+from agent.linux.descriptors import lifted_if_plenty
+from agent.linux.netlink import (
+    NETLINK_NETFILTER,
+    NETLINK_ROUTE,
+    NETLINK_XFRM,
+    NLM_F_REPLACE,
+    attributes,
+    split,
+    to_int,
+    to_text,
+)
+from agent.linux.subscription import (
+    DELADDR,
+    DELLINK,
+    DELNEIGH,
+    DELQDISC,
+    DELROUTE,
+    DELRULE,
+    DELTFILTER,
+    IGNORE_OWN,
+    NETCONF_GROUPS,
+    NEWADDR,
+    NEWLINK,
+    NEWNEIGH,
+    NEWNETCONF,
+    NEWROUTE,
+    NFTABLES_GROUP,
+    OVERWRITES,
+    ROUTE_GROUPS,
+    TC_GROUP,
+    accept,
+    receive,
+    subscribe,
+)
+from swarm.errors import NotFoundError
+from swarm.ip import IPAddress
+from swarm.linux.netns import in_netns, own_netns
+
+THREAD_NAME: Final = "swarm-dataplane"
+
+_NEWGEN, _GEN_PROC_NAME = 10 << 8 | 15, 3
+_NETCONF_IFINDEX, _NETCONF_FORWARDING = 1, 2
+_IFLA_EVENT, _IFLA_EVENT_FEATURES = 44, 2
+_XFRM_UPDSA: Final = 0x1A
+
+_GROUPS: Final = {
+    NETLINK_ROUTE: (*ROUTE_GROUPS, *NETCONF_GROUPS, TC_GROUP),
+    NETLINK_NETFILTER: (NFTABLES_GROUP,),
+    NETLINK_XFRM: (3, 4),  # XFRMNLGRP_SA, _POLICY
+}
+_CHANGES: Final = (
+    IGNORE_OWN,
+    *accept(
+        NEWLINK, DELLINK, DELADDR, DELROUTE, DELNEIGH, DELRULE, NEWNETCONF, DELQDISC, DELTFILTER
+    ),
+    *OVERWRITES,
+)
+_ROUTER_FILTERS: Final = {NETLINK_ROUTE: _CHANGES, NETLINK_NETFILTER: accept(_NEWGEN)}
+_HOST_FILTERS: Final = {
+    NETLINK_ROUTE: (*_CHANGES, *accept(NEWADDR, NEWROUTE)),
+    NETLINK_NETFILTER: (),  # all: most tables are not ours, so their names matter
+    NETLINK_XFRM: (
+        IGNORE_OWN,
+        *accept(xfrm.DELSA, xfrm.FLUSHSA, _XFRM_UPDSA),
+        *accept(xfrm.DELPOLICY, xfrm.FLUSHPOLICY, xfrm.UPDPOLICY),
+    ),
+}
+_MESH_ADDRESSES: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
+
+
+class Topic(enum.Enum):
+    """What a notification is about, if it has no single subject."""
+
+    ANYTHING = enum.auto()
+    """Any of our objects in the namespace."""
+    FORWARDING = enum.auto()
+    """The host's forwarding, and our rules in other firewalls."""
+    ENCRYPTION = enum.auto()
+    CONFIGURATION = enum.auto()
+    """The host's own links and routes."""
+
+
+Subject = Topic | IPAddress | str
+
+
+@dataclass(slots=True)
+class Notifications:
+    """What happened in one namespace.
+
+    Attributes:
+        mtus: the latest MTU of our links that changed.
+        sysctls: whether a sysctl changed.
+        filters: whether a qdisc or a tc filter was removed.
+    """
+
+    subjects: set[Subject] = field(default_factory=set)
+    mtus: dict[str, int] = field(default_factory=dict)
+    sysctls: bool = False
+    filters: bool = False
+
+
+@dataclass(slots=True)
+class _Subscription:
+    """A socket; ``pending`` has the topics of an nftables transaction whose author is not known yet."""
+
+    scope: str
+    protocol: int
+    socket: socket.socket
+    pending: set[Topic] = field(default_factory=set)
+
+
+class Monitor:
+    """Watches the host, the routers and the containers. Create and use it in the thread that changes the kernel.
+
+    Attributes:
+        namespaces: a descriptor of each watched router's namespace, which works even if its file is removed.
+
+    Raises:
+        OSError: the process lacks a privilege.
+    """
+
+    def __init__(self) -> None:
+        with contextlib.suppress(OSError):  # otherwise our own changes cause needless checks
+            Path("/proc/thread-self/comm").write_text(THREAD_NAME, encoding="ascii")
+        self.containers = ContainerMonitor()
+        self.sysctls = SysctlMonitor(self._inside)
+        self._host = own_netns()
+        self.namespaces: dict[str, int] = {}
+        self._poll = select.epoll()
+        for sock in self.containers.sockets:
+            self._poll.register(sock, select.EPOLLIN)
+        self._subscriptions: dict[int, _Subscription] = {}
+        self._scopes: dict[str, list[int]] = {}
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while there are notifications."""
+        return self._poll.fileno()
+
+    def _inside(self, scope: str) -> contextlib.AbstractContextManager[None]:
+        if scope == HOST or scope.startswith("/"):
+            return in_netns(self._host)
+        if scope not in self.namespaces:
+            raise NotFoundError(f"router {scope} does not exist")
+        return in_netns(self.namespaces[scope])
+
+    def watch(self, scope: str) -> None:
+        """Subscribe to the calling thread's network namespace, unless that is done already."""
+        if scope in self._scopes:
+            return
+        numbers = self._scopes[scope] = []
+        for protocol, clauses in (_HOST_FILTERS if scope == HOST else _ROUTER_FILTERS).items():
+            try:
+                sock = subscribe(protocol, _GROUPS[protocol], clauses)
+            except OSError as error:
+                if error.errno == errno.EPROTONOSUPPORT:  # so nobody can change it
+                    continue
+                self.unwatch(scope)
+                raise
+            numbers.append(sock.fileno())
+            self._subscriptions[sock.fileno()] = _Subscription(scope, protocol, sock)
+            self._poll.register(sock, select.EPOLLIN)
+        if scope != HOST:
+            netns = own_netns()
+            self.namespaces[scope] = lifted_if_plenty(netns) or os.dup(netns)
+            os.close(netns)
+
+    def unwatch(self, scope: str) -> None:
+        """Close a namespace's descriptors, which keep it alive."""
+        for number in self._scopes.pop(scope, ()):
+            self._poll.unregister(number)
+            self._subscriptions.pop(number).socket.close()
+        if scope in self.namespaces:
+            os.close(self.namespaces.pop(scope))
+            self.sysctls.remove_scope(scope)
+
+    def close(self) -> None:
+        self.sysctls.close()
+        for scope in tuple(self._scopes):
+            self.unwatch(scope)
+        self.containers.close()
+        self._poll.close()
+        os.close(self._host)
+
+    def expect(self, scope: str, wanted: Iterable[KernelObject]) -> None:
+        """Also watch the sysctls and containers among some objects, which an earlier agent may have set up."""
+        for item in wanted:
+            if isinstance(item, Sysctl) and (scope, item.path) not in self.sysctls:
+                self.sysctls.add(scope, item)
+            if isinstance(item, ContainerInterface) and (scope, item.ifname) not in self.containers:
+                self.containers.add(scope, item)
+
+    def follow(self, scope: str, operations: Iterable[Operation]) -> None:
+        """Watch the sysctls and containers that we have just changed."""
+        for operation in operations:
+            item = operation.object
+            if not isinstance(operation, Put):
+                if isinstance(item, VethPort | ContainerInterface):
+                    self.containers.remove((scope, item.ifname))
+            elif isinstance(item, Sysctl):
+                self.sysctls.add(scope, item)
+            elif isinstance(item, ContainerInterface):
+                self.containers.add(scope, item)
+
+    def read(self) -> dict[str, Notifications]:
+        """Return what has happened on the host and in the routers, by scope. Call it in the host's namespace."""
+        found: dict[str, Notifications] = {}
+        for number, _ in self._poll.poll(0):
+            if (subscription := self._subscriptions.get(number)) is None:
+                continue
+            notes = found.setdefault(subscription.scope, Notifications())
+            for data, _ in receive(subscription.socket):
+                if data is None:
+                    notes.subjects |= {Topic.ANYTHING, Topic.CONFIGURATION}
+                else:
+                    _decode(subscription, data, notes)
+            self.sysctls.announced |= notes.sysctls
+        return found
+
+
+def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> None:
+    on_host = subscription.scope == HOST
+    if subscription.protocol == NETLINK_XFRM:
+        notes.subjects.add(Topic.ENCRYPTION)
+    elif subscription.protocol == NETLINK_ROUTE:
+        for kind, flags, _, body in split(data):
+            notes.sysctls |= kind == NEWNETCONF
+            if kind in {NEWLINK, DELLINK}:
+                _note_link(kind, body, notes, on_host=on_host)
+            elif kind in {DELQDISC, DELTFILTER}:
+                notes.filters = True
+            else:
+                notes.subjects.update(_subjects(kind, flags, body, on_host=on_host))
+    elif (message := next(split(data)))[0] == _NEWGEN:  # the end of a transaction
+        if to_text(attributes(message[3], 4).get(_GEN_PROC_NAME)) != THREAD_NAME:
+            notes.subjects |= subscription.pending if on_host else {Topic.ANYTHING}
+        subscription.pending.clear()
+    elif names.TABLE.encode() in data:  # the names of all our tables begin with it
+        subscription.pending.add(Topic.ANYTHING)
+    elif b"FORWARD" in data:  # the chains of iptables and firewalld
+        subscription.pending.add(Topic.FORWARDING)
+
+
+def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -> None:
+    if body[0] == rtnetlink.AF_BRIDGE:
+        return
+    link = rtnetlink.parse_link(body)
+    changed = to_int(body[12:16])  # ifi_change; all bits are set for a new or deleted link
+    went_down = not link.up and bool(changed & 1) and changed != 0xFFFFFFFF
+    if link.name == (names.MESH_DEVICE if on_host else names.MESH_PEER):
+        notes.subjects.add(Topic.ANYTHING)
+    elif not on_host or link.group == names.DEVICE_GROUP:
+        if went_down or kind == DELLINK or _has_new_offloads(link, body):
+            notes.subjects.add(link.name)
+        elif link.group == names.DEVICE_GROUP:
+            notes.mtus[link.name] = link.mtu
+    elif (link.up or went_down) and not link.name.startswith("veth"):  # not an engine's container
+        notes.subjects.add(Topic.CONFIGURATION)
+
+
+def _has_new_offloads(link: rtnetlink.Link, body: bytes) -> bool:
+    event = attributes(body, 16).get(_IFLA_EVENT) if link.kind == "vxlan" else None
+    return to_int(event) == _IFLA_EVENT_FEATURES
+
+
+def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[Subject]:
+    if body[0] not in {*rtnetlink.FAMILY.values(), rtnetlink.AF_BRIDGE}:
+        return
+    if kind in {NEWROUTE, DELROUTE}:
+        route = rtnetlink.parse_route(body)
+        if kind == NEWROUTE and flags & NLM_F_REPLACE:  # it does not tell what it has replaced
+            ours = not on_host or route.table == names.MESH_ROUTING_TABLE
+            ours |= route.target.network_address in _MESH_ADDRESSES[0]
+            yield Topic.ANYTHING if ours else route.target.network_address
+        yield from _route_subjects(route, deleted=kind == DELROUTE)
+    elif kind in {NEWADDR, DELADDR}:
+        index, address = rtnetlink.parse_address(body)
+        yield address.ip if on_host else _in_router(address.ip)
+        if on_host and kind == DELADDR:
+            yield _name(index)
+    elif kind in {NEWNEIGH, DELNEIGH}:
+        entry = rtnetlink.parse_neighbour(body)
+        if body[0] == rtnetlink.AF_BRIDGE:
+            yield entry.mac
+        elif entry.ip is not None:
+            yield entry.ip if on_host else _in_router(entry.ip)
+    elif kind == DELRULE:
+        if not on_host or rtnetlink.parse_rule(body).table == names.MESH_ROUTING_TABLE:
+            yield Topic.ANYTHING
+    else:
+        found = attributes(body, 4)
+        index = struct.unpack("=i", found.pop(_NETCONF_IFINDEX))[0]
+        if on_host and index < 0 and found == {_NETCONF_FORWARDING: bytes(4)}:  # switched off
+            yield Topic.ANYTHING
+
+
+def _route_subjects(route: rtnetlink.RouteEntry, *, deleted: bool) -> Iterator[Subject]:
+    target = route.target
+    if route.protocol in {names.ROUTE_PROTOCOL, names.MESH_PROTOCOL}:
+        single = route.protocol == names.ROUTE_PROTOCOL and target.num_addresses == 1
+        if deleted:
+            yield target.network_address if single else Topic.ANYTHING
+    elif route.kind == rtnetlink.RTN_UNICAST and target.num_addresses > 1:
+        if not (target.is_link_local or target.is_multicast):
+            yield Topic.CONFIGURATION
+        elif deleted and target.network_address in _MESH_ADDRESSES[0]:
+            yield Topic.ANYTHING
+
+
+def _in_router(ip: IPAddress) -> Subject:
+    """Return the subject of a router's address or neighbour; those of the routing mesh have none."""
+    of_mesh = ip != names.ROUTER_LINK_LOCAL.ip and any(ip in each for each in _MESH_ADDRESSES)
+    return Topic.ANYTHING if of_mesh else ip
+
+
+def _name(index: int) -> str:
+    try:
+        return socket.if_indextoname(index)
+    except OSError:
+        return ""  # it is gone, which has its own notification

@@ -1,0 +1,151 @@
+"""Notices when another program changes our sysctls. The kernel announces only a few, so they are polled.
+
+Their files stay open: then a read takes a microsecond, and works from any network namespace. An open file keeps
+neither its interface nor its namespace alive.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from agent.dataplane.plan.objects import Sysctl
+from agent.linux.descriptors import lifted_if_plenty
+from agent.linux.sysctl import IpSysctls
+from swarm.errors import SwarmError
+
+READS_PER_STEP: Final = 1024
+OPENS_PER_STEP: Final = 64
+"""Sysctls in one step of the worker; an attach waits no longer than that."""
+
+_ANNOUNCED: Final = ("/ip_forward", "/forwarding", "/rp_filter", "/proxy_arp")
+"""These are read only after a notification (RTM_NEWNETCONF)."""
+_CLOSED: Final = -1
+_MAX_VALUE: Final = 64
+
+
+@dataclass(slots=True)
+class Polled:
+    """A sysctl, with the text that its file had last."""
+
+    scope: str
+    wanted: Sysctl
+    text: bytes
+    is_minimum: bool
+    descriptor: int = _CLOSED
+
+
+class SysctlMonitor:
+    """The sysctls of all scopes.
+
+    Args:
+        inside: enters the network namespace of a scope.
+
+    Attributes:
+        announced: set it when the kernel announces a change of a sysctl.
+    """
+
+    def __init__(self, inside: Callable[[str], contextlib.AbstractContextManager[None]]) -> None:
+        self._inside = inside
+        # By scope and path. Each sysctl is in one of these.
+        self._closed: dict[tuple[str, str], Polled] = {}
+        self._silent: dict[tuple[str, str], Polled] = {}
+        self._announcing: dict[tuple[str, str], Polled] = {}
+        self.announced = False
+
+    def __contains__(self, key: tuple[str, str]) -> bool:
+        return key in self._silent or key in self._announcing or key in self._closed
+
+    def add(self, scope: str, wanted: Sysctl, *, is_minimum: bool = False) -> None:
+        """Watch a sysctl until its interface or scope is gone; with ``is_minimum``, larger values are right, too."""
+        self._remove((scope, wanted.path))
+        text = f"{wanted.value}\n".encode()
+        self._closed[scope, wanted.path] = Polled(scope, wanted, text, is_minimum)
+
+    def remove_scope(self, scope: str) -> None:
+        for key in (*self._closed, *self._silent, *self._announcing):
+            if key[0] == scope:
+                self._remove(key)
+
+    def close(self) -> None:
+        for key in (*self._closed, *self._silent, *self._announcing):
+            self._remove(key)
+
+    def _remove(self, key: tuple[str, str]) -> None:
+        self._closed.pop(key, None)
+        if polled := self._silent.pop(key, None) or self._announcing.pop(key, None):
+            os.close(polled.descriptor)
+            polled.descriptor = _CLOSED
+
+    def steps(self) -> list[list[Polled]]:
+        """Return what is to be read now, in parts for :meth:`read`."""
+        due = [*self._silent.values(), *(self._announcing.values() if self.announced else ())]
+        self.announced = False
+        closed = sorted(self._closed.values(), key=lambda each: each.scope)
+        return [
+            items[start : start + size]
+            for items, size in ((due, READS_PER_STEP), (closed, OPENS_PER_STEP))
+            for start in range(0, len(items), size)
+        ]
+
+    def read(self, step: Sequence[Polled]) -> list[Polled]:
+        """Return those of some sysctls that have become wrong. Each change is reported once."""
+        changed: list[Polled] = []
+        closed: list[Polled] = []
+        for polled in step:
+            try:
+                if (text := os.pread(polled.descriptor, _MAX_VALUE, 0)) != polled.text:
+                    polled.text = text
+                    changed.append(polled)
+            except OSError:
+                if polled.descriptor == _CLOSED:
+                    closed.append(polled)
+                else:  # its interface is gone
+                    self._remove((polled.scope, polled.wanted.path))
+        for scope, group in itertools.groupby(closed, lambda each: each.scope):
+            with contextlib.suppress(SwarmError), self._inside(scope), IpSysctls() as sysctls:
+                changed += self._open(sysctls, tuple(group))
+        return [each for each in changed if _is_wrong(each)]
+
+    def restore(self, polled: Polled) -> None:
+        """Write the wanted value.
+
+        Raises:
+            HostError: the kernel refused.
+        """
+        with self._inside(polled.scope), IpSysctls() as sysctls:
+            sysctls.write(polled.wanted.path, polled.wanted.value)
+        polled.text = f"{polled.wanted.value}\n".encode()
+
+    def _open(self, sysctls: IpSysctls, closed: Sequence[Polled]) -> Iterator[Polled]:
+        """Open sysctls, and yield those that have changed. If descriptors are scarce, they are closed again."""
+        for polled in closed:
+            key = polled.scope, polled.wanted.path
+            if self._closed.get(key) is not polled:  # removed or replaced since the steps were made
+                continue
+            try:
+                with os.fdopen(sysctls.open(key[1], os.O_RDONLY), "rb", buffering=0) as file:
+                    text = file.read(_MAX_VALUE)
+                    descriptor = lifted_if_plenty(file.fileno())
+            except FileNotFoundError:
+                del self._closed[key]
+                continue
+            except OSError:
+                continue
+            if descriptor is not None:
+                polled.descriptor = descriptor
+                opened = self._announcing if key[1].endswith(_ANNOUNCED) else self._silent
+                opened[key] = self._closed.pop(key)
+            if text != polled.text:
+                polled.text = text
+                yield polled
+
+
+def _is_wrong(polled: Polled) -> bool:
+    if polled.is_minimum:
+        return int(polled.text) < int(polled.wanted.value)
+    return polled.text.decode().split() != polled.wanted.value.split()
