@@ -164,7 +164,7 @@ class Balancer:
 
     def keep_sysctl(self, path: str, value: str) -> None:
         """Restore a sysctl of one of the host's interfaces whenever another program changes it."""
-        self._dataplane.keep_sysctls(HOST, {path: value})
+        self._dataplane.keep_sysctls({path: value})
 
     def _changed_by_others(self, place: str) -> None:
         if place != HOST:

@@ -5,19 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Concatenate, ParamSpec, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import structlog
 
-from agent.dataplane import names
 from agent.dataplane.drivers import drops
 from agent.dataplane.kernel import preflight
-from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
-    EncryptionStatus,
     IpsecKey,
     LocalEndpoint,
     OverlayNetwork,
@@ -25,25 +22,32 @@ from agent.dataplane.model import (
     ReconcileFailure,
     ReconcileReport,
     RemoteEndpoint,
-    VxlanCounters,
     WantedState,
 )
 from agent.dataplane.names import HOST
 from agent.dataplane.paths import Paths
-from agent.dataplane.plan.objects import KernelObject, Sysctl, keyed
+from agent.dataplane.plan.objects import Sysctl
 from agent.dataplane.reconciler import Reconciler, missing_address
 from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.worker import Worker
 from agent.nft import Table
 from agent.nft.keeper import Keeper
-from swarm.facts import PathFacts, PeerFacts, ProbeFacts
-from swarm.ip import IPAddress, IPNetwork
-from swarm.linux.nftables import Nftables
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 log = structlog.get_logger(component="agent.dataplane")
+
+
+def _in_worker(
+    method: Callable[Concatenate[Reconciler, P], T],
+) -> Callable[Concatenate[Dataplane, P], Coroutine[Any, Any, T]]:
+    """Return a method of the reconciler as a coroutine. Its arguments must not change until it returns."""
+
+    async def call(self: Dataplane, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._call(method, *args, **kwargs)
+
+    return call
 
 
 class Dataplane:
@@ -76,9 +80,11 @@ class Dataplane:
         self._ready = asyncio.Event()
         self._worker = Worker()
         self._call = self._worker.call
-        self._paths = Paths(settings, self._worker, self.check)
-        events = Events(gone, routes_changed, self._paths.next_probe.clear, self._set_problem)
+        events = Events(gone, routes_changed, self._underlay_changed, self._set_problem)
         self._repairs = Repairs(settings, self._worker, events)
+        paths = self._paths = Paths(settings, self._worker, self._repairs.check)
+        self.check, self.run_in_router = self._repairs.check, self._worker.run_in_router
+        self.probe_paths, self.examine_tunnels, self.peers = paths.probe, paths.examine, paths.peers
         self._attach_seconds = 0.0
         self.problem = ""
 
@@ -106,6 +112,22 @@ class Dataplane:
         shared = (text for (place, _), text in problems if not place.startswith("/"))
         return next(shared, self._worker.reconciler.mesh_problem)
 
+    default_mtu = _in_worker(Reconciler.default_mtu)
+    encryption = _in_worker(Reconciler.encryption_status)
+    counters = _in_worker(Reconciler.counters)
+    outbound_addresses = _in_worker(Reconciler.outbound_addresses)
+    settle = _in_worker(Reconciler.settle)
+    put_remote_endpoint = _in_worker(Reconciler.put_remote_endpoint)
+    remove_remote_endpoint = _in_worker(Reconciler.remove_remote_endpoint)
+    change_vips = _in_worker(Reconciler.change_vips)
+    set_routes = _in_worker(Reconciler.set_routes)
+    set_members = _in_worker(Reconciler.set_members)
+    enable_forwarding = _in_worker(Reconciler.enable_forwarding)
+    disable_forwarding = _in_worker(Reconciler.disable_forwarding)
+    connect_mesh = _in_worker(Reconciler.connect_mesh)
+    disconnect_mesh = _in_worker(Reconciler.disconnect_mesh)
+    examine_path = _in_worker(Reconciler.examine_path)
+
     # --- life cycle --------------------------------------------------------------------------
 
     async def run(self) -> None:
@@ -131,6 +153,9 @@ class Dataplane:
         """Wait until calls are served."""
         await self._ready.wait()
 
+    def _underlay_changed(self) -> None:
+        self._paths.next_probe.clear()
+
     def _set_problem(self, problem: str) -> None:
         if problem != self.problem:
             if problem:
@@ -149,23 +174,8 @@ class Dataplane:
         findings = await self._call(Reconciler.preflight)
         if self._settings.raise_limits:
             limits = {path: str(minimum) for path, minimum in preflight.LIMITS}
-            self.keep_sysctls(HOST, limits, are_minimums=True)
+            self.keep_sysctls(limits, are_minimums=True)
         return findings
-
-    async def default_mtu(self, *, encrypted: bool = False) -> int:
-        """Return the MTU of containers on networks that do not request another one, in bytes."""
-        return await self._call(Reconciler.default_mtu, encrypted=encrypted)
-
-    async def encryption(self) -> EncryptionStatus:
-        return await self._call(Reconciler.encryption_status)
-
-    async def counters(self, network_id: str) -> VxlanCounters:
-        """Return a network's traffic between this node and others."""
-        return await self._call(Reconciler.counters, network_id)
-
-    async def outbound_addresses(self, endpoint_id: str) -> tuple[IPAddress, ...]:
-        """Return the addresses of a container's outbound interface, IPv4 first; none without one."""
-        return await self._call(Reconciler.outbound_addresses, endpoint_id)
 
     def stats(self) -> DataplaneStats:
         own = DataplaneStats(
@@ -227,29 +237,10 @@ class Dataplane:
             milliseconds=round(duration * 1000, 1),
         )
 
-    async def settle(self, endpoint: LocalEndpoint) -> None:
-        """Configure an interface that an engine has moved into its container, and add outbound access.
-
-        Raises:
-            NotFoundError: the endpoint or its namespace does not exist.
-        """
-        await self._call(Reconciler.settle, endpoint)
-
     async def detach(self, endpoint_id: str) -> None:
         """Disconnect a container, if it is attached."""
         await self._call(Reconciler.detach, endpoint_id)
         log.info("endpoint.detached", endpoint=endpoint_id[:12])
-
-    async def put_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
-        """Add or replace a remote endpoint.
-
-        Raises:
-            InvalidArgumentError: the record cannot be about that network.
-        """
-        await self._call(Reconciler.put_remote_endpoint, endpoint)
-
-    async def remove_remote_endpoint(self, network_id: str, ip: IPAddress) -> None:
-        await self._call(Reconciler.remove_remote_endpoint, network_id, ip)
 
     async def set_remote_endpoints(
         self, network_id: str, endpoints: Iterable[RemoteEndpoint]
@@ -260,33 +251,6 @@ class Dataplane:
             first = invalid[0].text
             log.warning("peers.invalid", network=network_id, count=len(invalid), first=first)
         return invalid
-
-    async def change_vips(
-        self, network_id: str, add: Collection[IPAddress], remove: Collection[IPAddress]
-    ) -> None:
-        """Change the service addresses that a network's router answers for.
-
-        Raises:
-            InvalidArgumentError: an address is in none of its subnets.
-        """
-        await self._call(Reconciler.change_vips, network_id, tuple(add), tuple(remove))
-
-    async def set_routes(self, network_id: str, routes: Mapping[IPNetwork, IPAddress]) -> None:
-        """Route a network's floating addresses and gateways' prefixes through the endpoints with these addresses.
-
-        Those that are left out, or whose endpoint is unknown, are unreachable.
-        """
-        await self._call(Reconciler.set_routes, network_id, dict(routes))
-
-    async def set_members(self, addresses: Collection[IPAddress], *, complete: bool) -> None:
-        """Accept VXLAN packets from these members, and from the nodes of remote endpoints.
-
-        Args:
-            addresses: of all known members of the cluster.
-            complete: no other member is missing, so packets of all other senders are rejected from now on. After a
-                restart, the node also accepts what it did before until then.
-        """
-        await self._call(Reconciler.set_members, addresses, complete=complete)
 
     async def set_keys(self, keys: Iterable[IpsecKey]) -> None:
         """Replace the IPsec keys of encrypted networks, at most three, without losing packets.
@@ -301,23 +265,6 @@ class Dataplane:
         await self._call(Reconciler.set_keys, wanted, time.monotonic())
         log.info("ipsec.rekeyed", lamport=sorted(key.lamport for key in wanted))
 
-    async def enable_forwarding(self, versions: Collection[int]) -> None:
-        """Let the host forward packets of the routing mesh; a host that did not forward drops all others."""
-        await self._call(Reconciler.enable_forwarding, versions)
-
-    async def disable_forwarding(self) -> None:
-        """Restore the host's forwarding, unless something else needs it."""
-        await self._call(Reconciler.disable_forwarding)
-
-    async def connect_mesh(
-        self, network_id: str, on_host: Iterable[KernelObject], in_router: Iterable[KernelObject]
-    ) -> None:
-        """Create and keep the link between the host and the ingress network's router, with these objects at its ends."""
-        await self._call(Reconciler.connect_mesh, network_id, keyed(on_host), keyed(in_router))
-
-    async def disconnect_mesh(self) -> None:
-        await self._call(Reconciler.disconnect_mesh)
-
     async def tables(
         self, method: Callable[Concatenate[Keeper, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
@@ -328,34 +275,17 @@ class Dataplane:
         """Have the keeper restore a table that the caller has written, without waiting for the worker."""
         self._worker.submit(lambda reconciler: reconciler.tables.adopt(place, table, {}))
 
-    async def run_in_router(self, network_id: str, step: Callable[[Nftables], T]) -> T:
-        """Run a function in the worker thread, in the network namespace of a network's router.
-
-        Args:
-            network_id: of a network on this node; :data:`HOST`; or the path of a container's network namespace.
-            step: gets nftables of that namespace, must not block, and leaves the data plane's objects alone.
-        """
-        return await self._worker.run_in_router(network_id, step)
-
     def watch(self, callback: Callable[[str], None]) -> None:
         """Report that another program may have changed a place, after everything there was repaired."""
         self._repairs.watchers.append(callback)
 
-    def keep_sysctls(
-        self, network_id: str, values: Mapping[str, str], *, are_minimums: bool = False
-    ) -> None:
-        """Restore sysctls whenever another program changes them, until their interface or router is gone.
-
-        Args:
-            network_id: of a network on this node; empty for the host.
-            values: by path below ``/proc/sys``; the caller has set them.
-            are_minimums: larger values are right, too.
-        """
+    def keep_sysctls(self, values: Mapping[str, str], *, are_minimums: bool = False) -> None:
+        """Restore sysctls of the host, by path below ``/proc/sys``, which the caller has set, until their interface is gone."""
 
         def keep(_: Reconciler) -> None:
-            add, scope = self._worker.kernel.monitor.sysctls.add, names.router_name(network_id)
+            add = self._worker.kernel.monitor.sysctls.add
             for path, value in values.items():
-                add(scope, Sysctl(path=path, value=value), is_minimum=are_minimums)
+                add(HOST, Sysctl(path=path, value=value), is_minimum=are_minimums)
 
         self._worker.submit(keep)
 
@@ -365,26 +295,3 @@ class Dataplane:
         async with self._paths.paused():
             await self._call(Reconciler.destroy)
         log.info("dataplane.destroyed")
-
-    # --- checks and examination --------------------------------------------------------------
-
-    async def check(self) -> CheckResult:
-        """Compare the kernel with the wanted state, repair it, and return what was wrong."""
-        return await self._repairs.check()
-
-    async def examine_path(self, endpoint_id: str, ip: IPAddress) -> PathFacts:
-        """Return how packets from a local endpoint to an address of its network are sent, and what is wrong.
-
-        Raises:
-            NotFoundError: there is no such endpoint.
-        """
-        return await self._call(Reconciler.examine_path, endpoint_id, ip)
-
-    async def examine_tunnels(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
-        return await self._paths.examine(vteps)
-
-    async def probe_paths(self, *, only_due: bool = False) -> int:
-        return await self._paths.probe(only_due=only_due)
-
-    async def peers(self) -> tuple[PeerFacts, ...]:
-        return await self._paths.peers()

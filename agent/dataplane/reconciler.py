@@ -41,6 +41,7 @@ from agent.dataplane.plan.objects import (
     MESH,
     ContainerInterface,
     ContainerRoutes,
+    KernelObject,
     MeshLink,
     ScopeState,
     VethPort,
@@ -188,19 +189,27 @@ class Reconciler:
         )
 
     def counters(self, network_id: str) -> VxlanCounters:
+        """Return a network's traffic between this node and others."""
         devices = map(names.vxlan_name, self._network(network_id).requested.vnis)
         return self._kernel.counters(names.router_name(network_id), devices)
 
-    def default_mtu(self, *, encrypted: bool) -> int:
+    def default_mtu(self, *, encrypted: bool = False) -> int:
+        """Return the MTU of containers on networks that do not request another one, in bytes."""
         return self._underlay.default_mtu(self.vteps(), encrypted=encrypted)
 
     def outbound_addresses(self, endpoint_id: str) -> tuple[IPAddress, ...]:
+        """Return the addresses of a container's outbound interface, IPv4 first; none without one."""
         return self._outbound.addresses(endpoint_id)
 
     def encryption_status(self) -> EncryptionStatus:
         return self._encryption.status()
 
     def examine_path(self, endpoint_id: str, ip: IPAddress) -> PathFacts:
+        """Return how packets from a local endpoint to an address of its network are sent, and what is wrong.
+
+        Raises:
+            NotFoundError: there is no such endpoint.
+        """
         network = self._network_of(endpoint_id)
         if network is None:
             raise NotFoundError(f"endpoint {endpoint_id[:12]} is not on this node")
@@ -301,6 +310,11 @@ class Reconciler:
     def change_vips(
         self, network_id: str, add: Collection[IPAddress], remove: Collection[IPAddress]
     ) -> None:
+        """Change the service addresses that a network's router answers for.
+
+        Raises:
+            InvalidArgumentError: an address is in none of its subnets.
+        """
         network = self._network(network_id)
         for ip in add:
             if network.requested.subnet_of(ip) is None:
@@ -311,6 +325,10 @@ class Reconciler:
         network.vips = vips
 
     def set_routes(self, network_id: str, routes: Mapping[IPNetwork, IPAddress]) -> None:
+        """Route a network's floating addresses and gateways' prefixes through the endpoints with these addresses.
+
+        Those that are left out, or whose endpoint is unknown, are unreachable.
+        """
         network = self._network(network_id)
         old, before = network.routes, keyed(network.route_objects())
         network.routes = dict(routes)
@@ -380,6 +398,13 @@ class Reconciler:
     # --- who may send VXLAN packets ----------------------------------------------------------
 
     def set_members(self, addresses: Collection[IPAddress], *, complete: bool) -> None:
+        """Accept VXLAN packets from these members, and from the nodes of remote endpoints.
+
+        Args:
+            addresses: of all known members of the cluster.
+            complete: no other member is missing, so packets of all other senders are rejected from now on. After a
+                restart, the node also accepts what it did before until then.
+        """
         changed_little = self._senders.complete
         added = self._senders.set_members(addresses, complete=complete)
         if not changed_little:
@@ -387,9 +412,9 @@ class Reconciler:
         elif self._networks:
             self._senders.accept(added)  # comparing 5000 members with the kernel takes long
 
-    def _repair_senders(self) -> tuple[int, list[str]]:
+    def _repair_senders(self) -> CheckResult:
         if self._must_take_over():
-            return 0, []
+            return CheckResult()
         return self._senders.repair(self.vteps()) if self._networks else self._senders.remove()
 
     # --- paths to other nodes ----------------------------------------------------------------
@@ -490,6 +515,11 @@ class Reconciler:
         network.remove_endpoint(endpoint_id)
 
     def settle(self, endpoint: LocalEndpoint) -> None:
+        """Configure an interface that an engine has moved into its container, and add outbound access.
+
+        Raises:
+            NotFoundError: the endpoint or its namespace does not exist.
+        """
         network = self._network_of(endpoint.id)
         if network is None:
             raise NotFoundError(f"endpoint {endpoint.id[:12]} is not attached")
@@ -514,41 +544,39 @@ class Reconciler:
             if self._network_of(endpoint_id) is None:
                 self._outbound.forget(endpoint_id)
         self._outbound.mtu = self._kernel.uplink_mtu()
-        tunnel, failures = self._repair_senders()
+        tunnel = self._repair_senders()
         self._tunnel_problem = "".join(
             f"cannot restore the nftables table {names.TUNNEL_TABLE} ({text}): check the host's firewall"
-            for text in failures[:1]
+            for text in tunnel.failures[:1]
         )
-        outbound, more_failures = self._outbound.repair()
-        forwarding, last_failures = self._forwarding.repair()
-        return CheckResult(
-            drift=tunnel + outbound + forwarding,
-            failures=(*failures, *more_failures, *last_failures),
-        )
+        return tunnel + self._outbound.repair() + self._forwarding.repair()
 
     def check_outbound_interfaces(self, ports: Collection[str]) -> CheckResult:
         """Repair only the containers' ends of some outbound interfaces, given the names of the host's ends."""
-        drift, failures = self._outbound.repair_interfaces(ports)
-        return CheckResult(drift=drift, failures=tuple(failures))
+        return self._outbound.repair_interfaces(ports)
 
     def check_forwarding(self) -> CheckResult:
         """Repair only the host's forwarding, and our rules in other firewalls."""
-        drift, failures = self._forwarding.repair()
-        return CheckResult(drift=drift, failures=tuple(failures))
+        return self._forwarding.repair()
 
     def enable_forwarding(self, versions: Collection[int]) -> None:
+        """Let the host forward packets of the routing mesh; a host that did not forward drops all others."""
         self._forwarding.enable(versions)
 
     def disable_forwarding(self) -> None:
+        """Restore the host's forwarding, unless something else needs it."""
         self._forwarding.disable()
 
     # --- the routing mesh's link -------------------------------------------------------------
 
-    def connect_mesh(self, network_id: str, on_host: ScopeState, in_router: ScopeState) -> None:
+    def connect_mesh(
+        self, network_id: str, on_host: Iterable[KernelObject], in_router: Iterable[KernelObject]
+    ) -> None:
+        """Create and keep the link between the host and the ingress network's router, with these objects at its ends."""
         self._network(network_id)
-        self._mesh = network_id, on_host, in_router
-        if failures := self.check_mesh().failures:
-            raise HostError(failures[0])
+        self._mesh = network_id, keyed(on_host), keyed(in_router)
+        if self.check_mesh().failures:
+            raise HostError(self.mesh_problem)
 
     def disconnect_mesh(self) -> None:
         self._mesh, self.mesh_problem = None, ""
@@ -559,22 +587,26 @@ class Reconciler:
         if self._mesh is None or self._mesh[0] not in self._networks:
             return CheckResult()
         network_id, on_host, in_router = self._mesh
-        router, drift, failures = names.router_name(network_id) + MESH, 0, []
+        router, result = names.router_name(network_id) + MESH, CheckResult()
         if (MeshLink, names.MESH_PEER) not in self._kernel.observe(router, {}):
             # The host's end may lead to an earlier router.
             self._runner.apply(MESH, {}, self._kernel.observe(MESH, {}))
         for scope, wanted in ((MESH, on_host), (router, in_router)):
             observed = self._kernel.observe(scope, wanted)
-            count, texts = self._runner.repair(scope, wanted, observed, create_first=True)
-            drift += count
-            failures += [f"cannot configure the link of the routing mesh: {each}" for each in texts]
-        self.mesh_problem = "".join(failures[:1])
-        return CheckResult(drift=drift, failures=tuple(failures))
+            result += self._runner.repair(scope, wanted, observed, create_first=True)
+        self.mesh_problem = "".join(
+            f"cannot configure the link of the routing mesh: {each}" for each in result.failures[:1]
+        )
+        return result
 
     # --- remote endpoints --------------------------------------------------------------------
 
     def put_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
-        """Add or replace a remote endpoint. One with our own tunnel address is ignored: it is local."""
+        """Add or replace a remote endpoint. One with our own tunnel address is ignored: it is local.
+
+        Raises:
+            InvalidArgumentError: the record cannot be about that network.
+        """
         network = self._network(endpoint.network_id)
         network.check_remote_endpoint(endpoint)
         if endpoint.vtep != self._settings.vtep and network.remote.get(endpoint.ip) != endpoint:
@@ -773,7 +805,7 @@ class Reconciler:
         self._kernel.create_router(router)
         observed = self._kernel.observe(router, network.objects())
         missing = _remove_missing_endpoints(network, observed)
-        _, texts = self._runner.repair(router, network.objects(), observed)
+        texts = self._runner.repair(router, network.objects(), observed).failures
         failures += [_failure("network", requested.id, text) for text in texts]
         self._networks[requested.id] = network
         self._unfinished.pop(requested.id, None)
@@ -787,8 +819,7 @@ class Reconciler:
                         self._outbound.add(endpoint)
                     except SwarmError as error:
                         yield _failure("endpoint", endpoint.id, error)
-        _, texts = self._outbound.repair()
-        for text in texts:
+        for text in self._outbound.repair().failures:
             yield _failure("endpoint", IFNAME, text)
 
     def check_router(self, network_id: str) -> CheckResult:
@@ -804,8 +835,9 @@ class Reconciler:
         observed = self._kernel.observe(router, _without_containers(network.objects()))
         missing = _remove_missing_endpoints(network, observed)
         wanted = _without_containers(network.objects())
-        drift, failures = self._runner.repair(router, wanted, observed)
+        result = self._runner.repair(router, wanted, observed)
         gone: list[str] = []
+        failures = list(result.failures)
         for endpoint in missing:
             if not self._kernel.container_exists(endpoint.netns):
                 gone.append(endpoint.id)
@@ -817,7 +849,7 @@ class Reconciler:
                 network.add_endpoint(endpoint)  # the next check tries again
         if not failures and self._unfinished.pop(network_id, None) is not None:
             self._remove_unused_rules()
-        drift += len(missing) + int(created)
+        drift = result.drift + len(missing) + int(created)
         return CheckResult(drift=drift, gone=tuple(gone), failures=tuple(failures))
 
     def check_containers(self, network_id: str, endpoint_ids: Iterable[str]) -> CheckResult:
@@ -834,8 +866,7 @@ class Reconciler:
         )
         router = names.router_name(network_id)
         observed = self._kernel.observe_containers(router, wanted)
-        drift, failures = self._runner.repair(router, wanted, observed)
-        return CheckResult(drift=drift, failures=tuple(failures))
+        return self._runner.repair(router, wanted, observed)
 
     def destroy(self) -> None:
         self.tables.forget()

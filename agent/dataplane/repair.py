@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import structlog
@@ -88,7 +88,7 @@ class Repairs:
         steps.append(await self._check(lambda _: self._worker.kernel.check_fast_path()))
         steps.append(await self._check_place(HOST, force=False))
         steps.append(await self._check(Reconciler.check_mesh))  # once the tables protect the host
-        result = _combined(steps)
+        result = sum(steps, CheckResult())
         self._report(result)
         await self._update_problem()
         return result
@@ -105,7 +105,7 @@ class Repairs:
         )
         for callback in self.watchers if force or own.drift or restored else ():
             callback(place)
-        return replace(own, failures=(*own.failures, *failures))
+        return own + CheckResult(failures=tuple(failures))
 
     async def _follow_host(self) -> bool:
         """Read the host's own configuration; return whether our objects may have to adapt to it."""
@@ -155,7 +155,7 @@ class Repairs:
             steps = [await self._check(lambda _: _restore_router_files(kernel))]
             for step in await self._worker.call(lambda _: sysctls.steps()):
                 steps += [await self._check(lambda _, due: _restore_sysctls(sysctls, due), step)]
-            if (result := _combined(steps)).drift or result.failures:
+            if (result := sum(steps, CheckResult())).drift or result.failures:
                 self._report(result)
 
     async def _watch(self, kernel: Kernel) -> None:
@@ -217,7 +217,7 @@ class Repairs:
         if suspects.ports:
             await asyncio.sleep(CONTAINER_DELAY)
             steps += await self._check_ports(suspects.ports)
-        result = _combined(steps)
+        result = sum(steps, CheckResult())
         if steps:
             self._report(result)
         if Topic.CONFIGURATION in topics and await self._follow_host():
@@ -257,11 +257,3 @@ def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckRes
         except SwarmError as error:
             failures.append(str(error))
     return CheckResult(drift=len(wrong), failures=tuple(failures))
-
-
-def _combined(steps: Sequence[CheckResult]) -> CheckResult:
-    return CheckResult(
-        drift=sum(step.drift for step in steps),
-        gone=tuple(endpoint for step in steps for endpoint in step.gone),
-        failures=tuple(failure for step in steps for failure in step.failures),
-    )

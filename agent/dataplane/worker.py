@@ -74,4 +74,8 @@ class Worker:
             self._thread.submit(step, self.reconciler)
 
     async def run_in_router(self, place: str, step: Callable[[Nftables], T]) -> T:
+        """Run a function in a place: a network's router by its id, ``HOST``, or a container by its namespace's path.
+
+        It gets nftables of that namespace, must not block, and leaves the data plane's objects alone.
+        """
         return await self.call(lambda reconciler: reconciler.run_in_router(place, step))

@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator
 
 from agent.linux import subscription
 from agent.linux.netlink import NETLINK_ROUTE, split
-from agent.linux.rtnetlink import parse_address
+from agent.linux.rtnetlink import RouteSocket, parse_address
 from swarm.errors import HostError
 from swarm.ip import IPAddress
+from swarm.linux.netns import in_netns
 
 
 class AddressEvents:
@@ -29,6 +30,23 @@ class AddressEvents:
             for kind, _, _, body in split(data or b""):
                 index, address = parse_address(body)
                 yield kind == subscription.NEWADDR, index, address.ip
+
+
+class InterfaceWatch(AddressEvents):
+    """The addresses of an interface in another namespace, which the socket keeps alive. Use it in a worker thread."""
+
+    def __init__(self, netns: str, interface: str) -> None:
+        self.place = netns, interface
+        with in_netns(netns):
+            super().__init__()
+
+    def addresses(self) -> tuple[set[IPAddress], set[IPAddress]]:
+        """Return the interface's addresses, and those that were configured since the last call."""
+        changes, (netns, interface) = list(self.read()), self.place
+        with in_netns(netns), RouteSocket() as netlink:
+            index, present = netlink.index(interface), netlink.addresses()
+        added = {ip for is_new, link, ip in changes if is_new and link == index and ip is not None}
+        return {address.ip for link, address in present if link == index}, added
 
 
 class AddressMonitor(AddressEvents):

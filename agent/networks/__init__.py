@@ -19,7 +19,7 @@ What other nodes publish arrives in ``exchange``, which passes it to ``network``
 table. ``ingress`` keeps every node on the ingress network. ``records``
 converts an endpoint into gossip records, ``operations`` completes what a disconnected client has started.
 ``routes`` chooses the holders of floating addresses and gateways' prefixes; ``route_keeper`` applies that, and follows
-containers' addresses through ``address_watch``.
+containers' addresses.
 
 For container engines, ``gate`` provides the networks while they are running, ``leases`` holds addresses that have no
 endpoint yet, and ``expected`` holds the endpoints of tasks that are about to start. ``service_names`` adds services

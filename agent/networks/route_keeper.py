@@ -10,7 +10,7 @@ from typing import Final
 
 import structlog
 
-from agent.networks.address_watch import AddressWatch
+from agent.linux.addresses import InterfaceWatch
 from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
@@ -43,7 +43,7 @@ class RouteKeeper:
         self._exchange = exchange
         self._apply = apply
         self._changed = asyncio.Event()
-        self._watches: dict[str, AddressWatch] = {}  # by endpoint id
+        self._watches: dict[str, InterfaceWatch] = {}  # by endpoint id
         self._unread: set[str] = set()
 
     def wake(self) -> None:
@@ -113,16 +113,16 @@ class RouteKeeper:
         watch = self._watches.get(endpoint_id)
         if watch is None or watch.place != place:
             self._unwatch(endpoint_id)
-            watch = self._watches[endpoint_id] = await asyncio.to_thread(AddressWatch, *place)
+            watch = self._watches[endpoint_id] = await asyncio.to_thread(InterfaceWatch, *place)
         elif endpoint_id not in self._unread:
             return
         self._unread.discard(endpoint_id)
-        present, added = await asyncio.to_thread(watch.read)
+        present, added = await asyncio.to_thread(watch.addresses)
         network.routes.update_claims(attachment, present, added, time.time_ns())
-        asyncio.get_running_loop().add_reader(watch.fileno(), self._readable, network, endpoint_id)
+        asyncio.get_running_loop().add_reader(watch.socket, self._readable, network, endpoint_id)
 
     def _readable(self, network: LocalNetwork, endpoint_id: str) -> None:
-        asyncio.get_running_loop().remove_reader(self._watches[endpoint_id].fileno())
+        asyncio.get_running_loop().remove_reader(self._watches[endpoint_id].socket)
         self._unread.add(endpoint_id)
         network.routes.outdated = True
         self.wake()
@@ -130,8 +130,8 @@ class RouteKeeper:
     def _unwatch(self, endpoint_id: str) -> None:
         self._unread.discard(endpoint_id)
         if (watch := self._watches.pop(endpoint_id, None)) is not None:
-            asyncio.get_running_loop().remove_reader(watch.fileno())
-            watch.close()
+            asyncio.get_running_loop().remove_reader(watch.socket)
+            watch.socket.close()
 
     def _announce(self, network: LocalNetwork, before: Mapping[str, Claim]) -> None:
         """Save and publish the claims of this node that have changed."""

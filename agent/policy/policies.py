@@ -24,6 +24,7 @@ from agent.policy.explain import explain_network, explain_outbound
 from agent.policy.matches import by_set
 from agent.policy.network import Change, Member, NetworkTable, resolve
 from agent.session.service import Session
+from agent.watched import Changes
 from swarm import policy
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
@@ -99,7 +100,7 @@ class Policies:
         self._limited: dict[str, tuple[Identity, tuple[OutboundRule, ...]]] = {}
         self._restored = asyncio.Event()
         self._following = False
-        self._described = asyncio.Condition()
+        self._described = Changes()
         self._wake = asyncio.Event()
         self._callbacks: list[Callable[[str], Awaitable[None]]] = []
 
@@ -189,9 +190,7 @@ class Policies:
                 limited and (service is None or service.outbound is None),
             )
 
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DESCRIPTION_TIMEOUT), self._described:
-                await self._described.wait_for(lambda: not any(missing()))
+        await self._described.until(lambda: not any(missing()), DESCRIPTION_TIMEOUT)
         mode, _, limits = missing()
         if (mode and wanted is Mode.ENFORCE) or (limits and not self._following):
             raise UnavailableError(
@@ -260,8 +259,7 @@ class Policies:
         in_use = {key: _services(network) for key, network in self._networks.items()}
         self._directory.update(message, in_use)
         self._wake.set()
-        async with self._described:
-            self._described.notify_all()
+        self._described.notify()
 
     # -- the kernel ----------------------------------------------------------------------------
 

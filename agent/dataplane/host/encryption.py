@@ -201,7 +201,7 @@ class Encryption:
             self._set_keyring(self._keyring.expired(now), vnis, peers)
         self._observe()
         wanted = self._objects_to_keep(vnis, peers)
-        drift, failures = self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
+        result = self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
         exhausted = [
             f"{item.packets} packets were sent to {item.destination} with the same key; after 2^32 "
             "the kernel stops sending: rotate the keys"
@@ -212,7 +212,7 @@ class Encryption:
             and item.key in wanted
         ]
         self._state = wanted
-        return CheckResult(drift=drift, failures=(*failures, *exhausted, *self._collisions))
+        return result + CheckResult(failures=(*exhausted, *self._collisions))
 
     def status(self) -> EncryptionStatus:
         found = self._runner.kernel.encryption_status()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from agent.dataplane.drivers import firewalld, iptables
-from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import (
     FORWARDING,
@@ -88,10 +88,10 @@ class ForwardingControl:
         if not self._versions:
             self.disable()
 
-    def repair(self) -> tuple[int, list[str]]:
-        """Bring the kernel into the wanted state; return the number of differences, and what failed."""
+    def repair(self) -> CheckResult:
+        """Bring the kernel into the wanted state."""
         if not self._versions:
-            return 0, []
+            return CheckResult()
         wanted = self.objects()
         observed = self._runner.kernel.observe(FORWARDING, wanted)
         return self._runner.repair(FORWARDING, wanted, observed)

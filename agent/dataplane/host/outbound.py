@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from agent.dataplane import names
 from agent.dataplane.host.host_forwarding import ForwardingControl
-from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, LocalEndpoint
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import (
@@ -194,8 +194,8 @@ class OutboundAccess:
         self.endpoints.pop(endpoint_id, None)
         self._leases.pop(endpoint_id, None)
 
-    def repair(self) -> tuple[int, list[str]]:
-        """Bring the kernel into the wanted state; return the number of differences, and what failed."""
+    def repair(self) -> CheckResult:
+        """Bring the kernel into the wanted state."""
         for endpoint_id in self._leases.keys() - self.endpoints.keys():
             del self._leases[endpoint_id]
         self._move_gateways()
@@ -216,9 +216,9 @@ class OutboundAccess:
             self._remove()
         else:
             self._forwarding.remove_leftovers()
-        return len(observed), []
+        return CheckResult(drift=len(observed))
 
-    def repair_interfaces(self, ports: Container[str]) -> tuple[int, list[str]]:
+    def repair_interfaces(self, ports: Container[str]) -> CheckResult:
         """Like :meth:`repair`, but only inside containers; ``ports`` are the names of the host's ends."""
         wanted = keyed(
             item

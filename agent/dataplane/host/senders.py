@@ -12,7 +12,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable
 
-from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import TUNNEL, KernelObject, Key, ScopeState, SetElement, keyed
@@ -67,14 +67,13 @@ class Senders:
 
     def protect(self, vteps: Iterable[IPAddress]) -> None:
         """Create the rules, before the first VXLAN device; raise HostError if that fails."""
-        _, failures = self.repair(vteps)
-        if failures:
+        if failures := self.repair(vteps).failures:
             raise HostError(
                 f"this node cannot reject VXLAN packets from unknown hosts: {failures[0]}"
             )
 
-    def repair(self, vteps: Iterable[IPAddress]) -> tuple[int, list[str]]:
-        """Bring the kernel into the wanted state; return the number of differences, and what failed."""
+    def repair(self, vteps: Iterable[IPAddress]) -> CheckResult:
+        """Bring the kernel into the wanted state."""
         table = firewall.tunnel_table(self._settings.port, self._settings.vtep.version)
         observed = self._runner.kernel.observe(TUNNEL, keyed([table]))
         if self._inherited is None:
@@ -82,10 +81,11 @@ class Senders:
         before = self._state
         self._state = keyed([table]) | self._elements(self._inherited.union(self._members, vteps))
         outdated = before.keys() & observed.keys() - self._state.keys()  # nodes that have left
-        drift, failures = self._runner.repair(TUNNEL, self._state, observed)
-        return drift - len(outdated), failures
+        return self._runner.repair(TUNNEL, self._state, observed) + CheckResult(
+            drift=-len(outdated)
+        )
 
-    def remove(self) -> tuple[int, list[str]]:
+    def remove(self) -> CheckResult:
         """Remove the rules: without networks, nothing receives VXLAN packets."""
         self._state = {}
         self._inherited = frozenset()

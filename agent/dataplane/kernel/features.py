@@ -66,8 +66,8 @@ def try_features() -> list[Feature]:
     every, ports = "all networks", "published ports"
     probes: tuple[tuple[str, str, str, Callable[[], object]], ...] = (
         ("veth", every, "VETH", _veth),
-        ("VXLAN", every, "VXLAN", _vxlan),
-        ("nftables", every, "NF_TABLES_INET, NF_TABLES_NETDEV, NFT_CT, NFT_FIB_INET", _filter),
+        ("VXLAN", every, "VXLAN", try_vxlan),
+        ("nftables", every, "NF_TABLES_INET, NF_TABLES_NETDEV, NFT_CT, NFT_FIB_INET", try_tables),
         ("masquerading", "outbound access", "NFT_MASQ, NFT_NAT", nat),
         (
             "load balancing",
@@ -121,7 +121,7 @@ def _create(*tables: Table) -> None:
     _run("\n".join(firewall.command(table, put=True) for table in tables))
 
 
-def _filter() -> None:
+def try_tables() -> None:
     _create(*firewall.router_tables(["lo"]), firewall.tunnel_table(VXLAN_PORT, 4))
 
 
@@ -134,10 +134,10 @@ def _veth() -> None:
         os.close(netns)
 
 
-def _vxlan() -> None:
+def try_vxlan(settings: DataplaneSettings = _SETTINGS) -> None:
     netns = own_netns()
     try:
-        executor.create_vxlan(VxlanDevice.create(_SETTINGS, 1, 1450), netns)
+        executor.create_vxlan(VxlanDevice.create(settings, 1, 1450), netns)
     finally:
         os.close(netns)
 

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from agent.dataplane.kernel.executor import create_vxlan
+from agent.dataplane.kernel import features
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings, PreflightFinding
-from agent.dataplane.plan import firewall
-from agent.dataplane.plan.objects import VxlanDevice
 from agent.dataplane.plan.wanted import HALF_CLOSE_TIMEOUT
 from agent.linux.sysctl import ROOT
 from swarm.errors import HostError
-from swarm.linux.netns import in_new_netns, own_netns
-from swarm.linux.nftables import Nftables
+from swarm.linux.netns import in_new_netns
 
 LIMITS: Final = (
     # All namespaces share the neighbour tables. These are Docker's values.
@@ -83,18 +79,10 @@ def _finding(name: str, text: str, *, warning: bool = False) -> PreflightFinding
 
 def _try_router(settings: DataplaneSettings) -> None:
     """Create a router's devices and rules in a temporary namespace."""
-    device = VxlanDevice.create(settings, 1, 1450)
     with in_new_netns():
-        host = own_netns()
+        features.try_vxlan(settings)
         try:
-            create_vxlan(device, host)
-        finally:
-            os.close(host)
-        # The second table loads connection tracking, whose limits do not exist before.
-        tables = (*firewall.router_tables([device.ifname]), firewall.tunnel_table(settings.port, 4))
-        try:
-            with Nftables() as nft:
-                nft.run("\n".join(firewall.command(table, put=True) for table in tables))
+            features.try_tables()  # also loads connection tracking, whose limits do not exist before
         except HostError as error:
             raise HostError(
                 f"the kernel rejects the nftables rules of routers ({error}); it needs "

@@ -25,6 +25,10 @@ class CheckResult:
     gone: tuple[str, ...] = ()
     failures: tuple[str, ...] = ()
 
+    def __add__(self, other: CheckResult) -> CheckResult:
+        gone, failures = self.gone + other.gone, self.failures + other.failures
+        return CheckResult(drift=self.drift + other.drift, gone=gone, failures=failures)
+
 
 @dataclass(slots=True)
 class PlanRunner:
@@ -68,12 +72,8 @@ class PlanRunner:
 
     def repair(
         self, scope: str, wanted: ScopeState, observed: ScopeState, *, create_first: bool = False
-    ) -> tuple[int, list[str]]:
-        """Lead a scope to the wanted state as far as possible.
-
-        Returns:
-            The number of operations that were necessary, and a sentence about each that failed.
-        """
+    ) -> CheckResult:
+        """Lead a scope to the wanted state as far as possible."""
         operations = plan(wanted, observed, create_first=create_first)
         failures: list[str] = []
         try:
@@ -84,7 +84,7 @@ class PlanRunner:
                     self.execute(scope, (operation,))
                 except SwarmError as error:
                     failures.append(str(error))
-        return len(operations), failures
+        return CheckResult(drift=len(operations), failures=tuple(failures))
 
     @staticmethod
     def undo(error: SwarmError, step: Callable[[], None]) -> None:

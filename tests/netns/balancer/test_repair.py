@@ -222,7 +222,7 @@ def test_a_limit_may_be_raised_but_not_lowered(nodes: Any) -> None:
     one, path = nodes.one, "net/netfilter/nf_conntrack_tcp_timeout_close_wait"
     other = "net/netfilter/nf_conntrack_tcp_timeout_fin_wait"
     one.sh(f"sysctl -w {path}=3600 {other}=120")
-    one.plane("keep_sysctls", "", {path: "3600", other: "120"}, are_minimums=True)
+    one.plane("keep_sysctls", {path: "3600", other: "120"}, are_minimums=True)
     one.sh(f"sysctl -w {other}=500")
     restores(lambda: one.sh(f"sysctl {path}"), one.sh, f"sysctl -w {path}=60")
     assert one.sh(f"sysctl -n {other}").strip() == "500"

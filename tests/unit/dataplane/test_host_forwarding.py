@@ -8,7 +8,7 @@ import pytest
 
 from agent.dataplane.drivers import iptables
 from agent.dataplane.host.host_forwarding import ForwardingControl
-from agent.dataplane.kernel.runner import PlanRunner
+from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import (
     FORWARDING,
@@ -66,7 +66,7 @@ def test_a_restarted_agent_remembers_the_first_bridges(
     before, applied = dict(kernel.scopes[FORWARDING]), kernel.applied
     after = ForwardingControl(PlanRunner(kernel))
     after.enable((4,))
-    assert after.repair() == (0, [])
+    assert after.repair() == CheckResult()
     assert (kernel.scopes[FORWARDING], kernel.applied) == (before, applied)
 
 
@@ -77,7 +77,7 @@ def test_an_engine_that_started_later_keeps_its_forwarding(
     control.enable((4,))
     kernel.bridge_names = {"docker0"}
     kernel.filtered = {4}
-    assert control.repair() == (len(iptables.MATCHES), [])
+    assert control.repair() == CheckResult(drift=len(iptables.MATCHES))
     control.disable()
     assert kernel.forwards(4)
     assert found(kernel, Table)
@@ -114,4 +114,4 @@ def test_another_firewall_that_fails_does_not_prevent_forwarding(
     kernel.apply = failing
     control.enable((4,))
     assert kernel.forwards(4)
-    assert control.repair()[1] == ["iptables failed"] * len(iptables.MATCHES)
+    assert control.repair().failures == ("iptables failed",) * len(iptables.MATCHES)
