@@ -142,12 +142,16 @@ class Keeper:
     def _restore(self, nft: Nftables, place: str, kept: _Kept) -> bool:
         """Write a table again if it differs; return whether it did."""
         table = kept.table
-        if changed := compare.difference(table, compare.read(nft, table), kept.elements):
-            _replace(nft, table, kept.elements)
-            self.repairs[table.owner] += 1
-            event = f"{table.owner}.drifted"
-            log.warning(event, place=place, table=table.name, changed=changed)
-        return bool(changed)
+        for _ in range(
+            2
+        ):  # a listing is not atomic, so another program's transaction can distort it
+            if not (changed := compare.difference(table, compare.read(nft, table), kept.elements)):
+                return False
+        _replace(nft, table, kept.elements)
+        self.repairs[table.owner] += 1
+        event = f"{table.owner}.drifted"
+        log.warning(event, place=place, table=table.name, changed=changed)
+        return True
 
 
 def _replace(nft: Nftables, table: Table, elements: Elements) -> None:

@@ -87,7 +87,7 @@ class Policies:
     Args:
         session: the session with a manager.
         dataplane: runs the changes in its worker.
-        path: the file with the managers' last word.
+        path: cache of the last policies received.
     """
 
     def __init__(self, session: Session, dataplane: Dataplane, path: Path) -> None:
