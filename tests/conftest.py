@@ -20,6 +20,17 @@ pytest_plugins = ["support.costs", "support.ci"]
 EMULATED_SECONDS = 2400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""
 
+SHARED_LABS = ("cluster", "joined", "guests")
+"""Fixtures that tests in several files share."""
+
+LONGEST = (
+    *("kernel", "package", "cluster", "tests/conformance/test_scenarios.py", "joined"),
+    *("tests/interop/test_migrate.py", "tests/lab/test_managers.py", "tests/lab/test_gossip.py"),
+)
+"""The groups of tests that start first, so that no worker ends long after the others."""
+
+_FAILURES = pytest.StashKey[int]()
+
 # On a busy machine any example may be slow, which is not a failure.
 settings.register_profile("overswarm", deadline=None)
 settings.load_profile("overswarm")
@@ -48,22 +59,45 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if os.geteuid() != 0 and _uses_namespaces(item):
             item.add_marker(pytest.mark.skip(reason="needs root: creates network namespaces"))
         if not item.get_closest_marker("xdist_group"):
-            item.add_marker(pytest.mark.xdist_group(_group(item)))
-    # The emulated machine takes longest. Tests with daemons mostly wait, so they run beside the others.
-    items.sort(key=lambda item: (not item.get_closest_marker("kernel"), not _uses_namespaces(item)))
+            item.add_marker(pytest.mark.xdist_group(_default_group(item)))
+    # Tests with daemons mostly wait, so the others fill the gaps at the end. A group's tests run in a row.
+    groups = [*LONGEST, *map(_group, sorted(items, key=lambda item: not _uses_namespaces(item)))]
+    ranks = {group: rank for rank, group in enumerate(dict.fromkeys(groups))}
+    items.sort(key=lambda item: ranks[_group(item)])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None):
+    """End a shared lab after its last test, because it uses CPU time, and after a failure, which may have broken it."""
+    try:
+        return (yield)
+    finally:
+        failed = item.session.testsfailed > item.stash.get(_FAILURES, 0)
+        if nextitem and _uses_namespaces(item) and (failed or _group(nextitem) != _group(item)):
+            item.session._setupstate.teardown_exact(None)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    item.stash[_FAILURES] = item.session.testsfailed
 
 
 def _group(item: pytest.Item) -> str:
+    return item.get_closest_marker("xdist_group").args[0]
+
+
+def _default_group(item: pytest.Item) -> str:
     """Return what runs in one worker: all tests that share a lab or an emulated machine, or else one file."""
     if item.get_closest_marker("kernel"):
         return "kernel"
-    for shared in ("cluster", "joined", "guests"):
-        if shared in getattr(item, "fixturenames", ()):
-            return shared
+    if _uses_namespaces(item):
+        for name, definitions in item._fixtureinfo.name2fixturedefs.items():
+            if name in SHARED_LABS and definitions[-1].scope == "session":
+                return name
     if item.nodeid.startswith("tests/sim/") and item.get_closest_marker("long"):
         # They come last and share nothing.
         return f"simulation{zlib.crc32(item.nodeid.encode()) % 16}"
-    return item.path.as_posix()
+    return item.nodeid.partition("::")[0]
 
 
 def _uses_namespaces(item: pytest.Item) -> bool:

@@ -7,7 +7,7 @@ from ipaddress import ip_address
 import pytest
 from support.cluster import Cluster
 from support.etcd import lab_etcd
-from support.labs import clean_lab, shared_lab
+from support.labs import clean_lab
 from support.majority import await_managers, statuses
 from support.nodes import await_active, await_info, await_status, await_traffic, info
 
@@ -35,14 +35,9 @@ def readdress(cluster, host):
 
 
 @pytest.fixture(scope="module")
-def current_lab(request):
-    with shared_lab("addr", lambda lab: formed(lab, ["m1", "w1"]), request.session) as current:
-        yield current
-
-
-@pytest.fixture
-def cluster(current_lab):
-    return Cluster(current_lab())
+def cluster():
+    with clean_lab("addr") as lab:
+        yield formed(lab, ["m1", "w1"])
 
 
 def test_worker_follows_its_host(cluster):

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from support.cluster import Cluster
-from support.labs import clean_lab, shared_lab
+from support.labs import clean_lab
 from support.majority import await_managers
 from support.nodes import await_active, await_info, info
 
@@ -20,14 +20,10 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
-def current_lab(request):
-    with shared_lab("dmg", lambda lab: lab.up(managers=1, workers=1), request.session) as current:
-        yield current
-
-
-@pytest.fixture
-def cluster(current_lab):
-    return Cluster(current_lab())
+def cluster():
+    with clean_lab("dmg") as lab:
+        lab.up(managers=1, workers=1)
+        yield Cluster(lab)
 
 
 def boot_with_empty(cluster, host, *names):

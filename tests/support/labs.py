@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -48,22 +48,3 @@ def clean_lab(purpose: str) -> Iterator[Lab]:
     finally:
         lab.down()
     assert find_leftovers(lab.name) == []
-
-
-@contextmanager
-def shared_lab(
-    purpose: str, prepare: Callable[[Lab], object], session: pytest.Session
-) -> Iterator[Callable[[], Lab]]:
-    """Provide a function that returns a prepared lab: the same one, until a test fails and may leave it broken."""
-    labs: dict[int, Lab] = {}  # by the number of failures before it was made
-
-    def current() -> Lab:
-        if session.testsfailed not in labs:
-            stack.close()
-            lab = stack.enter_context(clean_lab(purpose))
-            prepare(lab)
-            labs[session.testsfailed] = lab
-        return labs[session.testsfailed]
-
-    with ExitStack() as stack:
-        yield current
