@@ -45,21 +45,24 @@ class _Ingress:
     """The ingress network.
 
     Attributes:
-        network: as the data plane has it.
         addresses: of this node, IPv4 first.
         endpoints: its tasks and nodes.
         published: the backends that the balancer has, by key.
         ignored: ports in records that have another use on this host.
-        connected: the data plane has the link to the host.
+        connected: the network for which the data plane has the link to the host.
         nodes: the other nodes that the router knows.
     """
 
-    network: OverlayNetwork
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
     endpoints: EndpointTable
     published: dict[str, Backend] = field(default_factory=dict)
     ignored: frozenset[tuple[str, int]] = frozenset()
-    connected: bool = False
+    connected: OverlayNetwork | None = None
+
+    @property
+    def network(self) -> OverlayNetwork:
+        return self.endpoints.remote.network
+
     nodes: frozenset[MeshNode] = frozenset()
 
     @property
@@ -140,17 +143,10 @@ class RoutingMesh:
         self, endpoints: EndpointTable, addresses: Sequence[IPv4Interface | IPv6Interface]
     ) -> None:
         """Take part in the ingress network, whose router exists, with this node's addresses, IPv4 first."""
-        network = endpoints.remote.network
-        self._ingress = _Ingress(network=network, addresses=tuple(addresses), endpoints=endpoints)
+        self._ingress = _Ingress(addresses=tuple(addresses), endpoints=endpoints)
         endpoints.watch(lambda *_: self._wake.set())
         endpoints.watch_peers(lambda _: self._wake.set())
         self._wake.set()
-
-    def network_changed(self, network: OverlayNetwork) -> None:
-        """Adapt to further subnets, if this is the ingress network."""
-        if self._ingress is not None and self._ingress.network.id == network.id:
-            self._ingress.network, self._ingress.connected = network, False
-            self._wake.set()
 
     async def leave(self) -> None:
         """Remove the services' ports from this host: it is no longer on the ingress network."""
@@ -201,7 +197,7 @@ class RoutingMesh:
             log.warning("mesh.failed", reason=str(error))
             self.error = str(error)
             if self._ingress is not None:
-                self._ingress.connected = False
+                self._ingress.connected = None
             await asyncio.sleep(RETRY_DELAY)
             self._wake.set()
 
@@ -228,15 +224,15 @@ class RoutingMesh:
             ),
         ):
             await self._dataplane.tables(Keeper.put, place, table, contents)
-        if not ingress.connected or (nodes != ingress.nodes and not egress_hook):
+        if ingress.connected is not network or (nodes != ingress.nodes and not egress_hook):
             # Only now that the rules protect the host.
             await self._connect(ingress, None if egress_hook else nodes)
-        if not ingress.connected:
+        if ingress.connected is not network:
             log.info("mesh.joined", network=network.id, addresses=list(map(str, ingress.addresses)))
         left = {each.number for each in ingress.nodes} - {each.number for each in nodes}
         await self._forget_nodes(ingress, left)
         ingress.nodes = nodes
-        ingress.connected = ingress.network is network  # otherwise it has grown meanwhile
+        ingress.connected = network
         await self._publish(ingress, tasks, {peer.ip for peer in peers}, engines)
 
     async def _publish(

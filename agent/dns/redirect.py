@@ -16,7 +16,6 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterable
 from contextlib import ExitStack
-from dataclasses import dataclass
 from typing import Final
 
 from agent.linux.descriptors import lifted
@@ -35,31 +34,6 @@ _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h; goes beyond net.core.rmem_m
 _TABLE: Final = "ip overswarm_dns"
 _MARK: Final = 0x6F76646E
 """Packet mark of queries to the engine's own DNS server."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Redirect:
-    """Where queries of a container go.
-
-    Attributes:
-        udp: the port of 127.0.0.11 that the container's DNS server uses for UDP.
-        tcp: likewise.
-        servers: IPv4 addresses whose port 53 leads there.
-    """
-
-    udp: int
-    tcp: int
-    servers: frozenset[str] = frozenset({ADDRESS})
-
-    def table(self) -> Table:
-        servers = f"ip daddr {{ {', '.join(sorted(self.servers))} }}"
-        rules = (
-            f"meta mark {_MARK:#x} accept",
-            f"{servers} udp dport 53 dnat to {ADDRESS}:{self.udp}",
-            f"{servers} tcp dport 53 dnat to {ADDRESS}:{self.tcp}",
-        )
-        chains = {"output": Chain("output priority -101", rules, "nat")}
-        return Table(name=_TABLE, owner="dns", chains=chains)
 
 
 def open_sockets(
@@ -84,18 +58,13 @@ def open_sockets(
             loopback_up()
             with Nftables() as nft:
                 listing = nft.list_table(*_TABLE.split())
-                before = _parse(listing or [])
-                udp = cleanup.enter_context(_bind(socket.SOCK_DGRAM, before.udp if before else 0))
-                tcp = cleanup.enter_context(_bind(socket.SOCK_STREAM, before.tcp if before else 0))
-                wanted = Redirect(
-                    udp=udp.getsockname()[1],
-                    tcp=tcp.getsockname()[1],
-                    servers=frozenset({ADDRESS, *others}),
-                )
-                table = wanted.table()
+                udp_port, tcp_port = _ports(listing or [])
+                udp = cleanup.enter_context(_bind(socket.SOCK_DGRAM, udp_port))
+                tcp = cleanup.enter_context(_bind(socket.SOCK_STREAM, tcp_port))
+                table = _table(udp.getsockname()[1], tcp.getsockname()[1], others)
                 if listing is None:  # a deletion would look like damage
                     nft.run("\n".join(change_commands(None, table, {}, {})))
-                elif wanted != before or compare.difference(table, listing):
+                elif compare.difference(table, listing):
                     nft.run("\n".join(replace_commands(table, {})))
         except (NftablesError, OSError) as error:
             raise HostError(f"cannot answer at {ADDRESS}:53 in {netns}: {error}") from error
@@ -131,20 +100,22 @@ def remove(netns: str) -> None:
         nft.run("\n".join(delete_commands(_TABLE)))
 
 
-def _parse(listing: Listing) -> Redirect | None:
-    """Return the redirect in a table; None without a valid one."""
-    ports, servers = {}, set[str]()
-    try:
-        for item in listing:
-            if "rule" in item and len(item["rule"]["expr"]) == 3:
-                server, port_53, translation = item["rule"]["expr"]
-                right = server["match"]["right"]
-                servers.update(right["set"] if isinstance(right, dict) else [right])
-                protocol = port_53["match"]["left"]["payload"]["protocol"]
-                ports[protocol] = translation["dnat"]["port"]
-        return Redirect(**ports, servers=frozenset(servers))
-    except (LookupError, TypeError, ValueError):
-        return None
+def _table(udp: int, tcp: int, others: Iterable[str]) -> Table:
+    servers = f"ip daddr {{ {', '.join(sorted({ADDRESS, *others}))} }}"
+    rules = (
+        f"meta mark {_MARK:#x} accept",
+        f"{servers} udp dport 53 dnat to {ADDRESS}:{udp}",
+        f"{servers} tcp dport 53 dnat to {ADDRESS}:{tcp}",
+    )
+    chains = {"output": Chain("output priority -101", rules, "nat")}
+    return Table(name=_TABLE, owner="dns", chains=chains)
+
+
+def _ports(listing: Listing) -> list[int]:
+    """Return the UDP and the TCP port that a table leads to; zeros if it is not one of ours."""
+    parts = (part for item in listing for part in item.get("rule", {}).get("expr", ()))
+    ports = [part["dnat"].get("port") for part in parts if "dnat" in part]
+    return ports if [type(port) for port in ports] == [int, int] else [0, 0]
 
 
 def _bind(kind: socket.SocketKind, port: int) -> socket.socket:

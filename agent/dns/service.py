@@ -45,9 +45,8 @@ class DnsService:
         self._rng = rng
         self._forwarder: Forwarder | None = None
         self._group: asyncio.TaskGroup | None = None
-        self._served: dict[str, tuple[str, Server]] = {}
-        """Network namespace and server of each container."""
-        self._tables: dict[str, Table] = {}
+        self._served: dict[str, tuple[str, Server, Table]] = {}
+        """Network namespace, server and redirect of each container."""
         self.dataplane: Dataplane | None = None
         """Restores the redirects that are served after it was set, if another program changes them."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -62,10 +61,9 @@ class DnsService:
             finally:
                 self.ready.clear()
                 self._group = None
-                for _, server in self._served.values():
+                for _, server, _ in self._served.values():
                     server.close()
                 self._served.clear()
-                self._tables.clear()
 
     async def serve(
         self,
@@ -109,10 +107,10 @@ class DnsService:
                 for upstream in map(Upstream.parse, upstreams)
             )
             self._require_group()
-            known_path, server = self._served.get(key, (None, None))
-            if server is not None and known_path == netns_path:
+            known_path, server, table = self._served.get(key, (None, None, None))
+            if server is not None and table is not None and known_path == netns_path:
                 server.networks, server.upstreams = networks, parsed
-                self._keep(netns_path, self._tables[key])
+                self._keep(netns_path, table)
                 return
             await self._close(key)
             udp, tcp, table = await _open_sockets(netns_path, replaces)
@@ -130,8 +128,7 @@ class DnsService:
                 udp.close()
                 tcp.close()
                 raise
-            self._served[key] = netns_path, server
-            self._tables[key] = table
+            self._served[key] = netns_path, server, table
             self._keep(netns_path, table)
         log.info("dns.started", container=key, networks=networks, upstreams=upstreams)
 
@@ -159,8 +156,7 @@ class DnsService:
 
     async def _close(self, key: str) -> str | None:
         """Close a container's server, if there is one, and return the namespace."""
-        self._tables.pop(key, None)
-        netns_path, server = self._served.pop(key, (None, None))
+        netns_path, server, _ = self._served.pop(key, (None, None, None))
         if server is not None:
             server.close()
         if netns_path is not None and self.dataplane is not None:

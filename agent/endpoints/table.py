@@ -100,6 +100,11 @@ class EndpointTable:
         self.remote.mark_stale(key)
         self._moved(key)
 
+    def set_network(self, network: OverlayNetwork) -> None:
+        """Use a newer description of the network; peer watchers get an empty key."""
+        self.remote.network = network
+        self._moved("")
+
     def _is_local(self, key: str) -> bool:
         return key in self.rows and self.rows[key].local
 

@@ -63,7 +63,7 @@ class LocalNetworks:
         node: Node | None,
     ) -> None:
         self._vtep, self._dataplane, self._names = vtep, dataplane, names
-        self._balancer, self._mesh, self._files = balancer, mesh, files
+        self._balancer, self._files = balancer, files
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
         self.changed = asyncio.Event()
@@ -91,7 +91,7 @@ class LocalNetworks:
         self.exchange.gossip = gossip
         for network in self.by_id.values():
             self.exchange.join(network.id)
-        for attachment in self._attachments():
+        for attachment in self.attachments():
             self.exchange.publish(attachment)
         self.ingress.publish()
         self._routes.publish()
@@ -121,7 +121,6 @@ class LocalNetworks:
         overlay = overlay_network(network, self._vtep.version)
         await self._dataplane.put_network(overlay)
         local.update(network, overlay)
-        self._mesh.network_changed(overlay)
         self._files.save_network(network)
         await self.update_remote(local)
 
@@ -223,7 +222,7 @@ class LocalNetworks:
         report = await self._dataplane.reconcile(
             WantedState(
                 networks=tuple(network.overlay for network in networks),
-                endpoints=tuple(each.local_endpoint() for each in self._attachments()),
+                endpoints=tuple(each.local_endpoint() for each in self.attachments()),
                 peers=tuple(endpoint for network in networks for endpoint in network.remote),
                 vips=(
                     *self.ingress.vips,
@@ -243,5 +242,5 @@ class LocalNetworks:
             self.error = f"{broken} networks could not be restored"
         return {*report.gone, *(each.id for each in report.failed if each.kind == "endpoint")}
 
-    def _attachments(self) -> list[Attachment]:
+    def attachments(self) -> list[Attachment]:
         return [each for network in self.by_id.values() for each in network.attachments.values()]

@@ -104,7 +104,8 @@ class LocalNetwork:
 
     def update(self, network: Network, overlay: OverlayNetwork) -> None:
         """Use a newer description, and the entries of other nodes that only make sense with it."""
-        self.network, self.overlay, self.remote.network = network, overlay, overlay
+        self.network, self.overlay = network, overlay
+        self.endpoints.set_network(overlay)
         for (table, key), entry in self.cache.entries.items():
             known = self.remote.by_key if table == PEER_TABLE else self.endpoints.rows
             if table != CLAIM_TABLE and key not in known:

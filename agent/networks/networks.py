@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -19,7 +19,6 @@ from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, VxlanCounters
 from agent.dns.resolvconf import copied_name_servers, name_servers
 from agent.dns.service import DnsService
-from agent.gossip import Gossip
 from agent.networks.allocation import Allocations, allocated_addresses
 from agent.networks.attachment import Attachment, AttachRequest, Stage, new_attachment
 from agent.networks.expected import INGRESS_INTERFACE, ExpectedEndpoints, TaskEndpoint
@@ -93,6 +92,7 @@ class Networks:
         )
         self._networks, self._ingress = self._local.by_id, self._local.ingress
         self.policy, self.exchange = self._local.policy, self._local.exchange
+        self.set_gossip = self._local.set_gossip
         self.changes = Changes()
         """Notified whenever an endpoint on this node is saved or removed."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -468,21 +468,21 @@ class Networks:
     def task_removed(self, task_id: str) -> None:
         """Handle a deleted attachment. If its endpoint is still connected, allocate its addresses again."""
         self._allocations.task_removed(task_id)
-        for attachment in self._attachments():
+        for attachment in self._local.attachments():
             if attachment.attachment_id == task_id and attachment.service is None:
                 self._operations.start(self._reallocate(attachment.endpoint_id))
 
     def assignments_complete(self) -> None:
         """Handle the end of a complete list of assignments: managers know no other attachments."""
         if self._ready.is_set():
-            for attachment in self._attachments():
+            for attachment in self._local.attachments():
                 lost = self._session.task(attachment.attachment_id) is None
                 if lost and attachment.service is None:
                     self._operations.start(self._reallocate(attachment.endpoint_id))
             self._check_tasks()
 
     def _check_tasks(self) -> None:
-        connected = {attachment.attachment_id for attachment in self._attachments()}
+        connected = {attachment.attachment_id for attachment in self._local.attachments()}
         for task in self._session.tasks():
             stopping = task.desired_state > TaskState.RUNNING
             if task.spec.attachment is not None and (stopping or task.id not in connected):
@@ -493,11 +493,8 @@ class Networks:
         if task in self.leases:
             return
         container_id = "" if task.spec.attachment is None else task.spec.attachment.container_id
-        for (
-            attachment
-        ) in self._attachments():  # an engine's container has another id than its lease
-            if attachment.attachment_id == task.id:
-                container_id = attachment.container_id
+        # An engine's container has another id than its lease.
+        container_id = self.task_container(task.id) or container_id
         async with self._lock(container_id):  # an attach may be about to use it
             for attachment in self.attachments(container_id):
                 if attachment.attachment_id == task.id:
@@ -536,10 +533,6 @@ class Networks:
             self._session.forget(attachment.attachment_id)
 
     # -- gossip --------------------------------------------------------------------------------
-
-    def set_gossip(self, gossip: Gossip | None) -> None:
-        """Publish all endpoints through a new gossip node; None if gossip has stopped."""
-        self._local.set_gossip(gossip)
 
     def _announce(self, attachment: Attachment) -> None:
         """Make an endpoint, or a change of it, known on this node and on others."""
@@ -640,12 +633,14 @@ class Networks:
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints on this node, or those of one container, oldest first."""
-        found = (a for a in self._attachments() if container_id in {None, a.container_id})
+        found = (a for a in self._local.attachments() if container_id in {None, a.container_id})
         return sorted(found, key=lambda attachment: attachment.order)
 
     def task_container(self, task_id: str) -> str:
         """Return the id under which a task's endpoints are known; empty if it has none."""
-        found = (each.container_id for each in self._attachments() if each.attachment_id == task_id)
+        found = (
+            each.container_id for each in self._local.attachments() if each.attachment_id == task_id
+        )
         return next(found, "")
 
     def has_other_backends(self, container_id: str) -> bool:
@@ -655,10 +650,6 @@ class Networks:
             for each in self.attachments(container_id)
             if each.service is not None and each.service.service_id
         )
-
-    def _attachments(self) -> Iterator[Attachment]:
-        for network in self._networks.values():
-            yield from network.attachments.values()
 
     def in_use(self) -> list[LocalNetwork]:
         """Return the networks on this node."""
@@ -705,7 +696,9 @@ class Networks:
         """Lock an endpoint's container; yield the endpoint, or None if it does not exist any more."""
 
         def find() -> Attachment | None:
-            return next((a for a in self._attachments() if a.endpoint_id == endpoint_id), None)
+            return next(
+                (a for a in self._local.attachments() if a.endpoint_id == endpoint_id), None
+            )
 
         attachment = find()
         if attachment is None:

@@ -112,7 +112,7 @@ def _settled(method: Any, *args: Any, **kwargs: Any) -> Any:
     for _ in range(6000):
         ingress = each._ingress
         idle = not each._wake.is_set() and not each._lock.locked()
-        if idle and (ingress is None or ingress.connected):
+        if idle and (ingress is None or ingress.connected is ingress.network):
             break
         time.sleep(0.01)
     balance("vips", "")
@@ -133,12 +133,6 @@ def mesh_enter(net: Any, *addresses: str) -> None:
     if not _tables:
         _tables.append(EndpointTable(net, _meshes[-1]._vtep))
     mesh("join", _tables[-1], [ipaddress.ip_interface(address) for address in addresses])
-
-
-def mesh_grow(net: Any) -> None:
-    """Use the ingress network with further subnets."""
-    _tables[-1].remote.network = net
-    mesh("network_changed", net)
 
 
 def mesh_peer(peer: Any) -> None:

@@ -89,7 +89,7 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
     grown = network_of(1, "10.0.1.0/24", "fd00:1::/64", "10.0.9.0/24")
     for node in (one, two):
         node.plane("put_network", grown)
-        node.call("mesh_grow", grown)
+        node.call("endpoints", "set_network", grown)
     ingress.net = grown
     two.call("mesh_enter", grown, "10.0.9.4/24", "fd00:1::4/64")
     one.call("mesh_forget", "10.0.1.4")

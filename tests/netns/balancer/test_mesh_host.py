@@ -52,7 +52,7 @@ def test_the_route_of_an_earlier_release_is_replaced_under_a_connection(ingress:
     ingress.record(ingress.pair.two, TASK)
     one.sh("ip route add 10.0.1.0/24 via 169.254.6.6 dev ovmesh0 proto 84")
     assert ingress.client.call("hold", "198.51.100.1", 30080) == "task"
-    one.call("mesh_grow", ingress.net)  # writes everything again, as a new agent does
+    one.call("endpoints", "set_network", ingress.net)  # connects again, as a new agent does
     assert "10.0.1.0" not in one.sh("ip route")
     assert ingress.client.call("held")
 

@@ -86,9 +86,11 @@ def texts(reply: dns.message.Message) -> list[str]:
     return sorted(str(record) for rrset in reply.answer for record in rrset)
 
 
-def ports(netns: str) -> redirect.Redirect | None:
+def ports(netns: str) -> list[int] | None:
     with in_netns(netns), Nftables() as nft:
-        return redirect._parse(nft.list_table("ip", "overswarm_dns") or [])
+        return (
+            redirect._ports(listing) if (listing := nft.list_table("ip", "overswarm_dns")) else None
+        )
 
 
 @pytest.mark.parametrize("tcp", [False, True])
@@ -220,7 +222,7 @@ async def test_other_ports_are_used_if_the_old_ones_are_taken(netns: str) -> Non
 
     def squat() -> socket.socket:
         thief = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        thief.bind(("127.0.0.11", before.udp))
+        thief.bind(("127.0.0.11", before[0]))
         return thief
 
     with await inside(netns, squat):
@@ -228,7 +230,7 @@ async def test_other_ports_are_used_if_the_old_ones_are_taken(netns: str) -> Non
             await service.serve("c1", netns, networks=("n1",))
             after = ports(netns)
             assert after is not None
-            assert after.udp != before.udp
+            assert after[0] != before[0]
             assert texts(await ask(netns, "db")) == ["10.0.1.9"]
 
 
