@@ -5,6 +5,9 @@ Podman has no daemon. Each host's environment gives it separate containers, imag
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import re
 import shutil
 import subprocess
 from collections.abc import Sequence
@@ -28,13 +31,16 @@ runtime = "{runtime}"
 cgroup_manager = "cgroupfs"
 events_logger = "file"
 lock_type = "file"
+env = ["PODMAN_IGNORE_CGROUPSV1_WARNING=1"]
 static_dir = "{data}/storage/libpod"
 volume_path = "{data}/storage/volumes"
 tmp_dir = "{run}/tmp"
+helper_binaries_dir = ["{helpers}", "/usr/libexec/podman", "/usr/lib/podman", "/usr/bin"]
 [network]
+network_backend = "{backend}"
 cni_plugin_dirs = ["{runtimes}/usr/lib/cni", "/usr/lib/cni"]
 netavark_plugin_dirs = ["{runtimes}/usr/lib/netavark"]
-network_config_dir = "{runtimes}/etc/cni/net.d"
+network_config_dir = "{runtimes}/{networks}"
 """
 _STORAGE: Final = """\
 [storage]
@@ -50,18 +56,33 @@ def is_installed() -> bool:
 
 def configure(lab: LabState, host: str) -> None:
     """Prepare a host, if this machine has Podman."""
-    if not is_installed():
+    program = shutil.which("podman")
+    if program is None:
         return
+    has_cni = _major_version(program) < 5
     data = lab.podman_dir(host)
     values = {
         "data": data,
         "run": lab.run_root / host / "podman",
         "runtimes": lab.run_dir(host) / "runtimes",
+        "helpers": Path(program).resolve().parent.parent / "lib/podman",
+        "backend": "cni" if has_cni else "netavark",
+        "networks": "etc/cni/net.d" if has_cni else "etc/containers/networks",
         "runtime": "runc" if _UNIFIED.is_dir() else "crun",
     }
     data.mkdir(parents=True, exist_ok=True)
     for name, template in (("containers.conf", _CONTAINERS), ("storage.conf", _STORAGE)):
         replace_file(data / name, template.format(**values).encode())
+
+
+@functools.cache
+def _major_version(program: str) -> int:
+    """Return 0 if the program does not tell; its first real use then shows what is wrong."""
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        text = subprocess.check_output([program, "--version"], text=True, timeout=TIMEOUT)
+        if match := re.search(r"version (\d+)", text):
+            return int(match[1])
+    return 0
 
 
 def load_image(lab: LabState, host: str) -> None:

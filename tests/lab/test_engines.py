@@ -71,7 +71,7 @@ def check_coexistence(hosts: Engines, host: str, other: str) -> None:
             assert page.startswith("hello from")
         # The engine's containers reach each other, too.
         address = hosts.docker(
-            host, "inspect", "--format", "{{.NetworkSettings.IPAddress}}", "theirs"
+            host, "inspect", "--format", "{{.NetworkSettings.Networks.bridge.IPAddress}}", "theirs"
         )
         hosts.docker(host, "run", "--rm", IMAGE, "wget", "-qO-", f"http://{address}:8080/")
     finally:

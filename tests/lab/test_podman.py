@@ -1,4 +1,4 @@
-"""Podman's containers on our networks."""
+"""The containers of Podman, and of containerd with its command ``ctr``, on our networks."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from support.cluster import PROGRAM, Cluster
+from support.cluster import Cluster
 from support.labs import clean_lab
 
 from swarmctl.lab import podman
@@ -20,7 +21,8 @@ from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
-SERVER = (IMAGE, "httpd", "-f", "-p", "8080", "-h", "/www")
+FETCH = ("busybox", "wget", "-qO-")
+SERVER = ("--cap-add", "NET_RAW", IMAGE, "httpd", "-f", "-p", "8080", "-h", "/www")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,7 @@ def run() -> Iterator[Podman]:
         yield Podman(cluster)
 
 
+@pytest.mark.distribution
 def test_containers_find_each_other_by_name(run: Podman) -> None:
     run("run", "-d", "--name", "theirs", "--network", "blue", "--network-alias", "api", *SERVER)
     for name in ("theirs", "api", "theirs.blue"):
@@ -87,7 +90,7 @@ def test_chosen_addresses_and_ports_survive_a_restart(run: Podman) -> None:
         assert "10.5.0.77/24" in interface
         assert "02:00:00:00:00:77" in interface
         for host, address in (("m1", own), ("w1", "127.0.0.1")):
-            page = run.cluster.lab.run(host, *PROGRAM, "fetch", f"http://{address}:8080/")
+            page = run.cluster.lab.run(host, *FETCH, f"http://{address}:8080/")
             assert page.stdout == "hello from podman\n", page.stderr
         run("restart", "-t0", "fixed")
     taken = run.attempt("run", "--rm", "--network", "blue", "--ip", "10.5.0.77", IMAGE, "ls")
@@ -106,6 +109,81 @@ def test_networks_of_a_running_container_change(run: Podman) -> None:
     run("rm", "-f", "-t0", "moving")
     run.cluster.remove_network("green")
     assert "green" not in run("network", "ls")
+
+
+START = """
+mount --bind "$1/etc/cni/net.d" /etc/cni/net.d
+mount --bind "$1/usr/lib/cni" /usr/lib/cni
+mount -t tmpfs none /opt
+mkdir /opt/cni
+ln -s /usr/lib/cni /opt/cni/bin
+exec containerd --config "$2/config.toml"
+"""
+"""ctr cannot be told where networks and plugins are, so they are put where it looks."""
+
+CONFIG = """
+version = 2
+root = "{folder}/root"
+state = "{folder}/state"
+disabled_plugins = ["io.containerd.grpc.v1.cri"]
+[grpc]
+address = "{folder}/c.sock"
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Containerd:
+    """containerd on w1, in a mount namespace of its own."""
+
+    cluster: Cluster
+    folder: Path
+    pid: int
+
+    def ctr(self, *words: str) -> str:
+        """Run a command that must succeed; return its output."""
+        address = f"--address={self.folder}/c.sock"
+        enter = ("nsenter", f"--target={self.pid}", "--mount")
+        result = self.cluster.lab.run("w1", *enter, "ctr", address, *words)
+        assert result.returncode == 0, f"ctr {' '.join(words)}: {result.stderr}"
+        return result.stdout
+
+
+@contextmanager
+def containerd(cluster: Cluster, folder: Path) -> Iterator[Containerd]:
+    (folder / "config.toml").write_text(CONFIG.format(folder=folder))
+    runtimes = cluster.lab.state.run_dir("w1") / "runtimes"
+    command = ("unshare", "--mount", "sh", "-ec", START, "sh", str(runtimes), str(folder))
+    argv, environment = cluster.lab.argv("w1", command)
+    log = folder / "log"
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(argv, env=environment, stderr=output) as running,
+    ):
+        try:
+            wait_until((folder / "c.sock").exists, seconds=30, what=lambda: log.read_text()[-500:])
+            yield Containerd(cluster, folder, running.pid)
+        finally:
+            running.terminate()
+
+
+def test_containers_of_ctr_find_ours_and_are_found(run: Podman, tmp_path: Path) -> None:
+    cluster = run.cluster
+    # Podman writes an image in the format that containerd reads.
+    archive = str(tmp_path / "image.tar")
+    run("save", "-o", archive, IMAGE)
+    with containerd(cluster, tmp_path) as engine:
+        engine.ctr("images", "import", archive)
+        image = engine.ctr("images", "ls", "-q").split()[0]
+        resolver = "type=bind,src=/etc/resolv.conf,dst=/etc/resolv.conf,options=rbind:ro"
+        start = ("run", "--cni", "--mount", resolver)
+        page = engine.ctr(*start, "--rm", image, "client", "wget", "-qO-", "http://ours:8080/")
+        assert page.startswith("hello from")
+        engine.ctr(*start, "-d", image, "theirs", "httpd", "-f", "-p", "8080", "-h", "/www")
+        try:
+            cluster.eventually_fetches("m1", "blue", "http://theirs:8080/")
+        finally:
+            engine.ctr("task", "rm", "--force", "theirs")
+            engine.ctr("container", "rm", "theirs")
 
 
 def test_a_killed_agent_interrupts_nothing(run: Podman) -> None:
@@ -232,6 +310,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
 
     wait_until(lambda: state().startswith("Running"), seconds=45, what=state)
     (container,) = run("ps", "-q", "--filter", "name=^db").split()
+    assert "db.1" in lab.run("w1", "docker", "ps").stdout
     if name == "closed":
         networks = json.loads(run("inspect", container))[0]["NetworkSettings"]["Networks"]
         assert networks.keys() == {"closed", "blue"}
@@ -244,7 +323,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
     for host, port in (("m1", 8180), ("w1", 8181)):
         url = f"http://{lab.state.require(host).address}:{port}/"
         wait_until(
-            lambda url=url: lab.run("m1", *PROGRAM, "fetch", url).returncode == 0,
+            lambda url=url: lab.run("m1", *FETCH, url).returncode == 0,
             seconds=20,
             what=f"{url} does not answer",
         )

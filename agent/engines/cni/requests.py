@@ -17,7 +17,7 @@ from typing import Any, Final
 from agent.balancer.hostports import MAX_PORTS
 from agent.networks import Attachment, AttachRequest
 from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, WireError
-from swarm.ip import IPInterface, IPNetwork
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.untrusted import json_untrusted
 
 MAX_REQUEST: Final = 1 << 20
@@ -285,11 +285,17 @@ def container_id(text: str) -> str:
 
 
 def result(
-    version: str, attachment: Attachment, previous: Mapping[str, Any] | None = None
+    version: str,
+    attachment: Attachment,
+    previous: Mapping[str, Any] | None = None,
+    gateways: Mapping[IPNetwork, IPAddress] | None = None,
 ) -> dict[str, Any]:
     """Return the answer to ``ADD``: the previous result extended by our interface, or netavark's answer if there is no version."""
     if not version:
         subnets = [{"ipnet": address} for address in attachment.addresses]
+        for subnet in subnets:  # without one, Podman's API says "<nil>", which clients cannot parse
+            if gateway := (gateways or {}).get(ipaddress.ip_interface(subnet["ipnet"]).network):
+                subnet["gateway"] = str(gateway)
         return {
             "dns_server_ips": [NAME_SERVER],
             "interfaces": {

@@ -121,7 +121,9 @@ class CniServer:
         match request.command:
             case "ADD" if request.attach is not None:
                 attachment = await self._add(request.attach)
-                return requests.result(request.version, attachment, request.previous)
+                overlay = (await self._gate.require()).find(attachment.network_id).overlay
+                gateways = {subnet.cidr: subnet.gateway for subnet in overlay.subnets}
+                return requests.result(request.version, attachment, request.previous, gateways)
             case "DEL":
                 # Without networks, the endpoint is released later, when its namespace is found to be gone.
                 if networks := await self._gate.wait():
