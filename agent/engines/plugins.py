@@ -147,7 +147,7 @@ class Plugins:
         if self._cni is not None:
             await self._cni.provide(networks)
 
-    def task_removed(self) -> None:
+    def tasks_changed(self) -> None:
         """Remove the networks from Docker that no task needs any more."""
         if self._docker is not None:
             self._docker.networks.changed.set()

@@ -11,7 +11,8 @@ each, which runs the task's command or image as a container on the task's networ
 - ``container``: what a task needs of its container. ``process`` provides it for commands (:mod:`agent.runtime`), and
   ``images`` and ``image`` for images, with the host's container engine (``host``).
 - ``outage``: when a task is lost because that engine does not answer.
-- ``image_spec``: what the engine is asked to create. ``wiring`` has it connect the container, ``secrets`` writes its files.
+- ``image_spec``: what the engine is asked to create. ``wiring`` and ``podman_wiring`` have it connect the container,
+  ``secrets`` writes its files.
 - ``spec``, ``endpoints``: the command, names, ports and load balancing options of a task.
 - ``logs``: sends output to ``service logs``; ``engine_logs`` parses an engine's.
 - ``health``: the health check of a container.

@@ -19,6 +19,7 @@ from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost
 from agent.tasks.outage import OutageGuard
+from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.secrets import TaskFiles
 from agent.tasks.spec import workload_id
 from agent.tasks.wiring import Wiring
@@ -64,7 +65,6 @@ class ImageContainer:
         self._key = workload_id(task.id)
         self._id = ""  # of the container in the engine
         self._pause_id = ""
-        self._wiring = Wiring(host, task)
         self._secrets = TaskFiles(host.run_dir, self._key, self._read_file)
         self._engine = host.engine
         self._guard = OutageGuard(host, task)
@@ -78,6 +78,12 @@ class ImageContainer:
         engines = [str(path) for path in (*SOCKETS, host.engine.chosen) if path]
         image_spec.redirect_sockets(spec, engines, host.run_dir / DOCKER_SOCKET)
         return spec
+
+    @cached_property
+    def _wiring(self) -> Wiring:
+        """It is first needed after the engine has answered, or to clean up."""
+        is_podman = self._engine.last is not None and self._engine.last.version.podman
+        return (PodmanWiring if is_podman else Wiring)(self._host, self._task)
 
     def _read_file(self, kind: str, file_id: str) -> bytes | None:
         """Return a secret or config as the container sees it."""
@@ -204,7 +210,7 @@ class ImageContainer:
                 raise
 
     async def resume(self) -> None:
-        await self._host.update_podman_networks()
+        await self._wiring.refresh()
         if not self._pause_id and self._task.status.state < TaskState.RUNNING:
             async with self._wiring.starting(self._id, self._spec):
                 pass

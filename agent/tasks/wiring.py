@@ -2,8 +2,6 @@
 
 The engine does it, through the same plugin as for ``docker run``: the container is created on the engine's copies of the
 networks, and the plugin recognises it while it starts (:mod:`agent.networks.expected`).
-
-Podman before 4.5 has no plugins if it uses netavark. There, the container joins a namespace that the agent has connected.
 """
 
 from __future__ import annotations
@@ -16,9 +14,7 @@ from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import quote
 
-from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.engines.detect import TASK_OPTION
-from agent.engines.plugin import NAME
 from agent.networks.allocation import allocated_addresses
 from agent.networks.expected import INGRESS_INTERFACE, TaskEndpoint
 from agent.networks.network import is_overlay, overlay_network
@@ -27,8 +23,8 @@ from agent.tasks.host import ImageHost
 from agent.tasks.image_spec import NetworkSettings
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import PREDEFINED_LABEL
-from swarm.docker.client import EngineError
-from swarm.errors import DeadlineError, UnimplementedError
+from swarm.errors import DeadlineError
+from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
 from swarm.policy import OUTBOUND
 
@@ -38,14 +34,16 @@ SETTLE_SECONDS: Final = 30.0
 
 
 class Wiring:
-    """The networks of one task's container."""
+    """The networks of one task's container in Docker."""
+
+    _engine_routes_ipv6 = False
 
     def __init__(self, host: ImageHost, task: Task) -> None:
         self._host = host
         self._networks = host.networks
         self._task = task
         self._key = spec.workload_id(task.id)
-        self._netns = ""  # if the agent has created it
+        self._namespaces = NetnsDirectory(host.run_dir / "task-netns")
 
     @property
     def _bypassed(self) -> NetworkAttachment | None:
@@ -59,7 +57,7 @@ class Wiring:
         overlays = endpoints.overlays(self._task)
         return [*local, *(overlays[:-1] if self._bypassed else overlays)]
 
-    def _gateway(self, *, podman: bool) -> NetworkAttachment | None:
+    def _gateway(self) -> NetworkAttachment | None:
         """Return the network through which the agent provides outbound access, if the engine cannot.
 
         Docker's gateway bridge has no IPv6, and no engine connects a container that it sees on internal networks only.
@@ -74,16 +72,14 @@ class Wiring:
         is_limited = OUTBOUND in self._task.service_annotations.labels
         if is_limited or spec.has_restricted_host_port(self._task):
             return external[0]
-        if podman:
+        if self._engine_routes_ipv6:
             return None
         return next((each for each in external if overlay_network(each.network).has_ipv6), None)
 
-    async def prepare(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:
+    async def prepare(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:  # noqa: ARG002
         """Create what the engine needs, and return the network settings for the container."""
         if not self._task.networks:
             return NetworkSettings()
-        if (await self._host.engine.require()).version.podman:
-            return await self._prepare_podman(container)
         plugins = self._host.plugins
         settings = {
             await plugins.provide_docker(assigned): self._endpoint_settings(assigned)
@@ -92,7 +88,7 @@ class Wiring:
         return NetworkSettings(
             mode=next(iter(settings)),
             endpoints=settings,
-            publishes=self._gateway(podman=False) is None,
+            publishes=self._gateway() is None,
         )
 
     def _endpoint_settings(self, assigned: NetworkAttachment) -> dict[str, Any]:
@@ -108,48 +104,6 @@ class Wiring:
             "DriverOpts": {**options, TASK_OPTION: self._task.id},
         }
 
-    async def _prepare_podman(self, container: specs_pb2.ContainerSpec) -> NetworkSettings:
-        names = [each.network.spec.annotations.name for each in self._through_engine]
-        for assigned, name in zip(self._through_engine, names, strict=True):
-            if assigned.driver_attachment_opts:
-                raise UnimplementedError(
-                    f"Podman does not support driver options for network {name}"
-                )
-            if is_overlay(assigned.network):
-                continue
-            labels = assigned.network.spec.annotations.labels
-            if PREDEFINED_LABEL not in labels or len(self._task.networks) > 1:
-                raise UnimplementedError(
-                    f"network {name} needs Docker: with Podman, a task is on overlay networks, "
-                    "or only on host or bridge"
-                )
-            return NetworkSettings(mode=name)
-        await self._host.update_podman_networks()
-        if all([await self._podman_has_plugin(name) for name in names]):
-            return NetworkSettings(
-                mode=names[0],
-                endpoints={name: {} for name in names},
-                publishes=self._gateway(podman=True) is None,
-                name_server=NAME_SERVER,
-            )
-        await asyncio.to_thread(self._host.namespaces.remove, self._key)
-        await asyncio.to_thread(self._host.namespaces.create, self._key)
-        self._netns = str(self._host.namespaces.path(self._key))
-        addresses = endpoints.own_addresses(self._task) if container.hostname else ()
-        return NetworkSettings(
-            mode=f"ns:{self._netns}",
-            publishes=False,
-            name_server=NAME_SERVER,
-            hosts=tuple(f"{ip} {container.hostname}" for ip in addresses),
-        )
-
-    async def _podman_has_plugin(self, name: str) -> bool:
-        try:
-            found = await self._call("GET", f"/networks/{quote(name, safe='')}")
-        except EngineError:
-            return False
-        return bool(found["Driver"] == NAME)
-
     async def add_networks(self, container_id: str, settings: NetworkSettings) -> None:
         """Add the networks after the first to a new container; older engines take only one at creation."""
         for name, endpoint in list(settings.endpoints.items())[1:]:
@@ -162,19 +116,10 @@ class Wiring:
         self, container_id: str, container: specs_pb2.ContainerSpec
     ) -> AsyncIterator[None]:
         """Connect a container that is started in the block; all its endpoints work when the block has ended."""
-        podman = (await self._host.engine.require()).version.podman
-        wanted = endpoints.task_endpoints(
-            self._task,
-            container_id,
-            hostname=container.hostname,
-            name_servers=container.dns_config.nameservers,
-        )
-        if self._netns:
-            await endpoints.connect_namespace(self._networks, self._task, self._netns, wanted)
-            yield
-            return
-        gateway = self._gateway(podman=podman)
-        wanted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
+        gateway = self._gateway()
+        wanted = [
+            self._for_engine(each, gateway) for each in self._endpoints(container_id, container)
+        ]
         with self._networks.expected.expecting(container_id, wanted):
             yield
             await self._settled(container_id)
@@ -182,6 +127,14 @@ class Wiring:
         ports = spec.published_ports(self._task, PublishMode.HOST)
         if ports and gateway is not None and self._networks.attachments(container_id):
             await self._networks.publish(container_id, ports)
+
+    def _endpoints(
+        self, container_id: str, container: specs_pb2.ContainerSpec
+    ) -> list[TaskEndpoint]:
+        servers = container.dns_config.nameservers
+        return endpoints.task_endpoints(
+            self._task, container_id, hostname=container.hostname, name_servers=servers
+        )
 
     def _for_engine(
         self, endpoint: TaskEndpoint, gateway: NetworkAttachment | None
@@ -207,8 +160,12 @@ class Wiring:
                 "the daemon's log has the reason"
             ) from error
 
+    async def refresh(self) -> None:
+        """Have the engine know the networks that this node's tasks need now."""
+        self._host.plugins.tasks_changed()
+
     async def remove(self) -> None:
         """Remove what :meth:`prepare` has created, unless other tasks need it."""
-        await asyncio.to_thread(self._host.namespaces.remove, self._key)
-        self._host.plugins.task_removed()
-        await self._host.update_podman_networks()
+        # Release 0.1.0 has kept a namespace for Docker's tasks, too.
+        await asyncio.to_thread(self._namespaces.remove, self._key)
+        await self.refresh()

@@ -404,3 +404,7 @@ def test_tasks_of_the_last_release_keep_running(swarm: Swarm, tmp_path: Path) ->
     swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://old/", host="w1")
     swarm.hosts.until_served("m1", f"http://{swarm.address('m1')}:8094/", "hello from docker\n")
     assert set(swarm.docker("ps", "-q", host="w1").split()) == {*before, client}
+    namespaces = lab.state.run_dir("w1") / "task-netns"
+    assert any(namespaces.iterdir())
+    swarm.docker("service", "rm", "old")
+    wait_until(lambda: not any(namespaces.iterdir()), seconds=60, what="its namespace stays")
