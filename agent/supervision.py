@@ -3,7 +3,50 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import contextlib
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from swarm.backoff import Backoff
+from swarm.errors import InvariantError, SwarmError, first_error
+
+log = structlog.get_logger(component="member")
+
+
+async def supervise(
+    run: Callable[[], Awaitable[None]],
+    failed: Callable[[SwarmError], None],
+    backoff: Backoff,
+    retry: asyncio.Event | None = None,
+) -> None:
+    """Run a part until cancelled, and again after each SwarmError, with growing pauses.
+
+    Args:
+        run: runs the part once.
+        failed: is told each error, and raises it if it is final.
+        backoff: the pauses.
+        retry: ends a pause, if it has been set since the last attempt began.
+    """
+    retry = retry or asyncio.Event()
+    while True:
+        retry.clear()
+        error = None
+        try:
+            await run()
+        except* InvariantError:
+            raise
+        except* SwarmError as errors:
+            error = first_error(errors) or SwarmError(str(errors))
+        # In Python 3.11, a task group that is cancelled raises the errors of its tasks instead.
+        if (task := asyncio.current_task()) is not None and task.cancelling():
+            raise asyncio.CancelledError
+        if error is not None:
+            failed(error)
+            log.warning("member.failed", reason=str(error), retry_in=backoff.pause)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(backoff.failed()):
+                await retry.wait()
 
 
 async def first_of(*work: Awaitable[object]) -> int:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
+V = TypeVar("V")
 
 
 class Changes:
@@ -34,9 +35,16 @@ class Changes:
                     await self._event.wait()
         return bool(condition())
 
+    async def values(self, read: Callable[[], V]) -> AsyncIterator[V]:
+        """Yield a part of the state now, and whenever it differs; a slow reader gets only the latest."""
+        while True:
+            yield (seen := read())
+            while read() == seen:
+                await self.changed()
+
 
 class Watched(Changes, Generic[T]):
-    """A value. Iterating yields it now and after each change; a slow reader gets only the latest."""
+    """A value; iterating yields it now and after each change."""
 
     def __init__(self, value: T) -> None:
         super().__init__()
@@ -47,8 +55,5 @@ class Watched(Changes, Generic[T]):
             self.value = value
             self.notify()
 
-    async def __aiter__(self) -> AsyncIterator[T]:
-        while True:
-            yield (seen := self.value)
-            while self.value == seen:
-                await self.changed()
+    def __aiter__(self) -> AsyncIterator[T]:
+        return self.values(lambda: self.value)

@@ -16,7 +16,7 @@ from agent.engines.docker import Docker
 from agent.engines.driver import Driver, check_docker_labels
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.networks import EngineNetworks
-from agent.engines.restarts import restart_failed
+from agent.engines.restarts import after_outages, restart_failed
 from agent.networks import Networks, NetworksGate
 from agent.session.service import Session
 from swarm.docker.client import EngineError
@@ -88,7 +88,11 @@ class DockerPlugin:
 
         async with asyncio.TaskGroup() as group:
             group.create_task(self.networks.run(in_use))
-            group.create_task(restart_failed(self._docker, session, self._driver.turned_away))
+            group.create_task(
+                after_outages(
+                    session, self._driver.turned_away, lambda _: restart_failed(self._docker)
+                )
+            )
             reason = ""
             while True:
                 try:

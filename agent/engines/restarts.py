@@ -1,28 +1,31 @@
-"""Starts containers with a restart policy that Docker gave up on because our networks were not available.
+"""Starts containers with a restart policy that their engine gave up on because our networks were not available.
 
 Docker restarts a container whose command has ended, but not one whose start has failed. It keeps the reason, so nothing
-has to be remembered here, not even across a reboot.
+has to be remembered here, not even across a reboot. For Podman, see :mod:`agent.engines.cni.restarts`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from agent.engines.docker import Docker
 from agent.engines.plugin import NAME
 from agent.session.service import Session
 from swarm.backoff import Backoff
 from swarm.errors import SwarmError
 
+if TYPE_CHECKING:
+    from agent.engines.docker import Docker
+
 ATTEMPTS: Final = 6
 """Attempts after each outage. The first may fail while managers still hold a container's fixed address."""
 
 FIRST_PAUSE: Final = 1.0
-"""Seconds before the first attempt, in which Docker records the failure."""
+"""Seconds before the first attempt, in which the engine records the failure."""
 
 _OUR_FAILURE: Final = re.compile(rf'{NAME}: |/{NAME}\.sock|"{NAME}"')
 """Matches the driver's refusals, and Docker's own errors for a driver that does not answer."""
@@ -30,23 +33,30 @@ _OUR_FAILURE: Final = re.compile(rf'{NAME}: |/{NAME}\.sock|"{NAME}"')
 log = structlog.get_logger(component="engines")
 
 
-async def restart_failed(docker: Docker, session: Session, due: asyncio.Event) -> None:
-    """Start such containers whenever ``due`` is set and a manager answers, until cancelled."""
+async def after_outages(
+    session: Session, due: asyncio.Event, attempt: Callable[[int], Awaitable[bool]]
+) -> None:
+    """Whenever ``due`` is set and a manager answers, make numbered attempts until one succeeds."""
     while True:
         await due.wait()
         backoff = Backoff(FIRST_PAUSE, 30.0)
-        for _ in range(ATTEMPTS):
+        for number in range(1, ATTEMPTS + 1):
             await session.active()
             await asyncio.sleep(backoff.failed())
             due.clear()
-            try:
-                failed = await docker.failed_restarts()
-            except SwarmError as error:
-                log.debug("containers.unknown", reason=str(error))
-                continue
-            ours = [name for name, reason in failed.items() if _OUR_FAILURE.search(reason)]
-            if all(await asyncio.gather(*(_start(docker, name) for name in ours))):
+            if await attempt(number):
                 break
+
+
+async def restart_failed(docker: Docker) -> bool:
+    """Start Docker's containers that we have turned away; return whether none is left."""
+    try:
+        failed = await docker.failed_restarts()
+    except SwarmError as error:
+        log.debug("containers.unknown", reason=str(error))
+        return False
+    ours = [name for name, reason in failed.items() if _OUR_FAILURE.search(reason)]
+    return all(await asyncio.gather(*(_start(docker, name) for name in ours)))
 
 
 async def _start(docker: Docker, container_id: str) -> bool:

@@ -2,6 +2,7 @@
 
 - ``member``: :class:`Member`, for the daemon's lifetime: init, join, leave, restart, changes of role and address.
 - ``running``: what runs while the node is in a cluster: session, networks, tasks, gossip.
+- ``gossiping``: whom gossip contacts first, and what the session and the data plane learn from its members.
 - ``cleanup``: removes the kernel objects of a node that leaves while its data plane is down.
 - ``manager``, ``manager_client``: the manager process of a manager node, and requests to it.
 - ``join``, ``certificate``, ``renewal``: getting a certificate, and keeping it valid.

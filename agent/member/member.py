@@ -41,7 +41,8 @@ from agent.member.state import MemberInfo, RunDirectory, StateDirectory
 from agent.networks import Networks
 from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
-from agent.session.service import raise_if_cancelled
+from agent.supervision import supervise
+from agent.watched import Changes
 from swarm.backoff import Backoff
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.errors import (
@@ -51,7 +52,6 @@ from swarm.errors import (
     InvariantError,
     PreconditionError,
     SwarmError,
-    first_error,
 )
 from swarm.identity.certs import Credentials, Role
 from swarm.identity.keystore import KeyStore
@@ -82,7 +82,6 @@ RECONNECT_TIMEOUT: Final = 30.0
 
 RETRY_BASE: Final = 1.0
 RETRY_MAX: Final = 30.0
-NETWORKS_POLL: Final = 0.2
 NETWORKS_TIMEOUT: Final = 15.0
 """Seconds that a new container waits for networks, which need a manager after a reboot."""
 
@@ -158,6 +157,7 @@ class Member:
         self._manager_task: asyncio.Task[None] | None = None
         self._running_task: asyncio.Task[None] | None = None
         self._retry = asyncio.Event()
+        self._changes = Changes()  # of the membership, and of what runs
         self._failure = ""
         self._damage = ""  # why the membership cannot be read
         self._address_problem = ""
@@ -181,9 +181,7 @@ class Member:
             self._group = group
             group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
-            group.create_task(
-                follow_name_servers(lambda: self.running.networks if self.running else None)
-            )
+            group.create_task(follow_name_servers(lambda: self._networks))
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:
@@ -248,14 +246,18 @@ class Member:
             raise PreconditionError(NOT_MANAGER)
         return self.info
 
+    @property
+    def _networks(self) -> Networks | None:
+        return self.running.networks if self.running else None
+
     def networks(self) -> Networks:
         """Return the networks of this node; raise PreconditionError while there are none."""
         if self.info is None:
             raise PreconditionError(self._damage or NOT_MEMBER)
-        if self.running is None or self.running.networks is None:
+        if self._networks is None:
             detail = self.error or "it is still starting"
             raise PreconditionError(f"this node's networks are not ready: {detail}")
-        return self.running.networks
+        return self._networks
 
     def _why_no_networks(self) -> str:
         if self.lifecycle is Lifecycle.INACTIVE:
@@ -276,22 +278,16 @@ class Member:
 
     async def _wait_for_networks(self) -> None:
         starting = {Lifecycle.PENDING, Lifecycle.ACTIVE}
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(NETWORKS_TIMEOUT):
-                while (  # noqa: ASYNC110  # several things start one after the other
-                    self.info is not None
-                    and self.lifecycle in starting
-                    and (self.running is None or self.running.networks is None)
-                ):
-                    await asyncio.sleep(NETWORKS_POLL)
+        await self._changes.until(
+            lambda: self.info is None or self.lifecycle not in starting or self._networks,
+            NETWORKS_TIMEOUT,
+        )
 
     async def container_gone(self, container_id: str) -> None:
         """Detach a container that ended; if this node's networks are starting, wait for them."""
-        while self.info is not None:
-            if self.running is not None and self.running.networks is not None:
-                await self.running.networks.detach_container(container_id)
-                return
-            await asyncio.sleep(NETWORKS_POLL)
+        await self._changes.until(lambda: self.info is None or self._networks)
+        if self._networks is not None:
+            await self._networks.detach_container(container_id)
 
     # -- init, join, leave -------------------------------------------------------------------
 
@@ -520,6 +516,7 @@ class Member:
                 log.warning("dataplane.destroy.failed", reason=str(error))
         await self._plugins.withdraw()
         self.info = None
+        self._changes.notify()
         self._failure = self._damage = self._address_problem = ""
         self._unlock_key, self._credentials = b"", None
         await asyncio.to_thread(runtime_files(self.settings.run_dir).remove)
@@ -608,7 +605,7 @@ class Member:
         )
         try:
             if self.running is not None:
-                await self.running.leave_gossip()
+                await self.running.gossiping.leave()
         finally:
             await self._pause_running()
         self._run_dir.forget_gossip_name()
@@ -652,16 +649,19 @@ class Member:
 
     async def _wait_until_active(self, seconds: float) -> None:
         """Wait a while for a session and gossip; they may also need managers that are down or locked."""
+
+        def is_active() -> bool:
+            return self.lifecycle is Lifecycle.ACTIVE and bool(self.running and self.running.gossip)
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not (
-                    self.lifecycle is Lifecycle.ACTIVE and self.running and self.running.gossip
-                ):
-                    if self.running is not None:
-                        with contextlib.suppress(TimeoutError):  # it may be replaced meanwhile
-                            async with asyncio.timeout(NETWORKS_POLL):
-                                await self.running.session.active(urgent=True)
-                    await asyncio.sleep(NETWORKS_POLL / 4)
+                while not is_active():
+                    with (
+                        self.running.session.urgently()
+                        if self.running
+                        else contextlib.nullcontext()
+                    ):
+                        await self._changes.changed()
 
     def _configure_manager(self) -> None:
         """Write this node's addresses and the other managers into ``manager.json``."""
@@ -750,30 +750,18 @@ class Member:
 
     def _start_running(self, accepted: asyncio.Future[None] | None = None) -> None:
         assert self._group is not None  # noqa: S101  # run() is running
-        self._running_task = self._group.create_task(self._keep_running(accepted))
 
-    async def _keep_running(self, accepted: asyncio.Future[None] | None) -> None:
-        """Take part in the cluster until cancelled; after a failure, try again with growing pauses."""
+        def failed(error: SwarmError) -> None:
+            if accepted is not None and not accepted.done():
+                accepted.set_exception(error)
+            if not self._retry.is_set():  # else it has been unlocked since
+                self._failure = str(error)
+            self._changes.notify()
+
         backoff = Backoff(RETRY_BASE, RETRY_MAX)
-        while True:
-            self._retry.clear()
-            try:
-                await self._run_once(accepted)
-            except* InvariantError:
-                raise
-            except* SwarmError as failed:
-                error = first_error(failed) or failed
-                if accepted is not None and not accepted.done():
-                    accepted.set_exception(error)
-                if not self._retry.is_set():  # else it has been unlocked since
-                    self._failure = str(error)
-                log.warning("member.failed", reason=str(error), retry_in=backoff.pause)
-            finally:
-                self.running = None
-            raise_if_cancelled()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(backoff.failed()):
-                    await self._retry.wait()
+        self._running_task = self._group.create_task(
+            supervise(lambda: self._run_once(accepted), failed, backoff, self._retry)
+        )
 
     async def _run_once(self, accepted: asyncio.Future[None] | None) -> None:
         credentials = self._credentials or await load_credentials(self.settings, self._unlock_key)
@@ -789,11 +777,16 @@ class Member:
             runtime=self._runtime,
             plugins=self._plugins,
             install=self._install,
+            changes=self._changes,
             address_problem=lambda: self._address_problem,
             accepted=accepted,
         )
         self._failure = ""
-        await self.running.run(*self._companions)
+        self._changes.notify()
+        try:
+            await self.running.run(*self._companions)
+        finally:
+            self.running = None
 
     async def _stop(self) -> None:
         """Stop everything; files and kernel objects stay."""

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import ipaddress
 import random
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -19,11 +18,11 @@ from agent.dataplane.drivers.host_routes import routes_label
 from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
-from agent.gossip import Gossip, GossipConfig, GossipKey, MemberState, random_name
+from agent.gossip import Gossip
 from agent.member.certificate import expiry_problem, is_manager, load_credentials
 from agent.member.describe import describe
 from agent.member.engine import EngineWatcher
-from agent.member.manager_client import ManagerClient
+from agent.member.gossiping import Gossiping
 from agent.member.nat import NatCheck
 from agent.member.renewal import CertificateRenewer
 from agent.member.settings import MemberSettings
@@ -41,21 +40,20 @@ from agent.session.events import (
     RootOffered,
     SessionConfig,
     SessionEvent,
-    SessionLost,
     SessionOpened,
-    SessionPhase,
     TaskAssigned,
     TaskRemoved,
 )
-from agent.session.service import Session, raise_if_cancelled
+from agent.session.service import Session
+from agent.supervision import supervise
 from agent.tasks import Images, TaskRunner
+from agent.watched import Changes
 from swarm.backoff import Backoff
-from swarm.contract import GOSSIP_KEYS, GOSSIP_PORT, IPSEC_KEYS, MANAGER_PORT, VXLAN_PORT
-from swarm.errors import HostError, InvariantError, SwarmError, first_error
+from swarm.contract import IPSEC_KEYS, VXLAN_PORT
+from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
 from swarm.model import NodeRole, Peer
 from swarm.net.dialer import TlsDialer
-from swarm.net.sockets import join_address, split_target
 
 REPORT_INTERVAL: Final = 1.0
 """Seconds between two checks for changes that the managers must know."""
@@ -67,21 +65,7 @@ NETWORKS_RETRY: Final = (1.0, 30.0)
 """First and longest pause after networks or tasks have failed, in seconds."""
 
 GOSSIP_RETRY: Final = 5.0
-GOSSIP_LEAVE_TIMEOUT: Final = 3.0
 DETACH_TIMEOUT: Final = 5.0
-CONFIRM_AFTER: Final = 60.0
-"""Seconds of gossip with other nodes after which restored entries that nobody repeated are dropped."""
-
-SAVED_MEMBERS: Final = 4
-"""Gossip members whose addresses are saved for the next start."""
-
-SAVE_INTERVAL: Final = 5.0
-
-MAX_NODE_SEEDS: Final = 32
-"""Nodes that the only manager contacts if it knows no gossip members."""
-
-MAX_CANDIDATES: Final = 8
-"""Nodes that are tried when no known manager answers."""
 
 Companion: TypeAlias = Callable[[Session], Coroutine[Any, Any, None]]
 """A part of the daemon that runs for as long as the node has this session object."""
@@ -104,6 +88,7 @@ class RunningMember:
         runtime: containers of the daemon.
         plugins: connect container engines to the networks.
         install: stores a renewed certificate and follows a change of role.
+        changes: is notified after each event of the session, and when a part has started or failed.
         address_problem: returns which of its addresses the host has lost, if any.
         accepted: on the first run after init or join, resolved once a manager has accepted this node and
             networks and gossip run. Until then every failure is final.
@@ -123,6 +108,7 @@ class RunningMember:
         runtime: Runtime,
         plugins: Plugins,
         install: Callable[[Credentials], Awaitable[None]],
+        changes: Changes,
         address_problem: Callable[[], str] = str,
         accepted: asyncio.Future[None] | None = None,
     ) -> None:
@@ -135,6 +121,7 @@ class RunningMember:
         self._runtime = runtime
         self._plugins = plugins
         self._accepted = accepted
+        self._changes = changes
         self._address_problem = address_problem
         self._routes = routes_label()
         self._engine = EngineWatcher(plugins.engine, self._state_dir)
@@ -186,22 +173,19 @@ class RunningMember:
         self.dataplane: Dataplane | None = None
         self.flows: FlowRecorder | None = None
         self._tasks: TaskRunner | None = None
-        self.gossip: Gossip | None = None
+        self.gossiping = Gossiping(settings, info, self.session)
         self.failure = ""
-        self._gossip_error = ""
         self.sessions = 0
-        self._node_known = asyncio.Event()
-        self._keys_known = asyncio.Event()
-        self._keys_changed = asyncio.Event()
-        if saved.node is not None:
-            self._node_known.set()
-        if saved.keys:
-            self._keys_known.set()
         self._assignments_complete = False
-        self._members_complete = False
-        self._suggested = ""  # the gossip member that was last taken for a manager that has moved
-        self._last_members: tuple[tuple[str, int], ...] = ()
         self._removed: frozenset[str] = frozenset()  # addresses of nodes that were removed lately
+
+    @property
+    def gossip(self) -> Gossip | None:
+        return self.gossiping.gossip
+
+    @property
+    def _is_joining(self) -> bool:
+        return self._accepted is not None and not self._accepted.done()
 
     @property
     def data_path_port(self) -> int:
@@ -224,7 +208,7 @@ class RunningMember:
     @property
     def problem(self) -> str:
         """Why this node cannot run tasks, and what to do; empty if it can."""
-        found = self._address_problem() or self.failure or self._gossip_error or self._nat.problem
+        found = self._address_problem() or self.failure or self.gossiping.error or self._nat.problem
         # The data plane is the first to notice a lost address, but only the member knows whether
         # another one takes its place, and which option to change if not.
         if found or self.dataplane is None or self.dataplane.lacks_address:
@@ -243,7 +227,7 @@ class RunningMember:
         """Take part in the cluster until cancelled or until a part fails; containers keep their networks."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._dialer.run())
-            if self._accepted is not None and not self._accepted.done():
+            if self._is_joining:
                 await self._prepare_first_session()
             group.create_task(self.session.run())
             for companion in companions:
@@ -251,12 +235,12 @@ class RunningMember:
             group.create_task(self._renewer.run())
             group.create_task(self._engine.run())
             group.create_task(self._report_changes())
-            await self._node_known.wait()
-            await self._keep_networks()
+            await self._changes.until(lambda: self._node)
+            await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
 
     async def _prepare_first_session(self) -> None:
         """Find out what the managers must know before they assign tasks to a new node."""
-        await self._nat.check_before_gossip(self._gossip_host)
+        await self._nat.check_before_gossip(self.gossiping.host)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_ENGINE_TIMEOUT):
                 await self._engine.refresh()
@@ -285,35 +269,48 @@ class RunningMember:
         await self._plugins.withdraw()
         if self.networks is not None:
             await self.networks.leave(DETACH_TIMEOUT)
-        await self.leave_gossip(last_seed=self._info.manager and not self._other_managers())
+        await self.gossiping.leave(last_seed=self._info.manager and not self._other_managers())
         if self.dataplane is not None:
             await self.dataplane.destroy()
 
     # -- networks and tasks ------------------------------------------------------------------
 
-    async def _keep_networks(self) -> None:
-        """Run networks, tasks and gossip; after a failure try again, unless this node just joined."""
-        backoff = Backoff(*NETWORKS_RETRY)
-        while True:
-            try:
-                async with asyncio.TaskGroup() as group:
-                    networks = await self._start_networks(group)
-                    self.failure = ""
-                    await self._keys_known.wait()
-                    await self._run_gossip(networks)
-            except* InvariantError:
-                raise
-            except* SwarmError as failed:
-                if self._accepted is not None and not self._accepted.done():
-                    raise
-                self.failure = str(first_error(failed) or failed)
-                log.warning("member.failed", reason=self.failure, retry_in=backoff.pause)
-            finally:
-                self.networks = self.dataplane = self.flows = self._tasks = None
-            raise_if_cancelled()
-            await asyncio.sleep(backoff.failed())
+    async def _run_networks(self) -> None:
+        """Run networks, tasks and gossip. Gossip alone is tried again while its port is taken."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                networks, dataplane = await self._start_networks(group)
+                self.failure = ""
+                self._changes.notify()
+                await self._changes.until(self.gossiping.keys)
+                await supervise(
+                    lambda: self.gossiping.run(networks, dataplane, self._gossip_started),
+                    self._gossip_failed,
+                    Backoff(GOSSIP_RETRY, GOSSIP_RETRY),
+                )
+        finally:
+            self.networks = self.dataplane = self.flows = self._tasks = None
 
-    async def _start_networks(self, group: asyncio.TaskGroup) -> Networks:
+    def _networks_failed(self, error: SwarmError) -> None:
+        if self._is_joining:
+            raise error
+        self.failure = str(error)
+        self._changes.notify()
+
+    async def _gossip_started(self) -> None:
+        self._changes.notify()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._nat.run())
+            await self.session.active()
+            if self._accepted is not None and self._is_joining:
+                self._accepted.set_result(None)
+
+    def _gossip_failed(self, error: SwarmError) -> None:
+        if self._is_joining or not isinstance(error, HostError):
+            raise error
+        self.gossiping.error = f"gossip: {error}"
+
+    async def _start_networks(self, group: asyncio.TaskGroup) -> tuple[Networks, Dataplane]:
         """Start the data plane, networks and tasks, and wait until they are ready."""
         run_dir = self._settings.run_dir
         vtep = ipaddress.ip_address(self._info.addresses.data_path)
@@ -380,7 +377,7 @@ class RunningMember:
         if self._assignments_complete:
             networks.assignments_complete()
             tasks.assignments_complete()
-        return networks
+        return networks, dataplane
 
     def _routes_changed(self) -> None:
         with contextlib.suppress(HostError):  # the data plane reports this
@@ -392,9 +389,7 @@ class RunningMember:
             self.networks.endpoints_gone(endpoint_ids)
 
     async def _follow_ipsec_keys(self, dataplane: Dataplane) -> None:
-        while True:
-            await self._keys_changed.wait()
-            self._keys_changed.clear()
+        async for _ in self._changes.values(lambda: self.session.keys):
             await self._install_ipsec_keys(dataplane)
 
     async def _install_ipsec_keys(self, dataplane: Dataplane) -> None:
@@ -410,214 +405,29 @@ class RunningMember:
             # The old keys stay in use; encrypted traffic ends only with nodes that no longer accept them.
             log.warning("ipsec.keys.refused", reason=str(error))
 
-    # -- gossip ------------------------------------------------------------------------------
-
-    @property
-    def _gossip_host(self) -> str:
-        addresses = self._info.addresses
-        return addresses.listen_host or ("::" if ":" in addresses.advertise else "0.0.0.0")
-
-    async def leave_gossip(self, *, last_seed: bool = False) -> None:
-        """Tell the other nodes that this one is no longer at its address; cancel ``run`` afterwards."""
-        if self.gossip is not None:
-            await self.gossip.leave(GOSSIP_LEAVE_TIMEOUT, last_seed=last_seed)
-
-    async def _run_gossip(self, networks: Networks) -> None:
-        """Run gossip until cancelled; try again while its port is taken, unless this node just joined."""
-        while True:
-            try:
-                await self._run_gossip_once(networks)
-            except* HostError as failed:
-                if self._accepted is not None and not self._accepted.done():
-                    raise
-                self._gossip_error = f"gossip: {failed.exceptions[0]}"
-                log.warning("gossip.failed", reason=self._gossip_error)
-            raise_if_cancelled()
-            await asyncio.sleep(GOSSIP_RETRY)
-
-    async def _run_gossip_once(self, networks: Networks) -> None:
-        addresses = self._info.addresses
-        gossip = Gossip(
-            GossipConfig(
-                advertise_host=addresses.advertise,
-                advertise_port=GOSSIP_PORT,
-                bind_host=self._gossip_host,
-                bind_port=GOSSIP_PORT,
-                node_name=self._run_dir.gossip_name(random_name(random.SystemRandom())),
-                # Higher than any of an earlier run, which grew by far less than one a second.
-                incarnation=int(time.time()) & 0xFFFFFFFF,
-                timing=self._settings.timing,
-            ),
-            keys=self._gossip_keys(),
-            rng=random.SystemRandom(),
-            on_change=networks.exchange.entry_changed,
-        )
-        try:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(gossip.run())
-                await gossip.ready()
-                self.gossip = gossip
-                self._gossip_error = ""
-                networks.set_gossip(gossip)  # before any exchange, or our old entries look stale
-                self._last_members = self._run_dir.load_members()
-                self._update_seeds()
-                group.create_task(self._save_members(gossip))
-                group.create_task(self._confirm_entries(gossip, networks))
-                group.create_task(self._follow_members(gossip))
-                group.create_task(self._nat.run())
-                await self.session.active()
-                if self._accepted is not None and not self._accepted.done():
-                    self._accepted.set_result(None)
-                await self._seed_with_nodes(gossip)
-        finally:
-            self.gossip = None
-            networks.set_gossip(None)
-
-    async def _seed_with_nodes(self, gossip: Gossip) -> None:
-        """Let the only manager contact the other nodes after a reboot: they may not know its new address."""
-        if (
-            not self._info.manager
-            or self._other_managers()
-            or self._last_members
-            or _others(gossip)
-        ):
-            return
-        with contextlib.suppress(SwarmError):
-            nodes = set(await ManagerClient(self._settings.run_dir).node_addresses())
-            nodes.discard(self._info.addresses.advertise)
-            chosen = random.sample(sorted(nodes), min(len(nodes), MAX_NODE_SEEDS))
-            self._last_members = tuple((address, GOSSIP_PORT) for address in chosen)
-            self._update_seeds()
-
-    async def _save_members(self, gossip: Gossip) -> None:
-        """Save some members as seeds for the next start of this agent.
-
-        The only manager has no other manager to contact. Without these seeds it would have to wait, up to
-        a minute, until another node contacts it.
-        """
-        saved = self._last_members
-        while True:
-            await asyncio.sleep(SAVE_INTERVAL)
-            members = tuple(_others(gossip).values())[:SAVED_MEMBERS]
-            if not members:
-                continue
-            if self._last_members:
-                self._last_members = ()
-                self._update_seeds()
-            if members != saved:
-                saved = members
-                try:
-                    self._run_dir.save_members(members)
-                except HostError as error:  # only the next start is slower
-                    log.warning("members.unsaved", reason=str(error))
-
-    async def _confirm_entries(self, gossip: Gossip, networks: Networks) -> None:
-        """Drop entries restored from disk that no node repeats within a minute of gossip."""
-        elapsed = 0.0
-        synced: set[str] = set()
-        while elapsed < CONFIRM_AFTER:
-            await asyncio.sleep(CONFIRM_AFTER / 12)
-            others = _others(gossip)
-            elapsed = elapsed + CONFIRM_AFTER / 12 if others else 0.0
-            # These networks were synchronised an interval ago, and these nodes would have sent their entries.
-            for network_id in synced:
-                networks.exchange.drop_unconfirmed(network_id, others)
-            synced = {network.id for network in gossip.networks() if network.syncs}
-        networks.exchange.drop_unconfirmed()
-        self._members_complete = True
-        gossip.members_changed.set()
-
-    async def _follow_members(self, gossip: Gossip) -> None:
-        """Let the data plane accept packets from the members of the cluster."""
-        self._members_complete = False
-        while self.dataplane is not None:
-            await gossip.members_changed.wait()
-            gossip.members_changed.clear()
-            if self.session.phase is not SessionPhase.ACTIVE:
-                self._search_manager()
-            try:
-                await self.dataplane.set_members(
-                    gossip.addresses(), complete=self._members_complete
-                )
-            except HostError as error:  # the data plane's next check tries again
-                log.warning("members.unaccepted", reason=str(error))
-
-    def _gossip_keys(self) -> list[GossipKey]:
-        return [
-            GossipKey(lamport=key.lamport_time, key=key.key)
-            for key in self.session.keys
-            if key.subsystem == GOSSIP_KEYS
-        ]
-
-    def _update_seeds(self) -> None:
-        """Contact the other managers, or if there are none, members of the last run."""
-        if self.gossip is None:
-            return
-        seeds: list[tuple[str, int]] = []
-        for peer in self.session.managers:
-            with contextlib.suppress(SwarmError, ValueError):  # a name instead of an IP address
-                host, _ = split_target(peer.addr)
-                ipaddress.ip_address(host)
-                if peer.node_id != self._info.node_id:
-                    seeds.append((host, GOSSIP_PORT))
-        self.gossip.set_seeds(seeds or self._last_members)
-
-    def _search_manager(self) -> None:
-        """Let the session try other nodes, in case the manager has a new address or was restored on a new host.
-
-        They are the nodes that started last. Only a manager of this cluster has a certificate that the session accepts.
-        """
-        if self.gossip is None:
-            return
-        known = dict(split_target(peer.addr) for peer in self.session.managers)
-        port = next(iter(known.values()), MANAGER_PORT)
-        own = self._info.addresses.advertise
-        living = [
-            each
-            for each in self.gossip.members()
-            if each.state is MemberState.ALIVE and each.host != own
-        ]
-        are_gone = known.keys().isdisjoint([own, *(each.host for each in living)])
-        living.sort(key=lambda member: member.incarnation, reverse=True)
-        living = living[:MAX_CANDIDATES]
-        peers = tuple(Peer(addr=join_address(each.host, port)) for each in living)
-        self.session.set_candidates(peers)
-        if are_gone and living and living[0].name != self._suggested:
-            self._suggested = living[0].name
-            self.session.suggest(peers[0])
-
     # -- events of the session ---------------------------------------------------------------
 
     def _on_event(self, event: SessionEvent) -> None:
+        self.gossiping.session_changed(event)
+        self._changes.notify()
         match event:
             case SessionOpened():
                 self.sessions += 1
-                self._suggested = ""
                 self._nat.session_opened(self.session.source)
                 self._save_session()
-                self._update_seeds()  # the manager may have been away, and Docker engines only wait
-            case SessionLost():
-                self._search_manager()
             case NodeChanged():
                 self._node = event.node
                 self._save_session()
-                self._node_known.set()
                 if self.networks is not None:
                     self.networks.node_changed(event.node)
             case KeysChanged():
                 self._save_session()
-                self._keys_changed.set()
-                if self._gossip_keys():
-                    self._keys_known.set()
-                    if self.gossip is not None:
-                        self.gossip.set_keys(self._gossip_keys())
             case NodesRemoved():
                 self._removed = event.addresses
                 if self.networks is not None:
                     self.networks.exchange.nodes_removed(event.addresses)
             case ManagersChanged():
                 self._state_dir.save_managers(event.peers)
-                self._update_seeds()
             case RootOffered():
                 self._renewer.offer_root(event.root_pem)
             case RenewalDemanded():
@@ -651,12 +461,3 @@ class RunningMember:
             self._run_dir.save_session(session)
         except HostError as error:
             log.warning("session.unsaved", reason=str(error))
-
-
-def _others(gossip: Gossip) -> dict[str, tuple[str, int]]:
-    """Return the addresses of the other live members by name."""
-    return {
-        member.name: (member.host, member.port)
-        for member in sorted(gossip.members(), key=lambda member: (member.host, member.port))
-        if member.state is MemberState.ALIVE and member.name != gossip.node_name
-    }

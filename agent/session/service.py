@@ -170,13 +170,16 @@ class Session:
 
         Managers are tried more often if it is urgent, because a user waits.
         """
-        if not urgent or self._active.is_set():
+        with self.urgently() if urgent and not self._active.is_set() else contextlib.nullcontext():
             await self._active.wait()
-            return
+
+    @contextlib.contextmanager
+    def urgently(self) -> Iterator[None]:
+        """Try managers more often until the block ends."""
         self._users_waiting += 1
         self._inputs.put_nowait(partial(self._core.set_urgent, True))
         try:
-            await self._active.wait()
+            yield
         finally:
             self._users_waiting -= 1
             if not self._users_waiting:
@@ -432,13 +435,3 @@ class Session:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
         self._inputs.put_nowait(lambda _: self._core.on_reported(connection.epoch))
-
-
-def raise_if_cancelled() -> None:
-    """Raise CancelledError if the current task is being cancelled.
-
-    In Python 3.11, a task group that is cancelled raises the errors of its tasks instead, if there are any.
-    """
-    task = asyncio.current_task()
-    if task is not None and task.cancelling():
-        raise asyncio.CancelledError

@@ -19,16 +19,10 @@ from typing import Any, Final
 import structlog
 
 from agent.engines.cni import plugin
+from agent.engines.restarts import ATTEMPTS, after_outages
 from agent.session.service import Session
-from swarm.backoff import Backoff
 from swarm.errors import HostError
 from swarm.untrusted import json_untrusted
-
-ATTEMPTS: Final = 6
-"""Attempts after each outage. The first may fail while managers still hold a container's fixed address."""
-
-FIRST_PAUSE: Final = 1.0
-"""Seconds before the first attempt, in which Podman records the failure."""
 
 MAX_REFUSED: Final = 4096
 """Containers that are noted; Kubernetes tries again by itself, each time with another id."""
@@ -77,17 +71,13 @@ class RefusedContainers:
 
     async def restart(self, session: Session) -> None:
         """Start these containers whenever a manager answers, until cancelled."""
-        while True:
-            backoff = Backoff(FIRST_PAUSE, 30.0)
-            for attempt in range(1, ATTEMPTS + 1):
-                if not self.ids():
-                    break
-                await session.active()
-                await asyncio.sleep(backoff.failed())
-                await asyncio.gather(*(self._try(each, attempt) for each in self.ids()))
-            self._due.clear()
-            if not self.ids():
-                await self._due.wait()
+        if self.ids():
+            self._due.set()
+        await after_outages(session, self._due, self._try_all)
+
+    async def _try_all(self, attempt: int) -> bool:
+        await asyncio.gather(*(self._try(each, attempt) for each in self.ids()))
+        return not self.ids()
 
     async def _try(self, container_id: str, attempt: int) -> None:
         async with self._parallel:

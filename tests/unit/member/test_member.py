@@ -27,6 +27,7 @@ from agent.member.running import RunningMember
 from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, StateDirectory
 from agent.session.events import SessionPhase
+from agent.watched import Changes
 from swarm.errors import DeadlineError, HostError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Role
@@ -76,7 +77,10 @@ class FakeRunningMember:
     failure = problem = session_error = ""
     sessions = 0
 
-    def __init__(self, _: Any, info: MemberInfo, *__: Any, install: Any, **___: Any) -> None:
+    def __init__(
+        self, _: Any, info: MemberInfo, *__: Any, install: Any, changes: Changes, **___: Any
+    ) -> None:
+        self.changes = changes
         self.info = info
         self.install: Callable[[Credentials], Any] = install
         self.session = SimpleNamespace(phase=SessionPhase.ACTIVE)
@@ -170,6 +174,7 @@ async def test_a_new_container_waits_for_the_networks_of_a_starting_node(tmp_pat
         waiting = asyncio.create_task(member.started_networks())
         await asyncio.sleep(0)  # it has looked once
         networks = member.running.networks = SimpleNamespace()  # type: ignore[union-attr, assignment]
+        member.running.changes.notify()
         assert await waiting is networks
 
 
@@ -182,6 +187,7 @@ async def test_lists_wait_only_for_networks_of_an_earlier_run(tmp_path: Path) ->
         await asyncio.sleep(0)
         assert not waiting.done()
         member.running.networks = SimpleNamespace()
+        member.running.changes.notify()
         await waiting
 
 
@@ -238,6 +244,7 @@ async def test_only_the_member_reports_a_lost_address(
         runtime=None,
         plugins=SimpleNamespace(engine=None),
         install=None,
+        changes=Changes(),
         address_problem=lambda: reason,
     )
     settings = DataplaneSettings(vtep=ipaddress.ip_address("192.0.2.1"), run_dir=tmp_path / "run")

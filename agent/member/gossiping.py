@@ -1,0 +1,256 @@
+"""This node in the cluster's gossip: whom it contacts first, and what the other parts learn from the members."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import random
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+import structlog
+
+from agent.dataplane import Dataplane
+from agent.gossip import Gossip, GossipConfig, GossipKey, MemberState, random_name
+from agent.member.manager_client import ManagerClient
+from agent.member.settings import MemberSettings
+from agent.member.state import MemberInfo, RunDirectory
+from agent.networks import Networks
+from agent.session.events import (
+    KeysChanged,
+    ManagersChanged,
+    SessionEvent,
+    SessionLost,
+    SessionOpened,
+    SessionPhase,
+)
+from agent.session.service import Session
+from swarm.contract import GOSSIP_KEYS, GOSSIP_PORT, MANAGER_PORT
+from swarm.errors import HostError, SwarmError
+from swarm.model import Peer
+from swarm.net.sockets import join_address, split_target
+
+GOSSIP_LEAVE_TIMEOUT: Final = 3.0
+CONFIRM_AFTER: Final = 60.0
+"""Seconds of gossip with other nodes after which restored entries that nobody repeated are dropped."""
+
+SAVED_MEMBERS: Final = 4
+"""Gossip members whose addresses are saved for the next start."""
+
+SAVE_INTERVAL: Final = 5.0
+
+MAX_NODE_SEEDS: Final = 32
+"""Nodes that the only manager contacts if it knows no gossip members."""
+
+MAX_CANDIDATES: Final = 8
+"""Nodes that are tried when no known manager answers."""
+
+log = structlog.get_logger(component="member")
+
+
+class Gossiping:
+    """Runs gossip for the node's networks.
+
+    Attributes:
+        gossip: None while it does not run.
+        error: why it has failed; empty while it runs.
+    """
+
+    def __init__(self, settings: MemberSettings, info: MemberInfo, session: Session) -> None:
+        self.gossip: Gossip | None = None
+        self.error = ""
+        self._settings = settings
+        self._info = info
+        self._session = session
+        self._run_dir = RunDirectory(settings.run_dir)
+        self._members_complete = False
+        self._suggested = ""  # the member that was last taken for a manager that has moved
+        self._last_members: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def host(self) -> str:
+        addresses = self._info.addresses
+        return addresses.listen_host or ("::" if ":" in addresses.advertise else "0.0.0.0")
+
+    async def leave(self, *, last_seed: bool = False) -> None:
+        """Tell the other nodes that this one is no longer at its address; cancel ``run`` afterwards."""
+        if self.gossip is not None:
+            await self.gossip.leave(GOSSIP_LEAVE_TIMEOUT, last_seed=last_seed)
+
+    def session_changed(self, event: SessionEvent) -> None:
+        match event:
+            case SessionOpened():
+                self._suggested = ""
+                self._update_seeds()  # the manager may have been away, and Docker engines only wait
+            case SessionLost():
+                self._search_manager()
+            case ManagersChanged():
+                self._update_seeds()
+            case KeysChanged() if self.gossip is not None and self.keys():
+                self.gossip.set_keys(self.keys())
+            case _:
+                pass
+
+    async def run(
+        self,
+        networks: Networks,
+        dataplane: Dataplane,
+        started: Callable[[], Coroutine[Any, Any, None]],
+    ) -> None:
+        """Gossip until cancelled, or until it fails; ``started`` runs for as long."""
+        addresses = self._info.addresses
+        gossip = Gossip(
+            GossipConfig(
+                advertise_host=addresses.advertise,
+                advertise_port=GOSSIP_PORT,
+                bind_host=self.host,
+                bind_port=GOSSIP_PORT,
+                node_name=self._run_dir.gossip_name(random_name(random.SystemRandom())),
+                # Higher than any of an earlier run, which grew by far less than one a second.
+                incarnation=int(time.time()) & 0xFFFFFFFF,
+                timing=self._settings.timing,
+            ),
+            keys=self.keys(),
+            rng=random.SystemRandom(),
+            on_change=networks.exchange.entry_changed,
+        )
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(gossip.run())
+                await gossip.ready()
+                self.gossip = gossip
+                self.error = ""
+                networks.set_gossip(gossip)  # before any exchange, or our old entries look stale
+                self._last_members = self._run_dir.load_members()
+                self._update_seeds()
+                group.create_task(self._save_members(gossip))
+                group.create_task(self._confirm_entries(gossip, networks))
+                group.create_task(self._follow_members(gossip, dataplane))
+                group.create_task(started())
+                await self._session.active()
+                await self._seed_with_nodes(gossip)
+        finally:
+            self.gossip = None
+            networks.set_gossip(None)
+
+    async def _seed_with_nodes(self, gossip: Gossip) -> None:
+        """Let the only manager contact the other nodes after a reboot: they may not know its new address."""
+        if (
+            not self._info.manager
+            or self._info.others(self._session.managers)
+            or self._last_members
+            or _others(gossip)
+        ):
+            return
+        with contextlib.suppress(SwarmError):
+            nodes = set(await ManagerClient(self._settings.run_dir).node_addresses())
+            nodes.discard(self._info.addresses.advertise)
+            chosen = random.sample(sorted(nodes), min(len(nodes), MAX_NODE_SEEDS))
+            self._last_members = tuple((address, GOSSIP_PORT) for address in chosen)
+            self._update_seeds()
+
+    async def _save_members(self, gossip: Gossip) -> None:
+        """Save some members as seeds for the next start of this agent.
+
+        The only manager has no other manager to contact. Without these seeds it would have to wait, up to
+        a minute, until another node contacts it.
+        """
+        saved = self._last_members
+        while True:
+            await asyncio.sleep(SAVE_INTERVAL)
+            members = tuple(_others(gossip).values())[:SAVED_MEMBERS]
+            if not members:
+                continue
+            if self._last_members:
+                self._last_members = ()
+                self._update_seeds()
+            if members != saved:
+                saved = members
+                try:
+                    self._run_dir.save_members(members)
+                except HostError as error:  # only the next start is slower
+                    log.warning("members.unsaved", reason=str(error))
+
+    async def _confirm_entries(self, gossip: Gossip, networks: Networks) -> None:
+        """Drop entries restored from disk that no node repeats within a minute of gossip."""
+        elapsed = 0.0
+        synced: set[str] = set()
+        while elapsed < CONFIRM_AFTER:
+            await asyncio.sleep(CONFIRM_AFTER / 12)
+            others = _others(gossip)
+            elapsed = elapsed + CONFIRM_AFTER / 12 if others else 0.0
+            # These networks were synchronised an interval ago, and these nodes would have sent their entries.
+            for network_id in synced:
+                networks.exchange.drop_unconfirmed(network_id, others)
+            synced = {network.id for network in gossip.networks() if network.syncs}
+        networks.exchange.drop_unconfirmed()
+        self._members_complete = True
+        gossip.members_changed.set()
+
+    async def _follow_members(self, gossip: Gossip, dataplane: Dataplane) -> None:
+        """Let the data plane accept packets from the members of the cluster."""
+        self._members_complete = False
+        while True:
+            await gossip.members_changed.wait()
+            gossip.members_changed.clear()
+            if self._session.phase is not SessionPhase.ACTIVE:
+                self._search_manager()
+            try:
+                await dataplane.set_members(gossip.addresses(), complete=self._members_complete)
+            except HostError as error:  # the data plane's next check tries again
+                log.warning("members.unaccepted", reason=str(error))
+
+    def keys(self) -> list[GossipKey]:
+        return [
+            GossipKey(lamport=key.lamport_time, key=key.key)
+            for key in self._session.keys
+            if key.subsystem == GOSSIP_KEYS
+        ]
+
+    def _update_seeds(self) -> None:
+        """Contact the other managers, or if there are none, members of the last run."""
+        if self.gossip is None:
+            return
+        seeds: list[tuple[str, int]] = []
+        for peer in self._session.managers:
+            with contextlib.suppress(SwarmError, ValueError):  # a name instead of an IP address
+                host, _ = split_target(peer.addr)
+                ipaddress.ip_address(host)
+                if peer.node_id != self._info.node_id:
+                    seeds.append((host, GOSSIP_PORT))
+        self.gossip.set_seeds(seeds or self._last_members)
+
+    def _search_manager(self) -> None:
+        """Let the session try other nodes, in case the manager has a new address or was restored on a new host.
+
+        They are the nodes that started last. Only a manager of this cluster has a certificate that the session accepts.
+        """
+        if self.gossip is None:
+            return
+        known = dict(split_target(peer.addr) for peer in self._session.managers)
+        port = next(iter(known.values()), MANAGER_PORT)
+        own = self._info.addresses.advertise
+        living = [
+            each
+            for each in self.gossip.members()
+            if each.state is MemberState.ALIVE and each.host != own
+        ]
+        are_gone = known.keys().isdisjoint([own, *(each.host for each in living)])
+        living.sort(key=lambda member: member.incarnation, reverse=True)
+        living = living[:MAX_CANDIDATES]
+        peers = tuple(Peer(addr=join_address(each.host, port)) for each in living)
+        self._session.set_candidates(peers)
+        if are_gone and living and living[0].name != self._suggested:
+            self._suggested = living[0].name
+            self._session.suggest(peers[0])
+
+
+def _others(gossip: Gossip) -> dict[str, tuple[str, int]]:
+    """Return the addresses of the other live members by name."""
+    return {
+        member.name: (member.host, member.port)
+        for member in sorted(gossip.members(), key=lambda member: (member.host, member.port))
+        if member.state is MemberState.ALIVE and member.name != gossip.node_name
+    }
