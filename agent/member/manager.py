@@ -27,6 +27,7 @@ from agent import processes
 from agent.dataplane.drivers.host_routes import routes_label
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
+from agent.watched import Watched
 from swarm.backoff import Backoff
 from swarm.contract import ManagerExit
 from swarm.errors import DeadlineError, HostError
@@ -102,6 +103,7 @@ class ManagerProcess:
         pid: its process id; None while it is not running.
         status: what the manager last reported, or how it ended.
         locked: the manager needs its unlock key and is not restarted before :meth:`unlock`.
+        removed: it has ended because it is no longer a member of the Raft group.
         starts: number of processes started, not counting one that was already running.
     """
 
@@ -128,7 +130,7 @@ class ManagerProcess:
         self._settled = asyncio.Event()  # the manager serves, or has ended
         self._unlock_key = ""
         self._unlocked = asyncio.Event()
-        self._removed = False
+        self.removed = Watched(False)
         self.pid: int | None = None
         self.status = ""
         self.locked = False
@@ -187,7 +189,7 @@ class ManagerProcess:
                     process = self._start()
                 if process is not None:
                     await self._watch(process)
-                if self._removed:
+                if self.removed.value:
                     log.info("manager.removed", status=self.status)
                     return
                 if self.locked:
@@ -257,6 +259,7 @@ class ManagerProcess:
     async def _watch(self, process: processes.Process) -> None:
         """Wait for the process to end; stop it when cancelled."""
         self.pid = process.pid
+        self.removed.set(False)
         self._restart_if_outdated()
         code: int | None = None
         try:
@@ -264,7 +267,7 @@ class ManagerProcess:
         finally:
             self.pid = None
             self.locked = code == ManagerExit.LOCKED
-            self._removed = code == ManagerExit.REMOVED
+            self.removed.set(code == ManagerExit.REMOVED)
             if self.status.startswith("serving "):
                 self.status = ""  # what it said when it was ready does not explain its end
             if code and not self.status:

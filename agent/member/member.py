@@ -52,6 +52,7 @@ from swarm.errors import (
     InvariantError,
     PreconditionError,
     SwarmError,
+    UnavailableError,
 )
 from swarm.identity.certs import Credentials, Role
 from swarm.identity.keystore import KeyStore
@@ -72,6 +73,9 @@ LEAVE_TIMEOUT: Final = 20.0
 FORCED_LEAVE_TIMEOUT: Final = 5.0
 CUT_OFF_LEAVE_TIMEOUT: Final = 1.0
 """Seconds the other managers have to remove this one from the Raft group."""
+
+EXIT_TIMEOUT: Final = 10.0
+"""Seconds from the moment that a removed manager stops serving until its process has ended."""
 
 REJOIN_PAUSE: Final = 2.0
 """Seconds between checks of a removed manager's role; enough for the news of a demotion to arrive."""
@@ -477,7 +481,7 @@ class Member:
                 is_cut_off = self.running is not None and self.running.session_error
                 forced = CUT_OFF_LEAVE_TIMEOUT if is_cut_off else FORCED_LEAVE_TIMEOUT
                 try:
-                    await self._manager_client.leave(forced if force else LEAVE_TIMEOUT)
+                    await self._leave_managers(forced if force else LEAVE_TIMEOUT, force=force)
                 except SwarmError as error:
                     if not force:
                         await _cancel(self._running_task)
@@ -486,6 +490,15 @@ class Member:
                     log.warning("member.leave.forced", reason=str(error))
             await self._reset()
             log.info("member.left", node=info.node_id)
+
+    async def _leave_managers(self, seconds: float, *, force: bool) -> None:
+        try:
+            await self._manager_client.leave(seconds)
+        except UnavailableError:
+            # A manager ends as soon as it learns of its removal, which may be before it has answered.
+            removed = self.manager.removed if self.manager and not force else None
+            if removed is None or not await removed.until(lambda: removed.value, EXIT_TIMEOUT):
+                raise
 
     async def withdraw(self) -> None:
         """Remove containers and kernel objects of the cluster from this host, before its last stop.

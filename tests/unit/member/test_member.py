@@ -27,8 +27,8 @@ from agent.member.running import RunningMember
 from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, StateDirectory
 from agent.session.events import SessionPhase
-from agent.watched import Changes
-from swarm.errors import DeadlineError, HostError
+from agent.watched import Changes, Watched
+from swarm.errors import DeadlineError, HostError, UnavailableError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Role
 from swarm.identity.ids import new_id
@@ -62,7 +62,8 @@ class FakeManagerProcess:
     status = ""
     locked = False
 
-    def __init__(self, **_: Any) -> None: ...
+    def __init__(self, **_: Any) -> None:
+        self.removed = Watched(False)
 
     async def run(self) -> None:
         await asyncio.get_running_loop().create_future()
@@ -223,6 +224,26 @@ async def test_a_caller_that_gives_up_leaves_no_half_member(tmp_path, monkeypatc
         await asyncio.wait({leaving})
         assert member.lifecycle is Lifecycle.INACTIVE
         assert StateDirectory(tmp_path / "state").load() is None
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+async def test_a_manager_that_ends_before_it_answers_has_left_if_it_was_removed(
+    tmp_path, monkeypatch, is_removed
+):
+    async def leave(_):
+        asyncio.get_running_loop().call_soon(member.manager.removed.set, is_removed)
+        raise UnavailableError("the manager of this node is not running")
+
+    monkeypatch.setattr(module, "EXIT_TIMEOUT", 10 if is_removed else 0)
+    monkeypatch.setattr(FakeRunningMember, "leave", lambda _: asyncio.sleep(0), raising=False)
+    async with restarted(tmp_path, manager=True, role=Role.MANAGER) as member:
+        await until(lambda: member.running is not None)
+        member._manager_client = SimpleNamespace(
+            check_leave=lambda *_, **__: asyncio.sleep(0), leave=leave
+        )
+        with contextlib.nullcontext() if is_removed else pytest.raises(UnavailableError):
+            await member.leave()
+        assert (member.info is None) is is_removed
 
 
 async def test_lost_certificates_are_reported(tmp_path: Path) -> None:
