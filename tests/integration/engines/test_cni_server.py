@@ -19,7 +19,7 @@ from agent.engines.cni import server
 from agent.engines.cni.requests import MAX_REQUEST
 from agent.engines.cni.server import CniServer
 from agent.networks import Networks, NetworksGate, gate
-from swarm.errors import UnavailableError
+from swarm.errors import DeadlineError
 
 NETNS = "/run/netns/one"
 
@@ -106,7 +106,7 @@ async def test_errors_are_in_the_format_of_the_runtime(running: Any) -> None:
     world, _, path = running
     assert (await call(path, "ADD", name="none"))["code"] == 100
     assert "unknown command" in (await call(path, "FLY"))["msg"]
-    world.session.errors.append(UnavailableError("no manager"))
+    world.session.errors.append(DeadlineError("no manager"))
     later = await call(path, "ADD")
     assert (later["code"], later["msg"]) == (11, "no manager")
     answer = await send(path, b"1=setup\02=/x\0\0{}")
