@@ -268,7 +268,7 @@ def _judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
     return failed(
         "underlay",
         f"on {node}, {' and '.join(probe.drops)} drops VXLAN packets",
-        f"this rule is not ours. On {node}, accept UDP port 4789 from the other nodes before it",
+        f"on {node}, accept UDP port 4789 from the other nodes in a rule above this one",
         "firewall",
     )
 

@@ -219,7 +219,7 @@ ON_A_WORKER = replace(
     ("change", "fault", "words"),
     [
         ({"probe": SILENT}, "blocked", "allow UDP port 4789 between w1 and w2"),
-        ({"probe": replace(SILENT, drops=("rule x",))}, "firewall", "On w1, accept UDP"),
+        ({"probe": replace(SILENT, drops=("rule x",))}, "firewall", "on w1, accept UDP"),
         ({"probe": replace(PROBE, mtu=1400, changed=True)}, "mtu", "interfaces to 1400"),
         ({}, "no-answer", "the cause is unknown, because w2 was not examined"),
         ({"probe": SILENT, "engines": {"w2"}}, "no-answer", "the cause is unknown"),
