@@ -6,6 +6,8 @@ labels while its engine restarts, or because it boots before its engine.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -30,10 +32,20 @@ class EngineWatcher:
         if self.facts.engine is not None:
             engine.expect_docker()
 
-    async def run(self) -> None:
+    async def run(self, changed: Callable[[], None]) -> None:
+        """Run until cancelled; call ``changed`` when the engine's state or the facts have changed."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_asking(changed))
+            async for _ in self._engine.state:
+                changed()
+
+    async def _keep_asking(self, changed: Callable[[], None]) -> None:
         while True:
             await self._engine.up()
+            known = self.facts
             await self.refresh()
+            if self.facts != known:
+                changed()
             await self._engine.state.changed(ASK_SECONDS)
 
     async def refresh(self) -> None:

@@ -604,6 +604,7 @@ class Member:
         if addresses != info.addresses:
             await self._move(dataclasses.replace(info, addresses=addresses))
         self._address_problem = follow.missing(addresses, host)
+        self._changes.notify()
         return addresses == info.addresses and follow.is_settled(addresses, host)
 
     async def _move(self, info: MemberInfo) -> None:

@@ -59,6 +59,7 @@ class NatCheck:
         state_dir: keeps the result, so that a restart does not make the node look healthy.
         dialer: connects to managers.
         managers: returns the other managers as ``host:port``.
+        changed: is called when ``problem`` has changed.
 
     Attributes:
         problem: what is wrong and what to do; empty if nothing is known to be wrong.
@@ -70,11 +71,13 @@ class NatCheck:
         state_dir: StateDirectory,
         dialer: TlsDialer,
         managers: Callable[[], Sequence[str]],
+        changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._addresses = addresses
         self._state_dir = state_dir
         self._dialer = dialer
         self._managers = managers
+        self._changed = changed
         self._due = asyncio.Event()
         self.problem = state_dir.load_nat_problem()
 
@@ -139,6 +142,7 @@ class NatCheck:
     def _set_problem(self, problem: str) -> None:
         if problem != self.problem:
             self.problem = problem
+            self._changed()
             try:
                 self._state_dir.save_nat_problem(problem)
             except HostError as error:

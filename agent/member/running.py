@@ -55,9 +55,6 @@ from swarm.identity.certs import Credentials, Role
 from swarm.model import NodeRole, Peer
 from swarm.net.dialer import TlsDialer
 
-REPORT_INTERVAL: Final = 1.0
-"""Seconds between two checks for changes that the managers must know."""
-
 FIRST_ENGINE_TIMEOUT: Final = 3.0
 """Seconds that a new node waits for its engine's labels before it registers."""
 
@@ -88,7 +85,7 @@ class RunningMember:
         runtime: containers of the daemon.
         plugins: connect container engines to the networks.
         install: stores a renewed certificate and follows a change of role.
-        changes: is notified after each event of the session, and when a part has started or failed.
+        changes: is notified after each event of the session, when a part has started or failed, and when ``problem`` changes.
         address_problem: returns which of its addresses the host has lost, if any.
         accepted: on the first run after init or join, resolved once a manager has accepted this node and
             networks and gossip run. Until then every failure is final.
@@ -134,7 +131,9 @@ class RunningMember:
             if info.addresses.advertise_nat
             else None,
         )
-        self._nat = NatCheck(info.addresses, self._state_dir, self._dialer, self._other_managers)
+        self._nat = NatCheck(
+            info.addresses, self._state_dir, self._dialer, self._other_managers, changes.notify
+        )
         managers = info.others(self._state_dir.load_managers())
         if info.manager:
             managers += (Peer(node_id=info.node_id, addr=info.addresses.manager),)
@@ -233,8 +232,8 @@ class RunningMember:
             for companion in companions:
                 group.create_task(companion(self.session))
             group.create_task(self._renewer.run())
-            group.create_task(self._engine.run())
-            group.create_task(self._report_changes())
+            group.create_task(self._engine.run(self.session.update_description))
+            group.create_task(self._report_problems())
             await self._changes.until(lambda: self._node)
             await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
 
@@ -245,19 +244,14 @@ class RunningMember:
             async with asyncio.timeout(FIRST_ENGINE_TIMEOUT):
                 await self._engine.refresh()
 
-    async def _report_changes(self) -> None:
-        """Tell the managers when this node's engine changes, or a problem begins or ends."""
-        engine, known = self._plugins.engine, None
-        while True:
-            current = (self.problem, engine.can_run, self._engine.facts)
-            if current != known:
-                if current[0] != (known[0] if known else ""):
-                    log.warning(
-                        "node.problem" if current[0] else "node.recovered", reason=current[0]
-                    )
-                known = current
-                self.session.update_description()
-            await engine.state.changed(REPORT_INTERVAL)
+    async def _report_problems(self) -> None:
+        """Tell the managers when a problem begins or ends."""
+        known = ""
+        async for problem in self._changes.values(lambda: self.problem):
+            if problem != known:
+                log.warning("node.problem" if problem else "node.recovered", reason=problem)
+            known = problem
+            self.session.update_description()
 
     def _other_managers(self) -> list[str]:
         return [peer.addr for peer in self._info.others(self.session.managers)]
@@ -309,6 +303,7 @@ class RunningMember:
         if self._is_joining or not isinstance(error, HostError):
             raise error
         self.gossiping.error = f"gossip: {error}"
+        self._changes.notify()
 
     async def _start_networks(self, group: asyncio.TaskGroup) -> tuple[Networks, Dataplane]:
         """Start the data plane, networks and tasks, and wait until they are ready."""
@@ -328,7 +323,10 @@ class RunningMember:
             outbound_pool6=self._settings.outbound_pool6 or settings.outbound_pool6,
         )
         dataplane = Dataplane(
-            settings, gone=self._endpoints_gone, routes_changed=self._routes_changed
+            settings,
+            gone=self._endpoints_gone,
+            routes_changed=self._routes_changed,
+            problem_changed=self._changes.notify,
         )
         self._dns.dataplane = dataplane
         group.create_task(dataplane.run())
@@ -337,6 +335,7 @@ class RunningMember:
             if finding.level == "warning":
                 log.warning("host.finding", name=finding.name, text=finding.text)
         self.dataplane = dataplane
+        self._changes.notify()
         # First of all: the IPsec associations that an earlier agent left belong to these keys.
         await self._install_ipsec_keys(dataplane)
         group.create_task(self._follow_ipsec_keys(dataplane))

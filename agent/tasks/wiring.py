@@ -28,7 +28,6 @@ from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
 from swarm.policy import OUTBOUND
 
-POLL: Final = 0.02
 SETTLE_SECONDS: Final = 30.0
 """Longest time from the start of a container until all its interfaces are configured."""
 
@@ -150,15 +149,14 @@ class Wiring:
         return await (await self._host.engine.require()).api.call(method, path, body)
 
     async def _settled(self, container_id: str) -> None:
-        try:
-            async with asyncio.timeout(SETTLE_SECONDS):
-                while any(each.waiting for each in self._networks.attachments(container_id)):  # noqa: ASYNC110  # usually they are ready
-                    await asyncio.sleep(POLL)
-        except TimeoutError as error:
+        def is_settled() -> bool:
+            return not any(each.waiting for each in self._networks.attachments(container_id))
+
+        if not await self._networks.changes.until(is_settled, SETTLE_SECONDS):
             raise DeadlineError(
                 f"the container's interfaces were not ready after {SETTLE_SECONDS:.0f} s; "
                 "the daemon's log has the reason"
-            ) from error
+            )
 
     async def refresh(self) -> None:
         """Have the engine know the networks that this node's tasks need now."""
