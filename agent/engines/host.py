@@ -134,7 +134,7 @@ class HostEngine:
         self._alive_at = asyncio.get_running_loop().time()
         try:
             while True:
-                path = self._path = find_engine(self.chosen) or self._path
+                path = self._path = self._find() or self._path
                 if path is None:
                     self.state.set(EngineState(phase=Phase.ABSENT, since=self._alive_at))
                 else:
@@ -146,6 +146,10 @@ class HostEngine:
         finally:
             for docker in self._dockers.values():
                 await docker.close()
+
+    def _find(self) -> Path | None:
+        """Podman does not stand in for a Docker that restarts: it would not know the tasks' containers."""
+        return find_engine(DOCKER if self._path == DOCKER else self.chosen)
 
     async def _connect(self, path: Path) -> Adapter:
         docker = await self.docker(path)
@@ -173,7 +177,7 @@ class HostEngine:
         loop, asked_at = asyncio.get_running_loop(), self._alive_at
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
-            if find_engine(self.chosen) != adapter.path:
+            if self._find() != adapter.path:
                 raise UnavailableError("its socket is gone, or another engine has appeared")
             interval = adapter.ping_interval(has_tasks=any(self._listeners.values()))
             if loop.time() - asked_at >= interval:
