@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
@@ -49,6 +49,7 @@ class _Network:
         routed: the virtual addresses that the network's router accepts packets for.
         serving: the published ports that have a backend in the kernel.
         ready: the router exists.
+        held: its backends are not complete yet.
     """
 
     table: ServiceTable = field(default_factory=lambda: ServiceTable(VIRTUAL_ADDRESSES))
@@ -56,11 +57,12 @@ class _Network:
     routed: set[IPAddress] = field(default_factory=set)
     serving: set[PublishedPort] = field(default_factory=set)
     ready: bool = False
+    held: bool = False
 
     @property
     def dirty(self) -> bool:
         changes = self.backends.changed or self.backends.removed
-        return self.ready and (bool(changes) or self.table.exists is None)
+        return self.ready and not self.held and (bool(changes) or self.table.exists is None)
 
     def rewrite(self) -> None:
         """Schedule a full rewrite, because the contents of the table are unknown."""
@@ -124,6 +126,15 @@ class Balancer:
         """Start writing the published ports of this host, unless that has begun."""
         if not self._networks[HOST].ready:
             self.add_network(HOST)
+
+    @contextmanager
+    def restoring_ports(self) -> Iterator[None]:
+        """Leave an earlier agent's table of published ports in effect while their backends are added again."""
+        self._networks[HOST].held = True
+        try:
+            yield
+        finally:
+            self._edit(HOST).held = False
 
     def stop_ports(self) -> None:
         """Stop writing the published ports of this host; their table stays."""

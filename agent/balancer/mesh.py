@@ -183,23 +183,25 @@ class RoutingMesh:
                     async with asyncio.timeout(INTERVAL):
                         await self._wake.wait()
                 self._wake.clear()
-                await self._try_update()
+                if not await self.update():
+                    await asyncio.sleep(RETRY_DELAY)
+                    self._wake.set()
 
-    async def _try_update(self) -> None:
+    async def update(self) -> bool:
+        """Catch up with the endpoints now; return whether that succeeded."""
         try:
             async with self._lock:
                 if self._ingress is not None:
                     await self._update(self._ingress)
             self.error = ""
         except NotFoundError:
-            return  # the network was removed
+            return True  # the network was removed
         except SwarmError as error:
             log.warning("mesh.failed", reason=str(error))
             self.error = str(error)
             if self._ingress is not None:
                 self._ingress.connected = None
-            await asyncio.sleep(RETRY_DELAY)
-            self._wake.set()
+        return not self.error
 
     async def _update(self, ingress: _Ingress) -> None:
         """Pass tables, links and routes to the data plane, and the backends of published ports to the balancer."""

@@ -122,7 +122,9 @@ class Networks:
                 group.create_task(part.run())
             self._operations.group = group
             try:
-                await self._restore()
+                with self.balancer.restoring_ports():
+                    await self._restore()
+                    await self._mesh.update()
                 self._ready.set()
                 self._check_tasks()
                 group.create_task(self._check_namespaces())

@@ -9,8 +9,11 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
+from support.waiting import until
 
 from agent.balancer import Backend, Balancer, balancer
+from agent.balancer.backends import PortTarget, PublishedPort
+from agent.dataplane.names import HOST
 from agent.linux import conntrack
 from agent.nft.keeper import Keeper
 from swarm.ip import IPAddress
@@ -74,3 +77,21 @@ async def test_one_rejected_service_does_not_block_the_others(
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running
+
+
+async def test_a_restarted_agent_never_writes_only_some_of_the_published_ports() -> None:
+    dataplane = FakeDataplane()
+    tested = Balancer(dataplane)  # type: ignore[arg-type]
+    running = asyncio.create_task(tested.run())
+    with tested.restoring_ports():
+        for number in (8080, 8081):
+            tested.start_ports()
+            tested.add_network(f"net{number}")  # shows that the balancer has had its turn
+            await until(lambda: not tested._networks[f"net{number}"].dirty)  # noqa: B023
+            target = PortTarget(ip_address("10.0.1.2"), 80)
+            backend = Backend(frontend=PublishedPort(4, "tcp", number, None), target=target)
+            tested.put_backend(HOST, f"{number}", backend)
+    await until(lambda: dataplane.accepted)
+    assert all("8080" in each and "8081" in each for each in dataplane.accepted)
+    running.cancel()
+    await asyncio.wait([running])
