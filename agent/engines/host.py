@@ -34,7 +34,7 @@ RETRY: Final = 0.5
 
 CHECK_INTERVAL: Final = 2.0
 ANSWER_TIMEOUT: Final = 8.0
-"""Seconds after which an engine that accepts a check, but does not answer it, is down."""
+"""Seconds after which an engine that accepts a check, but does not answer it, is down until it does."""
 
 NO_ENGINE: Final = (
     "this node cannot run images: it has no container engine. Install Docker or Podman"
@@ -153,20 +153,24 @@ class HostEngine:
 
     async def _connect(self, path: Path) -> Adapter:
         docker = await self.docker(path)
-        async with asyncio.timeout(ANSWER_TIMEOUT):
+        with self._down_if_slow(path):
             adapter = await docker.identify()
             adapter.root = await asyncio.to_thread(root_of, path)
         return adapter
 
     async def _follow(self, adapter: Adapter) -> None:
         """Return when the engine's events end; raise if it fails a check."""
-        self.last, self._alive_at = adapter, asyncio.get_running_loop().time()
         events = adapter.events(since=time.time())
+        self._came_up(adapter)
+        await first_of(self._receive(events), self._check(adapter))
+        if self.is_up:
+            self.state.set(EngineState(phase=Phase.CONNECTING, since=self._alive_at))
+
+    def _came_up(self, adapter: Adapter) -> None:
+        self.last, self._alive_at = adapter, asyncio.get_running_loop().time()
         self.state.set(EngineState(phase=Phase.UP, since=self._alive_at))
         log.info("engine.up", socket=str(adapter.path))
         self._deliver(CONNECTED)
-        await first_of(self._receive(events), self._check(adapter))
-        self.state.set(EngineState(phase=Phase.CONNECTING, since=self._alive_at))
 
     async def _receive(self, events: AsyncIterator[Event]) -> None:
         with contextlib.suppress(UnavailableError, ValueError):
@@ -181,10 +185,22 @@ class HostEngine:
                 raise UnavailableError("its socket is gone, or another engine has appeared")
             interval = adapter.ping_interval(has_tasks=any(self._listeners.values()))
             if loop.time() - asked_at >= interval:
-                async with asyncio.timeout(ANSWER_TIMEOUT):
+                with self._down_if_slow(adapter.path):
                     await adapter.ping()
+                if not self.is_up:
+                    self._came_up(adapter)
                 asked_at = loop.time()
             self._alive_at = loop.time()
+
+    @contextlib.contextmanager
+    def _down_if_slow(self, path: Path) -> Iterator[None]:
+        """Report an outage if a question takes too long, but keep waiting: a new one would take as long again."""
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(ANSWER_TIMEOUT, self._went_down, path, TimeoutError())
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     def _deliver(self, event: Event) -> None:
         for queue, container_id in self._listeners.items():

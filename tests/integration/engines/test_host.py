@@ -11,10 +11,11 @@ from agent.engines.host import HostEngine, Phase
 
 
 @contextlib.asynccontextmanager
-async def serving(path, component):
+async def serving(path, component, before_answer=lambda: asyncio.sleep(0)):
     async def answer(request):
         if request.path == "/events":
             await asyncio.get_running_loop().create_future()
+        await before_answer()
         return web.json_response({"ApiVersion": "1.41", "Components": [{"Name": component}]})
 
     runner = web.ServerRunner(web.Server(answer, handler_cancellation=True), shutdown_timeout=0.01)
@@ -41,4 +42,28 @@ async def test_docker_takes_over_from_podman_but_not_the_other_way(tmp_path, mon
             await until(lambda: not engine.can_run)
             assert not await engine.state.until(lambda: engine.is_up, 0.1)
             assert f"at {docker} has not answered" in engine.state.value.problem
+        running.cancel()
+
+
+async def test_a_late_answer_ends_an_outage(tmp_path, monkeypatch):
+    for name in ("RETRY", "CHECK_INTERVAL", "ANSWER_TIMEOUT"):
+        monkeypatch.setattr(host, name, 0.01)
+    engine, questions = HostEngine(tmp_path / "docker.sock"), asyncio.Queue()
+
+    async def hold():
+        questions.put_nowait(answer := asyncio.Event())
+        await answer.wait()
+
+    async with (
+        asyncio.timeout(30),
+        serving(engine.chosen, "Engine", hold),
+        asyncio.TaskGroup() as group,
+    ):
+        running = group.create_task(engine.run())
+        for _ in ("version", "ping"):
+            answer = await questions.get()
+            await until(lambda: not engine.can_run)
+            began = engine.state.value.since
+            answer.set()
+            await until(lambda began=began: engine.state.value.since > began and engine.last)
         running.cancel()
