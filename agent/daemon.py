@@ -34,6 +34,7 @@ from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN, SOCKETS
 from agent.gossip import LAN, LOCAL
 from agent.linux.descriptors import allow_many
+from agent.member.addressing import follow_host
 from agent.member.member import Member
 from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
@@ -148,7 +149,9 @@ async def serve(
             redirect.undo()
         group.create_task(dns.run())
         answers = Answers(member, runtime)
-        group.create_task(member.run(lambda session: QuestionListener(session, answers).run()))
+        group.create_task(
+            member.run(follow_host, lambda session: QuestionListener(session, answers).run())
+        )
         await member.ready.wait()
         group.create_task(runtime.run())
         if metrics is not None:

@@ -13,6 +13,7 @@ from agent.api.containers import Containers
 from agent.api.errors import Context
 from agent.diagnostics.answers import Answers
 from agent.engines.detect import find_engine
+from agent.member import addressing, admission
 from agent.member.member import Member
 from agent.member.settings import AddressOptions
 from agent.networks import Attachment
@@ -72,13 +73,13 @@ class LocalService:
         return response
 
     async def Init(self, request: local_pb2.InitRequest, _: Context) -> local_pb2.InitResponse:
-        info, unlock_key = await self._member.init(convert.init_options(request))
+        info, unlock_key = await admission.init(self._member, convert.init_options(request))
         return local_pb2.InitResponse(node_id=info.node_id, unlock_key=unlock_key)
 
     async def Join(
         self, request: local_pb2.JoinRequest, context: Context
     ) -> local_pb2.JoinResponse:
-        info = await self._member.join(convert.join_options(request))
+        info = await admission.join(self._member, convert.join_options(request))
         node = await self.Info(local_pb2.InfoRequest(), context)
         return local_pb2.JoinResponse(node_id=info.node_id, manager=info.manager, info=node)
 
@@ -91,12 +92,13 @@ class LocalService:
     async def SetAddresses(
         self, request: local_pb2.SetAddressesRequest, _: Context
     ) -> local_pb2.SetAddressesResponse:
-        await self._member.set_addresses(
+        await addressing.set_addresses(
+            self._member,
             AddressOptions(
                 listen_addr=request.listen_addr,
                 advertise_addr=request.advertise_addr,
                 data_path_addr=request.data_path_addr,
-            )
+            ),
         )
         return local_pb2.SetAddressesResponse()
 
@@ -115,8 +117,8 @@ class LocalService:
         self, request: local_pb2.RestoreRequest, _: Context
     ) -> local_pb2.RestoreResponse:
         options = convert.restore_options(request)
-        info = await self._member.restore(
-            options, request.backup, request.passphrase, state=request.state
+        info = await admission.restore(
+            self._member, options, request.backup, request.passphrase, state=request.state
         )
         return local_pb2.RestoreResponse(node_id=info.node_id)
 

@@ -1,6 +1,7 @@
 """This node's membership in its cluster.
 
-- ``member``: :class:`Member`, for the daemon's lifetime: init, join, leave, restart, changes of role and address.
+- ``member``: :class:`Member`, for the daemon's lifetime: its state, restarts, changes of role, and leaving.
+- ``admission``: init, restore and join. ``addressing``: moves a member to new addresses.
 - ``running``: what runs while the node is in a cluster: session, networks, tasks, gossip.
 - ``gossiping``: whom gossip contacts first, and what the session and the data plane learn from its members.
 - ``cleanup``: removes the kernel objects of a node that leaves while its data plane is down.

@@ -23,6 +23,7 @@ from agent.api.service import LocalService
 from agent.daemon import _locked
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
+from agent.member.addressing import follow_host
 from agent.member.member import Member
 from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
@@ -38,8 +39,8 @@ def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise HostError("the request was accepted")
 
-    monkeypatch.setattr(Member, "_start_manager", refuse)
-    monkeypatch.setattr(Member, "_start_running", refuse)
+    monkeypatch.setattr(Member, "start_manager", refuse)
+    monkeypatch.setattr(Member, "start_running", refuse)
 
 
 @contextlib.asynccontextmanager
@@ -60,7 +61,7 @@ async def _serving(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
         ManagerProxy(tmp_path / "run", member.require_manager, lambda: ""),
     )
     async with asyncio.timeout(20), asyncio.TaskGroup() as group:
-        tasks = [group.create_task(member.run())]
+        tasks = [group.create_task(member.run(follow_host))]
         await member.ready.wait()
         tasks.append(group.create_task(api.run()))
         await api.ready.wait()

@@ -19,9 +19,10 @@ from support.waiting import until
 from agent.dataplane.dataplane import Dataplane
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.reconciler import missing_address
-from agent.member import follow
+from agent.member import admission, follow
 from agent.member import member as module
 from agent.member.address import Addresses, HostAddress
+from agent.member.addressing import follow_host
 from agent.member.member import Lifecycle, Member
 from agent.member.running import RunningMember
 from agent.member.settings import MemberSettings
@@ -116,7 +117,7 @@ async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> Asyn
     )
     member = Member(settings, dns=None, runtime=None)  # type: ignore[arg-type]  # only passed on
     async with asyncio.timeout(10), asyncio.TaskGroup() as group:
-        running = group.create_task(member.run())
+        running = group.create_task(member.run(follow_host))
         await member.ready.wait()
         yield member
         running.cancel()
@@ -198,13 +199,13 @@ async def test_lists_wait_only_for_networks_of_an_earlier_run(tmp_path: Path) ->
 async def test_a_join_that_takes_too_long_says_which_side_is_slow(
     tmp_path, monkeypatch, sessions, blamed
 ):
-    monkeypatch.setattr(module, "ACCEPT_TIMEOUT", 0)
-    monkeypatch.setattr(module, "START_TIMEOUT", 0)
+    monkeypatch.setattr(admission, "ACCEPT_TIMEOUT", 0)
+    monkeypatch.setattr(admission, "START_TIMEOUT", 0)
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
         await until(lambda: member.running is not None)
         member.running.sessions = sessions
         with pytest.raises(DeadlineError, match=blamed):
-            await member._wait_until_accepted(asyncio.get_running_loop().create_future())
+            await admission._wait_until_accepted(member, asyncio.get_running_loop().create_future())
 
 
 async def test_a_caller_that_gives_up_leaves_no_half_member(tmp_path, monkeypatch):
@@ -238,7 +239,7 @@ async def test_a_manager_that_ends_before_it_answers_has_left_if_it_was_removed(
     monkeypatch.setattr(FakeRunningMember, "leave", lambda _: asyncio.sleep(0), raising=False)
     async with restarted(tmp_path, manager=True, role=Role.MANAGER) as member:
         await until(lambda: member.running is not None)
-        member._manager_client = SimpleNamespace(
+        member.manager_client = SimpleNamespace(
             check_leave=lambda *_, **__: asyncio.sleep(0), leave=leave
         )
         with contextlib.nullcontext() if is_removed else pytest.raises(UnavailableError):

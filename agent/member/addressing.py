@@ -1,0 +1,115 @@
+"""Applies a member's addresses: the first ones, those that a user sets later, and those that its host gets."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+
+import structlog
+
+from agent.member import follow
+from agent.member.address import Addresses, host_addresses, resolve, source_address
+from agent.member.member import NOT_IN_SWARM, RECONNECT_TIMEOUT, Member
+from agent.member.settings import AddressOptions
+from agent.member.state import MemberInfo
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.net.sockets import split_target
+
+log = structlog.get_logger(component="member")
+
+
+async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
+    """Change the addresses that are given, and keep the others. This also rebuilds a damaged ``node.json``."""
+    async with member.changing:
+        if member.info is not None:
+            if options == AddressOptions():
+                raise InvalidArgumentError(
+                    "nothing to change: use --advertise-addr, --data-path-addr or --listen-addr"
+                )
+            info = await with_addresses(member, member.info, options)
+        elif member.damage:
+            managers = member.other_managers()
+            info = member.state_dir.rebuild(await choose_addresses(options, *managers[:1]))
+        else:
+            raise PreconditionError(NOT_IN_SWARM)
+        member.check_addresses.set()
+        await move(member, info)
+    await member.wait_until_active(RECONNECT_TIMEOUT)
+    return info
+
+
+async def with_addresses(member: Member, info: MemberInfo, options: AddressOptions) -> MemberInfo:
+    """Return a membership with the addresses that a user has given, and its own for the others."""
+    host = await asyncio.to_thread(follow.look, member.other_managers())
+    addresses = await asyncio.to_thread(follow.change, info.addresses, options, host)
+    return dataclasses.replace(info, addresses=addresses)
+
+
+async def follow_host(member: Member) -> None:
+    """Start to take part in the cluster, if any, and keep this node's addresses in step with its host."""
+    with contextlib.closing(follow.AddressMonitor(member.check_addresses.set)) as monitor:
+        while True:
+            member.check_addresses.clear()
+            is_settled = True
+            async with member.changing:
+                try:
+                    if member.info is not None:
+                        is_settled = await _follow_once(member, member.info, monitor)
+                except HostError as error:
+                    is_settled = False
+                    log.warning("addresses.unchecked", reason=str(error))
+                member.resume_running()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None if is_settled else follow.POLL_SECONDS):
+                    await member.check_addresses.wait()
+
+
+async def _follow_once(member: Member, info: MemberInfo, monitor: follow.AddressMonitor) -> bool:
+    """Adopt the addresses that the host has now; return whether there is nothing left to wait for."""
+    monitor.watch(info.addresses)
+    host = await asyncio.to_thread(follow.look, member.other_managers())
+    addresses = await asyncio.to_thread(follow.follow, info.addresses, host)
+    if addresses != info.addresses:
+        await move(member, dataclasses.replace(info, addresses=addresses))
+    member.address_problem = follow.missing(addresses, host)
+    member.changes.notify()
+    return addresses == info.addresses and follow.is_settled(addresses, host)
+
+
+async def move(member: Member, info: MemberInfo) -> None:
+    """Use new addresses. Everything starts again as after a restart of the daemon, and containers keep running."""
+    old = member.info
+    if old is not None and follow.in_use(old.addresses) == follow.in_use(info.addresses):
+        member.state_dir.save(info)
+        member.info = info
+        return
+    log.info(
+        "member.moving", advertise=info.addresses.advertise, data_path=info.addresses.data_path
+    )
+    try:
+        if member.running is not None:
+            await member.running.gossiping.leave()
+    finally:
+        await member.pause_running()
+    member.run_dir.forget_gossip_name()
+    member.state_dir.save_nat_problem("")
+    member.state_dir.save(info)
+    member.info, member.damage, member.address_problem = info, "", ""
+    if member.manager is not None:
+        member.manager.reconfigure()
+
+
+async def choose_addresses(options: AddressOptions, manager: str = "") -> Addresses:
+    """Choose this node's addresses; ``manager`` is the one to join, if any."""
+    source = None
+    if manager:
+        source = await asyncio.to_thread(source_address, *split_target(manager))
+    return resolve(
+        listen=options.listen_addr,
+        advertise=options.advertise_addr,
+        data_path=options.data_path_addr,
+        host=await asyncio.to_thread(host_addresses),
+        route=source,
+        route_to=follow.route_to,
+    )

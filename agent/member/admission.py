@@ -1,0 +1,199 @@
+"""How this node becomes a member: it creates a cluster, restores one, or joins one.
+
+All error messages are user-facing. An attempt that fails leaves no file, process or kernel object behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+import structlog
+
+from agent.member import backup
+from agent.member import join as joining
+from agent.member.address import Addresses
+from agent.member.addressing import choose_addresses, move, with_addresses
+from agent.member.certificate import load_credentials
+from agent.member.manager import init_config, join_config, restore_config
+from agent.member.member import MANAGER_TIMEOUT, Member
+from agent.member.settings import AddressOptions, InitOptions, JoinOptions, RestoreOptions
+from agent.member.state import MemberInfo
+from swarm.contract import GOSSIP_PORT, MANAGER_PORT
+from swarm.errors import DeadlineError, InvariantError, PreconditionError, SwarmError
+from swarm.identity.certs import Credentials, Role
+from swarm.identity.unlock import format_unlock_key
+from swarm.model import Peer
+
+ACCEPT_TIMEOUT: Final = 20.0
+"""Seconds from the certificate to the first session, as in Docker engines."""
+
+START_TIMEOUT: Final = 60.0
+"""Further seconds for networks and gossip to start, once a manager has accepted the node."""
+
+# The text that dockerd uses.
+ALREADY_MEMBER: Final = (
+    'This node is already part of a swarm. Use "swarm leave" to leave this swarm '
+    "and join another one."
+)
+
+DEFAULT_LISTEN: Final = f"0.0.0.0:{MANAGER_PORT}"
+"""Clients send this also if their user gave no listen address."""
+
+log = structlog.get_logger(component="member")
+
+
+async def init(member: Member, options: InitOptions) -> tuple[MemberInfo, str]:
+    """Create a cluster with this node as its manager; return the unlock key too if autolock is on."""
+    async with member.changing:
+        if options.force_new_cluster and member.info is not None:
+            return await _force_new_cluster(member, options), ""
+        if member.info is not None:
+            raise PreconditionError(ALREADY_MEMBER)
+        options.cluster.check()
+        addresses = await choose_addresses(options)
+        async with _all_or_nothing(member):
+            member.state_dir.save_manager_config(init_config(options, addresses))
+            await member.start_manager().ready(MANAGER_TIMEOUT)
+            if options.spec:
+                await member.manager_client.apply_settings(options.spec)
+            info = await _enter_as_manager(member, addresses)
+            key = await member.manager_client.unlock_key() if options.cluster.autolock else b""
+        return info, format_unlock_key(key) if key else ""
+
+
+async def restore(
+    member: Member, options: RestoreOptions, sealed: bytes, passphrase: str, *, state: bytes = b""
+) -> MemberInfo:
+    """Continue the cluster of a backup, or of a compressed ``state``, with this node as its only manager."""
+    async with member.changing:
+        if member.info is not None:
+            raise PreconditionError(ALREADY_MEMBER)
+        if state:
+            state = await asyncio.to_thread(backup.inflate, state)
+        else:
+            state = await asyncio.to_thread(backup.unseal, sealed, passphrase)
+        addresses = await choose_addresses(options)
+        async with _all_or_nothing(member):
+            member.state_dir.save_backup(state)
+            member.state_dir.save_manager_config(restore_config(options, addresses))
+            await member.start_manager().ready(MANAGER_TIMEOUT)
+            # The other nodes do not know this manager. It contacts them, and they find it in gossip.
+            nodes = await member.manager_client.node_addresses()
+            member.run_dir.save_members((address, GOSSIP_PORT) for address in nodes)
+            return await _enter_as_manager(member, addresses)
+
+
+async def _enter_as_manager(member: Member, addresses: Addresses) -> MemberInfo:
+    """Enter the cluster of the manager that runs on this node, after its first start."""
+    config = member.state_dir.load_manager_config()
+    for key in ("log", "log_cert", "host_routes"):  # the manager has them now
+        config.pop(key, None)
+    member.state_dir.save_manager_config(config)
+    credentials = await load_credentials(member.settings)
+    return await _enter(member, credentials, addresses, addresses.manager)
+
+
+async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberInfo:
+    """Restart the manager on its own data, as the only manager of the cluster."""
+    info = member.require_manager()
+    given = AddressOptions(
+        listen_addr="" if options.listen_addr == DEFAULT_LISTEN else options.listen_addr,
+        advertise_addr=options.advertise_addr,
+        data_path_addr=options.data_path_addr,
+    )
+    if given != AddressOptions():
+        info = await with_addresses(member, info, given)
+    config = member.state_dir.load_manager_config()
+    key = b""
+    with contextlib.suppress(SwarmError):  # a manager that is not running may not need a key
+        key = await member.manager_client.unlock_key()
+    member.state_dir.save_manager_config({**config, "force_new_cluster": True})
+    await member.stop()
+    try:
+        await move(member, info)
+        await member.start_manager(key).ready(MANAGER_TIMEOUT)
+    finally:
+        config = member.state_dir.load_manager_config()
+        member.state_dir.save_manager_config({**config, "force_new_cluster": False})
+        member.start_running()
+    return info
+
+
+async def join(member: Member, options: JoinOptions) -> MemberInfo:
+    """Join a cluster, in the role that the token or the certificate gives this node."""
+    async with member.changing:
+        if member.info is not None:
+            raise PreconditionError(ALREADY_MEMBER)
+        managers = joining.manager_addresses(options.remote_addrs)
+        addresses = await choose_addresses(options, managers[0])
+        async with _all_or_nothing(member):
+            if options.credentials is not None:
+                joined = joining.continue_as_worker(options.credentials, managers[0])
+            else:
+                joined = await joining.join(
+                    managers,
+                    options.token,
+                    directory=member.settings.run_dir / "join",
+                    availability=options.availability,
+                )
+            await member.save_credentials(joined.credentials)
+            if joined.identity.role is Role.MANAGER:
+                member.state_dir.save_manager_config(join_config(addresses, [joined.manager]))
+            return await _enter(member, joined.credentials, addresses, joined.manager)
+
+
+async def _enter(
+    member: Member, credentials: Credentials, addresses: Addresses, manager: str
+) -> MemberInfo:
+    """Save the new membership, and wait until the manager at that address has accepted this node."""
+    identity = credentials.identity
+    if identity is None:
+        raise InvariantError("a new member has no certificate")
+    info = member.info = MemberInfo(
+        node_id=identity.node_id,
+        cluster_id=identity.cluster_id,
+        manager=identity.role is Role.MANAGER,
+        addresses=addresses,
+    )
+    member.state_dir.save(info)
+    own = manager == addresses.manager
+    member.state_dir.save_managers((Peer(node_id=info.node_id if own else "", addr=manager),))
+    member.check_addresses.set()
+    if info.manager and member.manager is None:
+        await member.start_manager().ready(MANAGER_TIMEOUT)
+    accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    member.start_running(accepted)
+    await _wait_until_accepted(member, accepted)
+    log.info("member.joined", node=info.node_id, cluster=info.cluster_id)
+    return info
+
+
+async def _wait_until_accepted(member: Member, accepted: asyncio.Future[None]) -> None:
+    """Wait for a manager, and then for this node's own start, which is not the manager's fault."""
+    problem = f"the manager did not accept this node within {ACCEPT_TIMEOUT:.0f} s"
+    try:
+        await asyncio.wait({accepted}, timeout=ACCEPT_TIMEOUT)
+        if member.running is not None and member.running.sessions:
+            problem = f"this node's networks did not start within {START_TIMEOUT:.0f} s"
+            await asyncio.wait({accepted}, timeout=START_TIMEOUT)
+        if not accepted.done():
+            raise DeadlineError(": ".join(filter(None, (problem, member.error))))
+        accepted.result()
+    finally:
+        accepted.cancel()
+
+
+@contextlib.asynccontextmanager
+async def _all_or_nothing(member: Member) -> AsyncIterator[None]:
+    """Undo an init or join that fails; the state directory must be empty before."""
+    if member.damage:
+        raise PreconditionError(member.damage)
+    await asyncio.to_thread(member.state_dir.require_unused)
+    try:
+        yield
+    except BaseException:
+        await member.reset()
+        raise
