@@ -6,10 +6,11 @@ import enum
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Final
+from dataclasses import asdict, dataclass, field
+from typing import Final
 
 from swarm.errors import InvalidArgumentError
+from swarm.files import from_json
 
 MAX_SPEC: Final = 512 * 1024
 """Bytes of a spec as JSON; the kernel takes no command line beyond a few of these anyway."""
@@ -173,23 +174,14 @@ def encode_spec(spec: ContainerSpec) -> str:
 
 
 def decode_spec(text: str) -> ContainerSpec:
-    """Read a spec back.
+    """Read a spec back; keys that a later release has added are ignored.
 
     Raises:
         InvalidArgumentError: it is not one of ours.
     """
     try:
-        stored: dict[str, Any] = json.loads(text)
-        known = {entry.name for entry in fields(ContainerSpec)}
-        if unknown := stored.keys() - known:
-            raise InvalidArgumentError(f"unknown fields in a container's spec: {sorted(unknown)}")
-        for name in ("argv", "networks", "dns_search", "dns_options"):
-            stored[name] = tuple(stored[name])
-        stored["extra_hosts"] = tuple((a, n) for a, n in stored["extra_hosts"])
-        stored["mounts"] = tuple(Mount(**each) for each in stored["mounts"])
-        stored["limits"] = Limits(**stored["limits"])
-        spec = ContainerSpec(**stored)
+        spec = from_json(ContainerSpec, json.loads(text))
         validate(spec)
-    except (ValueError, TypeError, KeyError, AttributeError) as error:
+    except (ValueError, TypeError) as error:
         raise InvalidArgumentError(f"unreadable container spec: {error}") from error
     return spec

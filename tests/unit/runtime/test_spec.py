@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.runtime import naming
-from agent.runtime.spec import ContainerSpec, decode_spec, encode_spec, validate
+from agent.runtime.spec import ContainerSpec, Limits, Mount, decode_spec, encode_spec, validate
 from swarm.errors import InvalidArgumentError
 
 SPEC = ContainerSpec(
@@ -30,11 +30,17 @@ SPEC = ContainerSpec(
     auto_remove=True,
     dns_search=("example.org",),
     extra_hosts=(("192.0.2.1", "peer other"),),
+    mounts=(Mount(source="/srv", target="/data", read_only=True),),
+    limits=Limits(pids=9),
 )
 
 
 def test_spec_survives_the_disk() -> None:
     assert decode_spec(encode_spec(SPEC)) == SPEC
+
+
+def test_a_key_of_a_later_release_is_ignored() -> None:
+    assert decode_spec(encode_spec(SPEC)[:-1] + ', "x": 1}') == SPEC
 
 
 def test_host_name_is_the_short_id_by_default() -> None:
@@ -76,7 +82,7 @@ def test_impossible_specs_are_refused(wrong: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "{", "[]", "3", "{}", '{"unknown": 1}', encode_spec(SPEC)[:-1] + ', "x": 1}']
+    "text", ["", "{", "[]", "3", "{}", '{"unknown": 1}', encode_spec(SPEC)[:-1] + ', "tty": 1}']
 )
 def test_unreadable_specs_are_refused(text: str) -> None:
     with pytest.raises(InvalidArgumentError):
