@@ -62,11 +62,13 @@ class EngineState:
     Attributes:
         since: on the event loop's clock, when it came up, or else when it was last known to be up.
         problem: while it is down, a sentence for users that ends with the remedy.
+        is_slow: the outage began with a question that it accepted, so it may only be busy.
     """
 
     phase: Phase
     since: float = 0.0
     problem: str = ""
+    is_slow: bool = False
 
 
 class HostEngine:
@@ -219,5 +221,6 @@ class HostEngine:
             f"{ENGINE_PROBLEM_PREFIX}{path} has not answered since {clock}. "
             f"See 'systemctl status {'podman.socket' if is_podman else 'docker'}' on that node"
         )
-        self.state.set(EngineState(phase=Phase.DOWN, since=since, problem=problem))
+        is_slow = isinstance(error, TimeoutError)
+        self.state.set(EngineState(phase=Phase.DOWN, since=since, problem=problem, is_slow=is_slow))
         log.warning("engine.down", socket=str(path), reason=str(error) or "timed out")

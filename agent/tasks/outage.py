@@ -69,8 +69,9 @@ class OutageGuard:
 
     def _needs_exit_code(self) -> bool:
         """Return whether the command may have finished its work, so that it must not run again."""
-        task, engine = self._task, self._host.engine.last
+        task, engine = self._task, self._host.engine
         may_finish = (
             task.job_iteration is not None or not restart_policy_of(task.spec).after_success
         )
-        return may_finish and engine is not None and engine.keeps_containers
+        keeps_containers = engine.last is not None and engine.last.keeps_containers
+        return may_finish and (keeps_containers or engine.state.value.is_slow)

@@ -21,12 +21,13 @@ from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
-from agent.tasks.container import TaskContainer
+from agent.tasks.container import ContainerLostError, TaskContainer
 from agent.tasks.images import Images
+from agent.tasks.outage import OutageGuard
 from agent.tasks.task import ServiceTask, TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError, UnavailableError
-from swarm.model import Task, TaskSpec, TaskState, TaskStatus
+from swarm.model import Task, TaskSpec, TaskState, TaskStatus, Version
 
 
 def task(image: str = "nginx", **fields: Any) -> Task:
@@ -349,6 +350,26 @@ async def test_a_task_is_given_up_if_its_engine_hangs_and_stopped_when_that_retu
         (report,) = reports
         assert report.state is TaskState.SHUTDOWN
         assert "the container engine did not answer" in report.err
+
+
+async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
+    engine: FakeEngine, images: Images, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = OutageGuard(images, replace(task(), job_iteration=Version(index=1)))
+    service = OutageGuard(images, task())
+    process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+    for guard in (job, service):
+        guard.note_process(Path("/"), process.pid, "")
+    await process.communicate(b"\n")
+    await images.engine.up()
+    monkeypatch.setattr("agent.engines.host.ANSWER_TIMEOUT", 0.01)
+    engine.answering.clear()
+    with pytest.raises(ContainerLostError, match="ended while its engine was down"):
+        await service.run()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(job.run(), 0.1)
+    for guard in (job, service):
+        guard.forget_process()
 
 
 @pytest.mark.parametrize("ended_with", ["engine", "host"])
