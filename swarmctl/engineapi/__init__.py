@@ -6,8 +6,8 @@ swarm, and proxies all others to the host's engine.
 - ``server``, ``connection``: each connection carries one request, which goes to a handler or, byte for byte, to the engine.
 - ``remote``, ``access``, ``page``: the same over TLS, the permissions of read-only certificates, and the web page.
 - ``routes`` lists the requests that are handled here. The handlers are in ``system``, ``swarm``, ``nodes``, ``networks``,
-  ``containers``, ``volumes``, ``services``, ``logs``, ``secrets_configs`` and ``events``; ``request`` and ``parameters``
-  have what they share.
+  ``containers``, ``volumes``, ``disk_usage``, ``services``, ``logs``, ``secrets_configs`` and ``events``; ``request``
+  and ``parameters`` have what they share.
 - ``versions`` keeps the meaning of a request if the engine has another API version than the client.
 - ``objects``, ``network_filters``, ``names``: the JSON of clusters and networks, filters, and generated service names.
   All other JSON comes from :mod:`swarm.docker.convert`.

@@ -97,9 +97,9 @@ class Connection(asyncio.Protocol):
         head, body = bytes(self._received[:end]), bytes(self._received[end:])
         line, _, headers = head.partition(b"\r\n")
         method, target, protocol = line.split(b" ", 2)
-        gap = await self._engine.gap(version)
         location, mark, query = target.decode("latin-1").partition("?")
         try:
+            gap = await self._engine.gap(version)
             query = translate_query(gap, method.decode("latin-1"), path, query)
         except RefusedError as error:
             self._refuse(error)

@@ -16,7 +16,13 @@ from aiohttp import web
 
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.networks import ENGINE_DRIVER, find_network, swarm_id, swarm_networks
+from swarmctl.engineapi.networks import (
+    drop_swarm_id,
+    find_network,
+    names_by_id,
+    shown_ids,
+    swarm_networks,
+)
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.versions import translate_container
 
@@ -33,10 +39,12 @@ _MODES: Final = frozenset({"", "default", "bridge", "host", "none"})
 async def create(call: Call) -> web.Response:
     body = await call.body()
     warnings = translate_container(await call.gap(), body)
+    for endpoint in _endpoints(body).values():
+        drop_swarm_id(endpoint)
     names = {name for name in _networks(body) if name not in _MODES and ":" not in name}
     missing = [name for name in names if not await _is_known(call, name)]
     if missing:
-        known = await _names_by_id(call, missing)
+        known = await names_by_id(call, missing)
         _rename_networks(body, known)
         await _wait_for_networks(call, [known.get(text, text) for text in missing])
     is_old = (await call.engine.facts()).newest < SEVERAL_NETWORKS
@@ -78,14 +86,9 @@ async def describe(call: Call) -> web.Response:
             "NetworkID"
         ]  # Podman leaves out the settings, and Docker the ids of unused networks
     ]
-    engine = call.engine
-    if any(each["NetworkID"] not in engine.network_ids for each in endpoints):
-        engine.network_ids = {
-            each["Id"]: swarm_id(each) if each["Driver"] == ENGINE_DRIVER else each["Id"]
-            for each in await engine.get("/networks") or ()
-        }
+    shown = await shown_ids(call, (each["NetworkID"] for each in endpoints))
     for endpoint in endpoints:
-        endpoint["NetworkID"] = engine.network_ids.get(endpoint["NetworkID"], endpoint["NetworkID"])
+        endpoint["NetworkID"] = shown.get(endpoint["NetworkID"], endpoint["NetworkID"])
     answer.body = json.dumps(found, separators=(",", ":")).encode() + b"\n"
     return answer
 
@@ -96,7 +99,7 @@ async def _ask_with_network_names(call: Call) -> web.Response:
         return await call.ask_engine()
     filters = call.filters(None)
     texts = filters.get("network", [])
-    names = await _names_by_id(call, texts)
+    names = await names_by_id(call, texts)
     if not names:
         return await call.ask_engine()
     filters["network"] = [names.get(text, text) for text in texts]
@@ -106,11 +109,10 @@ async def _ask_with_network_names(call: Call) -> web.Response:
 
 def _take_others(body: Json) -> Json:
     """Remove from a request all endpoints except the first; return them by the name of their network."""
-    values = fields(body)
-    endpoints = fields(values.get("networkingconfig"), "NetworkingConfig").get("endpointsconfig")
-    if not endpoints or not isinstance(endpoints, dict):
+    endpoints = _endpoints(body)
+    if not endpoints:
         return {}
-    mode = str(fields(values.get("hostconfig"), "HostConfig").get("networkmode"))
+    mode = next(_networks(body))
     first = mode if mode in endpoints else next(iter(endpoints))
     if mac := fields(endpoints[first]).get("macaddress"):
         body["MacAddress"] = mac  # where those engines look for it
@@ -122,28 +124,15 @@ def _take_others(body: Json) -> Json:
 
 def _networks(body: Json) -> Iterator[str]:
     """Yield the networks that a container is to be connected to."""
-    values = fields(body)
-    yield str(fields(values.get("hostconfig"), "HostConfig").get("networkmode") or "")
-    networking = fields(values.get("networkingconfig"), "NetworkingConfig")
+    yield str(fields(fields(body).get("hostconfig"), "HostConfig").get("networkmode") or "")
+    yield from _endpoints(body)
+
+
+def _endpoints(body: Json) -> Json:
+    networking = fields(fields(body).get("networkingconfig"), "NetworkingConfig")
     endpoints = networking.get("endpointsconfig") or {}
     fields(endpoints, "EndpointsConfig")  # checks the type
-    yield from endpoints
-
-
-async def _names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
-    """Return the names of networks that a client has named by the beginning of their ids in the swarm."""
-    filters = json.dumps({"driver": [ENGINE_DRIVER]})
-    names = {
-        swarm_id(each): each["Name"]
-        for each in await call.engine.get("/networks", filters=filters) or ()
-    }
-    names |= {each.id: each.spec.annotations.name for each in await swarm_networks(call)}
-    found = {text: {names[key] for key in names if key.startswith(text)} for text in texts}
-    return {
-        text: matches.pop()
-        for text, matches in found.items()
-        if len(matches) == 1 and text not in names.values()  # a name comes first
-    }
+    return endpoints
 
 
 def _rename_networks(body: Json, names: dict[str, str]) -> None:

@@ -17,6 +17,8 @@ from swarm.backoff import Backoff
 from swarm.errors import SwarmError
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.network_filters import has_labels
+from swarmctl.engineapi.networks import ENGINE_DRIVER, names_by_id, shown_ids
+from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
 
 HISTORY_SECONDS: Final = 10.0
@@ -37,8 +39,8 @@ async def follow(call: Call) -> web.StreamResponse:
 
     async def copy_from_engine() -> None:
         with contextlib.suppress(RefusedError, SwarmError):  # the swarm's events go on
-            async for line in call.engine.events(call.version, dict(call.query)):
-                await response.write(line)
+            async for line in call.engine.events(call.version, await _engine_query(call, filters)):
+                await response.write(await _with_swarm_id(call, line))
 
     async def copy_from_swarm() -> None:
         async for event in _of_swarm(call, since, until):
@@ -55,6 +57,29 @@ async def follow(call: Call) -> web.StreamResponse:
         for source in sources:
             source.cancel()
     return response
+
+
+async def _engine_query(call: Call, filters: dict[str, list[str]]) -> dict[str, str]:
+    """Return the client's query, with names in place of the swarm's ids in the filter ``network``."""
+    if texts := filters.get("network"):
+        with contextlib.suppress(RefusedError):  # the engine's events go on without the swarm
+            names = await names_by_id(call, texts)
+            changed = {**filters, "network": [*texts, *names.values()]}
+            return {**call.query, "filters": format_filters(changed)}
+    return dict(call.query)
+
+
+async def _with_swarm_id(call: Call, line: bytes) -> bytes:
+    """Return an event of the engine; one about its copy of an overlay network describes the swarm's network."""
+    if f'"type":"{ENGINE_DRIVER}"'.encode() not in line:
+        return line
+    event = json.loads(line)
+    if event.get("Type") != "network":
+        return line
+    actor = event["Actor"]
+    actor["ID"] = (await shown_ids(call, [actor["ID"]])).get(actor["ID"], actor["ID"])
+    actor["Attributes"]["type"] = "overlay"
+    return json.dumps(event, separators=(",", ":")).encode() + b"\n"
 
 
 def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]]) -> bool:

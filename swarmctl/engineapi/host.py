@@ -14,8 +14,11 @@ from swarm.errors import UnavailableError
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.versions import Version, VersionGap, text
 
-MAX_VERSION: Final[Version] = (1, 51)
-"""Clients from 29.0 refuse to talk to less than 1.44, also if the host's engine is older."""
+VERSION: Final[Version] = (1, 52)
+"""What we offer with any engine: the latest change to the swarm's routes. Clients from 29.0 refuse less than 1.44."""
+
+MAX_VERSION: Final[Version] = (1, 55)
+"""What we offer if the engine does. Later versions may change the routes that are answered here."""
 
 MIN_VERSION: Final[Version] = (1, 24)
 FACTS_SECONDS: Final = 10.0
@@ -34,28 +37,27 @@ class EngineFacts:
     """The versions that the host's engine accepts, and the version of its image builder."""
 
     oldest: Version = MIN_VERSION
-    newest: Version = MAX_VERSION
+    newest: Version = VERSION
     builder: str = ""
     is_docker: bool = False
     """False for Podman, and while the engine does not answer."""
 
+    @property
+    def offered(self) -> Version:
+        """The newest version that clients can use."""
+        return min(max(VERSION, self.newest), MAX_VERSION)
+
 
 def split(path: str) -> tuple[Version, str]:
-    """Return the API version in a path, and the path without it; the default is the newest version.
+    """Return the API version in a path, and the path without it; the default is ``VERSION``.
 
     Raises:
-        RefusedError: the version is not supported.
+        RefusedError: the version is too old.
     """
     found = _PREFIX.match(path)
     if found is None:
-        return MAX_VERSION, path
+        return VERSION, path
     version = int(found[1]), int(found[2])
-    if version > MAX_VERSION:
-        raise RefusedError(
-            400,
-            f"client version {text(version)} is too new. Maximum supported API version is"
-            f" {text(MAX_VERSION)}",
-        )
     if version < MIN_VERSION:
         raise RefusedError(
             400,
@@ -129,8 +131,18 @@ class HostEngine:
         return self._facts
 
     async def gap(self, version: Version) -> VersionGap:
-        """Return the version in which to ask the engine what a client has asked in ``version``."""
+        """Return the version in which to ask the engine what a client has asked in ``version``.
+
+        Raises:
+            RefusedError: the version is too new.
+        """
         facts = await self.facts()
+        if version > facts.offered:
+            raise RefusedError(
+                400,
+                f"client version {text(version)} is too new. Maximum supported API version is"
+                f" {text(facts.offered)}",
+            )
         return VersionGap(version, min(max(version, facts.oldest), facts.newest))
 
     async def close(self) -> None:
@@ -156,7 +168,7 @@ class HostEngine:
             return EngineFacts()
         return EngineFacts(
             oldest=_parse(about.get("MinAPIVersion", "")) or MIN_VERSION,
-            newest=_parse(about.get("ApiVersion", "")) or MAX_VERSION,
+            newest=_parse(about.get("ApiVersion", "")) or VERSION,
             builder=headers.get("Builder-Version", ""),
             is_docker=not any("Podman" in each["Name"] for each in about.get("Components") or ()),
         )

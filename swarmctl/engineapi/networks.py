@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
@@ -22,12 +24,14 @@ from swarm.policy import is_policy_label
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
+from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call, answer, warn_of_other_keys
 from swarmctl.engineapi.versions import check_connect, translate_network
 
 ENGINE_DRIVER: Final = "overswarm"
 """Driver of the networks through which an engine's containers join those of the swarm."""
 
+_SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
 _CREATE_KEYS: Final = (
     *("name", "checkduplicate", "driver", "scope", "options", "labels", "ipam", "internal"),
     *("enableipv4", "enableipv6", "attachable", "ingress", "configonly", "configfrom"),
@@ -123,6 +127,8 @@ async def create(call: Call) -> web.Response:
         if isinstance(labels, dict) and any(map(is_policy_label, labels)):
             raise RefusedError(400, "only overlay networks can have a policy: use --driver overlay")
         translate_network(await call.gap(), body)
+        if (name := values.get("name")) in await _swarm_names(call):
+            raise _name_is_taken(name)
         return await _ask_engine(call, body)
     if values.get("scope") == "local":
         raise RefusedError(403, "cannot downgrade network scope for overlay networks")
@@ -135,7 +141,7 @@ async def create(call: Call) -> web.Response:
     # The engine could not attach containers to a second network with the name of one of its own.
     other = await _engine_network(call, name) if name else None
     if taken or (other and other["Name"] == name and other["Driver"] != ENGINE_DRIVER):
-        raise RefusedError(409, f"network with name {name} already exists")
+        raise _name_is_taken(name)
     try:
         made = await call.daemon.manager("CreateNetwork", request)
     except RefusedError as error:
@@ -144,6 +150,16 @@ async def create(call: Call) -> web.Response:
         raise
     warnings = warn_of_other_keys("NetworkCreate", body, _CREATE_KEYS)
     return answer({"Id": made.network.id, "Warning": "; ".join(warnings)}, status=201)
+
+
+async def _swarm_names(call: Call) -> list[str]:
+    with contextlib.suppress(RefusedError):  # the engine's own networks work without the swarm
+        return [each.spec.annotations.name for each in await swarm_networks(call)]
+    return []
+
+
+def _name_is_taken(name: object) -> RefusedError:
+    return RefusedError(409, f"network with name {name} already exists")
 
 
 async def prune(call: Call) -> web.Response:
@@ -189,10 +205,17 @@ async def attach(call: Call) -> web.Response:
     """Connect a container of the engine to a network, or disconnect it. The engine knows only the names of ours."""
     network, body = await _find(call), await call.body()
     check_connect(await call.gap(), body)
+    drop_swarm_id(fields(body).get("endpointconfig"))
     if network is not None:
         action = call.path.rpartition("/")[2]
         call = replace(call, path=f"/networks/{network.spec.annotations.name}/{action}")
     return await _ask_engine(call, body)
+
+
+def drop_swarm_id(endpoint: object) -> None:
+    """Remove our id of a network from endpoint settings that a client sends back; the engine then goes by the name."""
+    if isinstance(endpoint, dict) and _SWARM_ID.fullmatch(str(fields(endpoint).get("networkid"))):
+        set_key(endpoint, "NetworkID", "")
 
 
 async def swarm_networks(call: Call) -> list[objects_pb2.Network]:
@@ -241,6 +264,33 @@ def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.
 def swarm_id(network: Json) -> str:
     """Return the id in the swarm of a network that the engine describes."""
     return str((network["IPAM"]["Options"] or {}).get("network") or network["Id"])
+
+
+async def shown_ids(call: Call, ids: Iterable[str]) -> Mapping[str, str]:
+    """Return the ids that clients see of the engine's networks, by its own; ask it again unless ``ids`` are known."""
+    engine = call.engine
+    if not engine.network_ids.keys() >= set(ids):
+        engine.network_ids = {
+            each["Id"]: swarm_id(each) if each["Driver"] == ENGINE_DRIVER else each["Id"]
+            for each in await engine.get("/networks") or ()
+        }
+    return engine.network_ids
+
+
+async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
+    """Return the names of networks that a client has named by the beginning of their ids in the swarm."""
+    filters = json.dumps({"driver": [ENGINE_DRIVER]})
+    names = {
+        swarm_id(each): each["Name"]
+        for each in await call.engine.get("/networks", filters=filters) or ()
+    }
+    names |= {each.id: each.spec.annotations.name for each in await swarm_networks(call)}
+    found = {text: {names[key] for key in names if key.startswith(text)} for text in texts}
+    return {
+        text: matches.pop()
+        for text, matches in found.items()
+        if len(matches) == 1 and text not in names.values()  # a name comes first
+    }
 
 
 async def _find(call: Call) -> objects_pb2.Network | None:

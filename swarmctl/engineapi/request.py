@@ -16,7 +16,7 @@ from swarm.docker.convert import Json, fields, from_json, unknown_keys
 from swarm.untrusted import json_untrusted
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.host import MAX_VERSION, HostEngine
+from swarmctl.engineapi.host import VERSION, HostEngine
 from swarmctl.engineapi.parameters import is_true, parse_filters
 from swarmctl.engineapi.versions import VersionGap, text
 
@@ -24,7 +24,7 @@ MAX_BODY: Final = 4 << 20
 """Largest body of a request that is answered here, in bytes; a config has at most 1 MB, in base64."""
 
 COMMON_HEADERS: Final = {
-    "Api-Version": text(MAX_VERSION),
+    "Api-Version": text(VERSION),
     "Ostype": "linux",
     "Server": "Overswarm",
 }
@@ -94,15 +94,19 @@ class Call:
     async def gap(self) -> VersionGap:
         return await self.engine.gap(self.version)
 
-    async def ask_engine(self, body: Json | None = None, *, query: str = "") -> web.Response:
-        """Let the host's engine answer; ``query`` replaces the client's."""
+    async def ask_engine(
+        self, body: Json | None = None, *, query: str = "", patient: bool = False
+    ) -> web.Response:
+        """Let the host's engine answer; ``query`` replaces the client's.
+
+        There is no time limit for a ``patient`` call, nor for a change, which would go on if we stopped waiting.
+        """
         path = f"/v{text((await self.gap()).engine)}{quote(self.path)}"
         if query := query or self.request.rel_url.raw_query_string:
             path += f"?{query}"
         method = self.request.method
-        # A change can take long, and goes on even if we stop waiting.
         status, content_type, data = await self.engine.forward(
-            method, path, body, patient=method != "GET"
+            method, path, body, patient=patient or method != "GET"
         )
         headers = {"Content-Type": content_type} if content_type else {}
         return web.Response(status=status, body=data, headers=headers)

@@ -11,6 +11,7 @@ from aiohttp import web
 from swarm.errors import SwarmError
 from swarmctl.engineapi import (
     containers,
+    disk_usage,
     events,
     logs,
     networks,
@@ -23,7 +24,7 @@ from swarmctl.engineapi import (
 )
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError, refusal
-from swarmctl.engineapi.host import HostEngine, split
+from swarmctl.engineapi.host import VERSION, HostEngine, split
 from swarmctl.engineapi.page import PREFIX, RemotePage
 from swarmctl.engineapi.request import COMMON_HEADERS, Call, answer
 
@@ -34,6 +35,7 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("GET", "/_ping"): system.ping,
     ("GET", "/version"): system.version,
     ("GET", "/info"): system.info,
+    ("GET", "/system/df"): disk_usage.describe,
     ("GET", "/events"): events.follow,
     ("GET", "/swarm"): swarm.inspect,
     ("POST", "/swarm/init"): swarm.init,
@@ -127,7 +129,8 @@ class Dispatcher:
                 {"message": "internal error: see the daemon's log", "code": "INTERNAL"}, 500
             )
         if not response.prepared:
-            response.headers.update(COMMON_HEADERS)
+            for name, value in COMMON_HEADERS.items():
+                response.headers.setdefault(name, value)
             response.force_close()
         return response
 
@@ -135,6 +138,8 @@ class Dispatcher:
         if request.method == "GET" and request.path.startswith(PREFIX):
             return await self._page.answer(request)
         version, path = split(request.path)
+        if version > VERSION:
+            await self._engine.gap(version)  # refuses it unless the engine has it
         found = find_handler(request.method, path)
         if found is None:  # only if the connection's first line was read differently
             raise RefusedError(404, "page not found")

@@ -12,7 +12,7 @@ from aiohttp import web
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.host import MAX_VERSION, MIN_VERSION
+from swarmctl.engineapi.host import MIN_VERSION
 from swarmctl.engineapi.objects import LIFECYCLES, cluster_json
 from swarmctl.engineapi.request import Call, answer
 from swarmctl.engineapi.versions import text
@@ -32,6 +32,7 @@ async def ping(call: Call) -> web.Response:
             state += "/manager" if info.manager else "/worker"
     facts = await call.engine.facts()
     headers = {"Docker-Experimental": "false", "Swarm": state, "Cache-Control": "no-cache"}
+    headers["Api-Version"] = text(facts.offered)
     if facts.builder:
         headers["Builder-Version"] = facts.builder
     return web.Response(text="OK", headers=headers)
@@ -52,7 +53,7 @@ async def version(call: Call) -> web.Response:
         {
             **about,
             "Components": [*about.get("Components", ()), component],
-            "ApiVersion": text(MAX_VERSION),
+            "ApiVersion": text((await call.engine.facts()).offered),
             "MinAPIVersion": text(MIN_VERSION),
         }
     )

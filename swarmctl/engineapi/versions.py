@@ -2,7 +2,7 @@
 
 An engine ignores what its version does not have. So each such request is translated, or gets a warning, or is refused
 if the engine would do something else than the client has asked for. Parameters that only add details to a response pass.
-``volumes`` has the differences that need more than one call.
+``volumes`` and ``disk_usage`` have the differences that need more than that.
 
 Source: moby ``api/docs/CHANGELOG.md`` and ``api/server/router``, from version 1.41 (Docker 20.10) on.
 """
@@ -84,6 +84,8 @@ def translate_query(gap: VersionGap, method: str, path: str, query: str) -> str:
             pattern, route
         ):
             gap.require(f"the parameter {name!r}", since)
+    if sum(key == "platform" for key, _ in pairs) > 1:
+        gap.require("more than one platform", (1, 52))
     changes = _changed_parameters(gap, route, dict(reversed(pairs)))  # the first value counts
     if not changes:
         return query

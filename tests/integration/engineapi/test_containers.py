@@ -65,6 +65,10 @@ class OldEngine:
                 return web.json_response([ours, {"Id": "other", "Driver": "bridge"}])
             case "/volumes" | "/system/df":
                 return web.json_response({"Volumes": VOLUMES})
+            case "/events":
+                actor = {"ID": THEIRS, "Attributes": {"name": "blue", "type": "overswarm"}}
+                event = {"Type": "network", "Action": "connect", "Actor": actor}
+                return web.Response(text=json.dumps(event, separators=(",", ":")) + "\n")
             case "/containers/json":
                 networks = {"blue": {"NetworkID": THEIRS}, "own": {"NetworkID": "other"}}
                 return web.json_response([{"NetworkSettings": {"Networks": networks}}])
@@ -240,3 +244,42 @@ async def test_a_setting_without_effect_gets_a_warning(client) -> None:
 async def test_a_relayed_request_is_translated(engine, client) -> None:
     await (await client.post("/v1.51/build/prune?reserved-space=9")).read()
     assert "/v1.41/build/prune?keep-storage=9&reserved-space=9" in engine.targets
+
+
+@pytest.mark.parametrize(
+    ("engine_has", "offered"), [("1.41", "1.52"), ("1.54", "1.54"), ("1.70", "1.55")]
+)
+async def test_a_newer_engine_raises_the_version(engine, client, engine_has, offered) -> None:
+    engine.about = {"ApiVersion": engine_has}
+    async with client.get("/_ping") as answer:
+        assert answer.headers["Api-Version"] == offered
+    for path in ("/images/json", "/containers/json"):
+        async with client.get(f"/v{offered}{path}") as answer:
+            assert (answer.status, f"/v{min(offered, engine_has)}{path}" in engine.targets) == (
+                200,
+                True,
+            )
+        async with client.get(f"/v1.56{path}") as answer:
+            assert (await answer.json())["message"].endswith(f"supported API version is {offered}")
+
+
+async def test_disk_usage_has_totals(client) -> None:
+    usage = (await (await client.get("/v1.52/system/df?verbose=1")).json())["VolumeUsage"]
+    assert usage == {
+        "TotalCount": 5,
+        "ActiveCount": 0,
+        "TotalSize": 12,
+        "Reclaimable": 12,
+        "Items": VOLUMES,
+    }
+    assert await (await client.get("/v1.51/system/df")).json() == {"Volumes": VOLUMES}
+
+
+async def test_events_are_in_the_clients_version_and_have_the_ids_of_the_swarm(
+    engine, client
+) -> None:
+    engine.about = DOCKER_29
+    async with client.get("/v1.45/events?since=1&until=2") as answer:
+        actor = json.loads(await answer.content.readline())["Actor"]
+    assert actor == {"ID": OURS, "Attributes": {"name": "blue", "type": "overlay"}}
+    assert "/v1.45/events?since=1&until=2" in engine.targets

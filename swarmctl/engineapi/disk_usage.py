@@ -1,0 +1,66 @@
+"""``/system/df``: since API 1.52, clients expect totals that older engines leave to them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from aiohttp import web
+
+from swarm.docker.convert import Json
+from swarmctl.engineapi.request import Call, answer
+
+TOTALS: Final = (1, 52)
+
+_ACTIVE: Final = frozenset({"running", "paused", "restarting"})
+
+
+async def describe(call: Call) -> web.Response:
+    answered = await call.ask_engine(patient=True)
+    if answered.status != 200 or not (await call.gap()).engine_lacks(TOTALS):
+        return answered
+    lists = json.loads(answered.body)  # type: ignore[arg-type]  # these are bytes
+    return answer(totals(lists) | ({} if call.flag("verbose") else lists))
+
+
+def totals(lists: Json) -> Json:
+    """Return the usage of each kind of object that an older engine has listed."""
+    images, containers, volumes, cache = (
+        lists.get(key) or [] for key in ("Images", "Containers", "Volumes", "BuildCache")
+    )
+    usages = [volume.get("UsageData") or {} for volume in volumes]
+    image_usage = _usage(
+        images,
+        [image["Size"] - max(image.get("SharedSize", 0), 0) for image in images],
+        [image.get("Containers", 0) > 0 for image in images],
+    )
+    return {
+        "ImageUsage": {**image_usage, "TotalSize": lists.get("LayersSize", 0)},
+        "ContainerUsage": _usage(
+            containers,
+            [container.get("SizeRw", 0) for container in containers],
+            [container["State"] in _ACTIVE for container in containers],
+        ),
+        "VolumeUsage": _usage(
+            volumes,
+            [usage.get("Size", 0) for usage in usages],
+            [usage.get("RefCount", 0) > 0 for usage in usages],
+        ),
+        "BuildCacheUsage": _usage(
+            cache,
+            [0 if record.get("Shared") else record.get("Size", 0) for record in cache],
+            [bool(record.get("InUse")) for record in cache],
+        ),
+    }
+
+
+def _usage(items: Sequence[Json], sizes: Sequence[int], in_use: Sequence[bool]) -> Json:
+    sizes = [max(size, 0) for size in sizes]  # -1 is unknown
+    return {
+        "TotalCount": len(items),
+        "ActiveCount": sum(in_use),
+        "TotalSize": sum(sizes),
+        "Reclaimable": sum(size for size, used in zip(sizes, in_use, strict=True) if not used),
+        "Items": items,
+    }
