@@ -115,8 +115,9 @@ class _Planner:
             wanted, frozen = self._global_slots(slots)
         else:
             wanted = self._numbered_slots(slots)
+        is_last = not any(slot.is_outdated for slot in wanted)
         for slot in (*wanted, *frozen):
-            self._update.observe(slot)
+            self._update.observe(slot, is_last=is_last)
         plan.status = self._update.failure(wanted)
         if plan.status is not None:
             return (

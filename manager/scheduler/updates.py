@@ -46,8 +46,17 @@ class Update:
         """Return the state of a slot that gets its first task with the current spec."""
         return SlotState(update=self._id if paced or self.is_active else None, paced=paced)
 
-    def observe(self, slot: Slot) -> None:
-        """Record that the task which an update gave to a slot has begun to run, or has failed."""
+    @property
+    def _last_monitor(self) -> int:
+        """How long the last tasks are watched: as in Docker, at least for the delay that follows them."""
+        return max(self.config.monitor, self.config.delay)
+
+    def observe(self, slot: Slot, *, is_last: bool = False) -> None:
+        """Record that the task which an update gave to a slot has begun to run, or has failed.
+
+        ``is_last`` says that no slot waits for its turn.
+        """
+        monitor = self._last_monitor if is_last else self.config.monitor
         head, state = slot.head, slot.state
         if head is None or state.update is None or slot.is_outdated:
             return
@@ -59,11 +68,7 @@ class Update:
                     settled_at=status_time(head),
                     failed_task=head.id if failed else "",
                 )
-        elif (
-            failed
-            and not state.failed_task
-            and status_time(head) <= state.settled_at + self.config.monitor
-        ):
+        elif failed and not state.failed_task and status_time(head) <= state.settled_at + monitor:
             slot.remember(failed_task=head.id)
 
     def failure(self, slots: Sequence[Slot]) -> UpdateStatus | None:
@@ -108,7 +113,7 @@ class Update:
         for slot in filter(self._is_member, slots):
             if slot.state.settled_at is None:
                 return None
-            end = max(end, slot.state.settled_at + self.config.monitor)
+            end = max(end, slot.state.settled_at + self._last_monitor)
         if end > self._now:
             plan.wake(end)
             return None

@@ -57,7 +57,18 @@ def test_the_delay_and_the_monitoring_period_outlast_the_leader(world):
     assert round(seconds_until(world, lambda: len(tasks(world)) == 4)) == 30
     seconds_until(world, lambda: revisions(world) == [1, 1])
     world.change_leader()
-    assert round(seconds_until(world, lambda: status(world) == "completed")) == 20
+    assert round(seconds_until(world, lambda: status(world) == "completed")) == 30
+
+
+@pytest.mark.parametrize(("replicas", "outcome"), [(1, "paused"), (2, "completed")])
+def test_a_crash_within_the_delay_counts_only_for_the_last_task(world, replicas, outcome):
+    deploy(world, world.spec("web", replicas=replicas))
+    deploy(world, world.spec("web", replicas=replicas, update_delay=40, monitor=5, action="pause"))
+    seconds_until(world, lambda: 1 in revisions(world))
+    world.run(20)
+    end(world, running(world)[-1])
+    world.run(120)
+    assert status(world) == outcome
 
 
 @BOTH_MODES

@@ -325,7 +325,8 @@ class Checker:
             return
         self.counts[state.name.lower().replace("_", " ")] += 1
         if "due to failure" in status.message and state != state_of(old):
-            monitor = self._world.revision_of(old.spec.task).monitor * SECOND
+            revision = self._world.revision_of(old.spec.task)
+            monitor = max(revision.monitor, revision.update_delay) * SECOND
             lifetime = self._lifetimes.get(status.message.split()[-1], 0)
             self.require(lifetime <= monitor + SLACK, "a late failure ends an update", status)
             if state is UpdateState.ROLLBACK_STARTED:
