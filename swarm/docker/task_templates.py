@@ -124,8 +124,8 @@ def expand_payload(
     Args:
         data: the stored content.
         templating: its template driver; without one, ``data`` is returned unchanged.
-        spec: the task's container *before* expansion, as in Docker. ``secret`` and ``config`` look up their argument among
-            its targets, and ``env`` in its environment.
+        spec: the task's container before expansion. ``secret`` and ``config`` look up their argument among its
+            targets, and ``env`` in its expanded environment.
         task: the task.
         node: the node that runs the task.
         read: takes ``"secret"`` or ``"config"`` and an ID; returns the stored content, or None if this node does not have it.
@@ -142,7 +142,8 @@ def expand_payload(
         "secret": {secret.file.name: secret.secret_id for secret in spec.secrets},
         "config": {config.file.name: config.config_id for config in spec.configs},
     }
-    env = dict(entry.split("=", 1) for entry in reversed(spec.env) if "=" in entry)
+    entries = expand_container(spec, task, node).env
+    env = dict(entry.split("=", 1) for entry in reversed(entries) if "=" in entry)
 
     def include(kind: str, target: str) -> str:
         if target not in ids[kind]:
