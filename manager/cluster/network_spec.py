@@ -22,6 +22,7 @@ from swarm.contract import (
     PREDEFINED_LABEL,
     VNI_OPTION,
 )
+from swarm.docker.network_options import WITHOUT_EFFECT
 from swarm.errors import (
     InvalidArgumentError,
     PermissionDeniedError,
@@ -222,7 +223,7 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
     """Reject option values here, because nodes would only fail on them later."""
     options = spec.driver_config.options if spec.driver_config else {}
     for key in options:
-        if key not in OVERLAY_OPTIONS and not key.startswith(WINDOWS_OPTIONS):
+        if key not in (*OVERLAY_OPTIONS, *WITHOUT_EFFECT) and not key.startswith(WINDOWS_OPTIONS):
             raise InvalidArgumentError(
                 f"overlay networks have no option {key[:128]!r}: remove it, or use one of"
                 f" {ENCRYPTED_OPTION}, {MTU_OPTION}, {', '.join(OPTIONS)} and {VNI_OPTION}"

@@ -9,7 +9,6 @@ import json
 import re
 from typing import Any, Final
 
-from manager.cluster.annotations import DNS_LABEL
 from swarm.docker.task_templates import expand_sample
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import Annotations, TaskSpec
@@ -20,7 +19,6 @@ MIN_HEALTH_DURATION: Final = 1_000_000
 MAX_IMAGE_NAME: Final = 255
 
 _CLUSTER_MOUNT: Final = 4
-_TEMPLATE: Final = re.compile(r"\{\{[^{}]*\}\}")
 _HOST_PART: Final = r"[a-zA-Z0-9]++(?:-++[a-zA-Z0-9]++)*+"
 _PATH_PART: Final = r"[a-z0-9]++(?:(?:\.|__?|-++)[a-z0-9]++)*+"
 _REGISTRY: Final = re.compile(
@@ -42,9 +40,6 @@ def check_container(spec: TaskSpec, service: Annotations) -> None:
     _check_credential_spec(container)
     expanded = expand_sample(container, service)
     _check_image(container.image)
-    hostname = _TEMPLATE.sub("x", container.hostname)  # nodes fill in the values
-    if hostname and not DNS_LABEL.fullmatch(hostname.replace(".", "")):
-        raise InvalidArgumentError(f"ContainerSpec: invalid hostname {container.hostname[:256]!r}")
     _check_mounts(expanded.mounts)
     _check_health(container.healthcheck)
 

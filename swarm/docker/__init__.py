@@ -4,5 +4,5 @@
 - ``convert`` translates between SwarmKit's messages and Docker's JSON, whose keys ``json_fields`` lists.
 - ``template`` implements Go templates, and ``task_templates`` expands those of services, secrets and configs.
 - ``jobs`` says what a zero means in the spec of a job.
-- ``predefined`` has the networks ``host`` and ``bridge``.
+- ``predefined`` has the networks ``host`` and ``bridge``, and ``network_options`` the options that have no effect.
 """

@@ -115,7 +115,7 @@ FORMS: Final = {
         " Isolation Sysctls CapabilityAdd CapabilityDrop Ulimits OomScoreAdj"
     ),
     "Privileges": (
-        "CredentialSpec SELinuxContext=selinux_context Seccomp AppArmor=apparmor NoNewPrivileges"
+        "CredentialSpec SELinuxContext=selinux_context Seccomp AppArmor=apparmor NoNewPrivileges!"
     ),
     "CredentialSpec": "Config! File! Registry!",
     "SELinuxContext": "Disable! User! Role! Type! Level!",

@@ -18,6 +18,7 @@ from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
+from swarm.docker.network_options import WITHOUT_EFFECT
 from swarm.docker.predefined import PREDEFINED
 from swarm.lookup import lookup
 from swarm.policy import is_policy_label
@@ -149,6 +150,11 @@ async def create(call: Call) -> web.Response:
             raise RefusedError(403, error.detail) from error
         raise
     warnings = warn_of_other_keys("NetworkCreate", body, _CREATE_KEYS)
+    warnings += [
+        f"the option {key} has no effect: {flag} decides"
+        for key, flag in WITHOUT_EFFECT.items()
+        if key in request.spec.driver_config.options and not is_node_local(made.network)
+    ]
     return answer({"Id": made.network.id, "Warning": "; ".join(warnings)}, status=201)
 
 

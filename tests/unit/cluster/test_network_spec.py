@@ -93,6 +93,7 @@ def opt(key: str, value: str, **more: object) -> NetworkSpec:
         opt(MTU, "9000"),
         opt("overswarm.l2", "false"),
         opt("dsr", ""),
+        opt("com.docker.network.enable_ipv6", "false"),
         opt("com.docker.network.windowsshim.interface", "Ethernet"),
     ],
 )

@@ -108,3 +108,8 @@ def test_what_docker_accepts_is_accepted():
     check(placement={"constraints": ["NODE.IP != 10.0.0.0/8", "node.colour==light blue"]})
     check({"env": ["A={{.Task.Slot}}", "B"], "healthcheck": {"interval": {}}})
     check(service={"global_job": {}, "endpoint": {"ports": [{"target_port": 80}]}})
+
+
+@pytest.mark.parametrize("hostname", ["db_", "-a", "münchen", "a..b"])
+def test_a_hostname_that_docker_runs_is_accepted(hostname):
+    check(container={"image": "nginx", "hostname": hostname})

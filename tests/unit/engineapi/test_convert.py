@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -61,7 +62,10 @@ def test_objects_look_as_those_of_an_engine(word: str, kind: Any) -> None:
     assert found
     for each in found:
         each.pop("ServiceStatus", None)  # is counted, not stored
-        assert to_json(from_json(kind, each)) == without_nulls(each)
+        # The recorded engine is older than this key.
+        shown = json.dumps(to_json(from_json(kind, each)))
+        shown = re.sub(r'(, )?"NoNewPrivileges": false', "", shown)
+        assert json.loads(shown) == without_nulls(each)
 
 
 def test_a_spec_survives_a_round_trip() -> None:
