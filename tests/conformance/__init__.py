@@ -15,15 +15,19 @@ write only the commands, and review what was recorded::
       [exit 1]                its exit code, unless that is 0
     ! Topic                   Overswarm differs on purpose: "Topic" is a row of the table in docs/docker-swarm.md
       ...                     Overswarm's output; "RECORD=overswarm" fills it in
-    ! Error messages          this topic has no output: only the words of the error may differ
 
-    @client 25                the next command needs this version of the docker command
-    @covers Mount.target      the next command shows that this field of a spec takes effect, or is refused
+A step can claim to show what happens to a field of a spec. An earlier command must contain the field's key in JSON, or
+the text after the field's name, and the step's output must contain the text after the arrow::
 
-``test_coverage`` requires a command for every flag in the docker command's help, every key of a stack file and every field
-of a spec.
+    @covers Mount.target => /data                  it takes effect, or a warning says that it does not
+    @stores Annotations.labels --label => a=b      it comes back; the API shows no other effect
+    @refuses SecretSpec.driver --driver => not supported       it is refused, with all fields in it
+
+``test_coverage`` checks the claims. It also requires a command for every flag in the docker command's help, every key of a
+stack file, every field of a spec and every documented difference.
 
 Every scenario gets a new swarm. ``shell.sh`` has the variables and functions that commands can use, and ``normal`` removes
-what differs from run to run. The output must be the same with every client from 20.10 on; ``DOCKER_CLIENT=/path`` selects one.
-The recorded swarm, and the engines beside our daemons, are Debian's Docker 20.10.
+what differs from run to run. The recorded swarm, and the engines beside our daemons, are Docker 28.5 with the containerd
+image store, and the docker command is version 29. A ``@fast`` scenario must have the same output with every engine and
+client from 20.10 on.
 """

@@ -1,4 +1,4 @@
-"""Removes from a command's output what differs between runs, machines and versions of the docker command."""
+"""Removes from a command's output what differs between runs and machines, and shortens the prefix of errors."""
 
 from __future__ import annotations
 
@@ -16,16 +16,7 @@ _RANDOM = (
     (r"\b([0-9a-f]{64}|[0-9a-z]{25}|[0-9a-f]{12})\b", "ID"),
     (r"\b(?=[a-z]*\d)[0-9a-z]{12}\b", "ID"),
 )
-_CLIENTS = (
-    (r"^Status: (.*), Code: 1$", r"\1"),
-    (r"\bError response from daemon: ", "Error: "),
-    (r"^Please remember ", "Remember "),
-    (r"Error: [Nn]o such (network|service|node|secret|config): (\S+)", r"Error: \1 \2 not found"),
-    (r"\bInvalid filter", "invalid filter"),
-    (r"^exit status 1$", ""),
-    (r"^Since --detach=false was not specified.*\n.*default\.$", ""),
-    (r'^ *"EnableIPv4": true,$', ""),
-)
+_PREFIX = ((r"\bError response from daemon: ", "Error: "),)
 _SPACE = ((r"[ \t\r]+$", ""), (r"(?<=\S)[ \t]+", " "), (r"^[ \t]+", " "))
 
 
@@ -33,6 +24,6 @@ def normal(text: str, names: Mapping[str, str]) -> list[str]:
     """Return the lines that are not blank; ``names`` are variables, whose values are replaced by their names."""
     for name, value in names.items():
         text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", name, text)
-    for pattern, substitute in (*_RANDOM, *_CLIENTS, *_SPACE):
+    for pattern, substitute in (*_RANDOM, *_PREFIX, *_SPACE):
         text = re.sub(pattern, substitute, text, flags=re.MULTILINE)
     return [line for line in text.splitlines() if line]

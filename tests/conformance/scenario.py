@@ -8,10 +8,26 @@ from pathlib import Path
 
 FOLDER = Path(__file__).parent / "scenarios"
 MAX_HOSTS = 3
-WORDING = "Error messages"
-"""The topic of commands that fail as on Docker, but with other words."""
+CLAIMS = ("covers", "stores", "refuses")
 
 _TWELVE_LETTERS = re.compile(r"\b[a-z]{12}\b")
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """What a step shows about a field of a spec.
+
+    Attributes:
+        kind: one of ``CLAIMS``.
+        field: such as ``Mount.target``.
+        setter: the text in a command that sets the field; empty if that is its key in JSON.
+        evidence: the part of the step's output that shows it.
+    """
+
+    kind: str
+    field: str
+    setter: str
+    evidence: str
 
 
 @dataclass(slots=True)
@@ -25,19 +41,18 @@ class Step:
     overswarm: list[str] = field(default_factory=list)
 
     @property
-    def client(self) -> int:
-        """The oldest major version of the docker command that can run it."""
-        return int(_directives(self.above).get("client", 0))
-
-    @property
-    def covers(self) -> list[str]:
-        """The fields of specs whose effect or refusal the output shows."""
-        lines = [line for line in self.above if line.startswith("@covers ")]
-        return [word for line in lines for word in line.split()[1:]]
+    def claims(self) -> list[Claim]:
+        found = []
+        for line in self.above:
+            if line.startswith(tuple(f"@{kind} " for kind in CLAIMS)):
+                words, _, evidence = line[1:].partition(" => ")
+                kind, name, *setter = words.split()
+                found.append(Claim(kind, name, " ".join(setter), evidence))
+        return found
 
     @property
     def expected(self) -> list[str]:
-        return self.overswarm if self.topic not in {"", WORDING} else self.docker
+        return self.overswarm if self.topic else self.docker
 
     def matches(self, output: list[str]) -> bool:
         # One short id in fifty has no digit, and looks like a word.
@@ -46,8 +61,6 @@ class Step:
             _TWELVE_LETTERS.sub(lambda found: found[0] if found[0] in words else "ID", line)
             for line in output
         ]
-        if self.topic == WORDING:
-            return _without_wording(output) == _without_wording(self.docker)
         return output == self.expected
 
     def text(self, output: list[str] | None = None) -> list[str]:
@@ -106,13 +119,9 @@ def load_all() -> list[Scenario]:
 
 def _directives(lines: list[str]) -> dict[str, str]:
     found = dict(line[1:].partition(" ")[::2] for line in lines if line.startswith("@"))
-    if unknown := found.keys() - {"fast", "hosts", "outside", "client", "covers"}:
+    if unknown := found.keys() - {"fast", "hosts", "outside", *CLAIMS}:
         raise ValueError(f"unknown directives: {unknown}")
     return found
-
-
-def _without_wording(lines: list[str]) -> list[str]:
-    return [re.sub(r"(Error:|^\d{3}) .*", r"\1", line) for line in lines]
 
 
 def _indent(lines: list[str]) -> list[str]:

@@ -16,15 +16,20 @@ quiet() {
   output=$("$@" 2>&1) || { local code=$?; echo "$output"; return $code; }
 }
 
-# fails COMMAND...: print only whether it was refused.
-fails() { if "$@" >/dev/null 2>&1; then echo accepted; else echo refused; fi; }
+# fails TEXT COMMAND...: print whether it was refused. Overswarm's error must contain the text, and Docker's need not.
+fails() {
+  local output
+  if output=$("${@:2}" 2>&1); then echo accepted
+  elif [[ $REFERENCE || $output == *"$1"* ]]; then echo refused
+  else echo "$output"; fi
+}
 
 # eventually COMMAND...: repeat it until it succeeds, and print its last output.
 eventually() {
-  local output deadline=$((SECONDS + PATIENCE))
+  local output deadline=$((SECONDS + PATIENCE)) tenths=1
   until output=$("$@" 2>&1); do
     ((SECONDS < deadline)) || { echo "gave up: $output"; return 1; }
-    sleep 0.2
+    sleep "0.$((tenths < 8 ? ++tenths : tenths))"
   done
   echo "$output"
 }
@@ -35,6 +40,14 @@ prints() {
   local output
   output=$("${@:2}" 2>&1)
   [[ $output == "$1" ]] || { echo "$output"; return 1; }
+}
+
+# shows TEXT COMMAND...: the same, and print the text.
+shows() { await "$@" && echo "$1"; }
+
+# with_mesh COMMAND...: run a command that uses virtual addresses or the routing mesh, for which Docker needs IPVS.
+with_mesh() {
+  if [[ $REFERENCE && ! -e /proc/net/ip_vs ]]; then echo "not recorded: the kernel has no IPVS"; else "$@"; fi
 }
 
 # create NAME [OPTION...] IMAGE [COMMAND...], update NAME OPTION...: without waiting, and without a registry.
@@ -59,6 +72,7 @@ tasks() {
 }
 
 # api METHOD PATH [JSON]: call the Engine API; print the body, or the status and message of an error.
+# The version is $API, or 1.51.
 api() { "$PYTHON" -IS "$SUITE/tools.py" api "$@"; }
 
 # pick PATH...: print these parts of the JSON on standard input, such as 0.Spec.Mode; null and empty parts are left out.

@@ -26,6 +26,11 @@ ROLES = ("MANAGER", "WORKER1", "WORKER2")
 PATIENCE = int(os.environ.get("PATIENCE", "60"))
 """Seconds after which ``eventually`` and ``await`` give up."""
 SCENARIO_SECONDS = 600
+CLIENT, ENGINE = 29, 28
+"""The major versions with which the scenarios were recorded."""
+NEEDS_ENGINES = (
+    f"needs the docker command {CLIENT} and the engine {ENGINE}: use make test-all or make record"
+)
 
 _FORM = """
 docker swarm init --advertise-addr "$MANAGER_IP"
@@ -58,35 +63,36 @@ done
 
 
 @functools.cache
-def client() -> str:
-    return os.environ.get("DOCKER_CLIENT") or shutil.which("docker") or "docker"
-
-
-@functools.cache
-def client_version() -> int:
-    """Return the major version of the docker command."""
-    said = subprocess.run([client(), "--version"], capture_output=True, text=True, check=True)
+def major_version(program: str) -> int:
+    """Return the major version of ``docker`` or ``dockerd``; 0 if it is not installed."""
+    if shutil.which(program) is None:
+        return 0
+    said = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     return int(re.findall(r"\d+", said.stdout)[0])
+
+
+def has_current_engines() -> bool:
+    return (major_version("docker"), major_version("dockerd")) == (CLIENT, ENGINE)
 
 
 @dataclass(slots=True)
 class Hosts:
     lab: Lab
     names: Sequence[str]
+    is_reference: bool
+    """Whether they run Docker's own swarm mode."""
     used: int = 0
     """Number of hosts that the last scenario has used."""
 
     def play(self, scenario: Scenario, folder: Path) -> list[tuple[Step, list[str]]]:
-        """Run a scenario in a new swarm, and return the output of each step that this client can run."""
-        (folder / "bin").mkdir()
-        (folder / "bin/docker").symlink_to(client())
+        """Run a scenario in a new swarm, and return the output of each step."""
         (folder / "work").mkdir()
         if self.used:
             self._prepare(_CLEAR, folder)
         self.used = scenario.hosts
         if not scenario.has("outside"):
             self._prepare(f"set -e\n{_FORM}", folder)
-        steps = [step for step in scenario.steps if step.client <= client_version()]
+        steps = scenario.steps
         outputs = [folder / f"{number}.out" for number in range(len(steps))]
         script = "".join(
             f'{{ {step.command}\n}} >{path} 2>&1 || printf "\\n[exit %s]" $? >>{path}\n'
@@ -122,6 +128,7 @@ class Hosts:
             },
             "HOSTS": str(self.used),
             "WORKERS": " ".join(ROLES[1 : self.used]).lower(),
+            "REFERENCE": "1" if self.is_reference else "",
             "PATIENCE": str(PATIENCE),
             "PYTHON": sys.executable,
             "SUITE": str(SUITE),
@@ -130,7 +137,7 @@ class Hosts:
             "TZ": "UTC",
         }
         head = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
-        head += f'PATH={folder}/bin:$PATH; cd "$WORK"; . "$SUITE/shell.sh"\n'
+        head += 'cd "$WORK"; . "$SUITE/shell.sh"\n'
         (folder / "script").write_text(head + script)
         return self.lab.run(self.names[0], "bash", str(folder / "script"), timeout=SCENARIO_SECONDS)
 
@@ -147,6 +154,6 @@ def hosts(count: int, *, docker: bool) -> Iterator[Hosts]:
         try:
             for engine in engines.values():
                 engine.docker("tag", IMAGE, "busybox")
-            yield Hosts(lab, names)
+            yield Hosts(lab, names, docker)
         finally:
             destroy_engines(engines.values())

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -14,15 +15,11 @@ import pytest
 from conformance import swarms
 from conformance.scenario import load_all
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.json_fields import FORMS
 
-STEPS = [step for scenario in load_all() for step in scenario.steps]
+SCENARIOS = load_all()
+STEPS = [step for scenario in SCENARIOS for step in scenario.steps]
 DOCUMENT = Path(__file__).parents[2] / "docs/docker-swarm.md"
-
-NEWEST_CLIENT = 28
-"""The scenarios cover the flags and keys of the docker command up to this version."""
-
-KUBERNETES = {"--kubeconfig", "--namespace", "--all-namespaces", "--orchestrator"}
-"""Flags of "docker stack" in version 20.10 that do not concern swarms."""
 
 NOT_IN_JSON = {
     "Annotations.indices",
@@ -40,10 +37,8 @@ NOT_IN_JSON = {
 @pytest.fixture
 def docker(tmp_path):
     """Runs the docker command without an engine; it then shows all its flags."""
-    if shutil.which(swarms.client()) is None:
-        pytest.skip("no docker command: run deploy/packages.sh engine")
-    if swarms.client_version() > NEWEST_CLIENT:
-        pytest.skip(f"the scenarios cover the docker command up to version {NEWEST_CLIENT}")
+    if swarms.major_version("docker") != swarms.CLIENT:
+        pytest.skip(swarms.NEEDS_ENGINES)
     environment = {
         **os.environ,
         "DOCKER_HOST": f"unix://{tmp_path}/none",
@@ -51,7 +46,7 @@ def docker(tmp_path):
     }
 
     def run(*words):
-        command = [swarms.client(), *words]
+        command = ["docker", *words]
         return subprocess.run(
             command, env=environment, capture_output=True, text=True, check=True
         ).stdout
@@ -60,17 +55,23 @@ def docker(tmp_path):
 
 
 def uses(group, command):
-    """Return the text of the steps that run a command, themselves or through a function."""
+    """Return the words that steps pass to a command, themselves or through a function."""
     pattern = rf"\b{group} {command}(?![\w-])"
-    names = {command} if group == "service" and command in {"create", "update"} else set()
-    names |= {
-        name
-        for step in STEPS
-        for name, body in re.findall(r"^(\w+)\(\) (.*)", step.command)
-        if re.search(pattern, body)
-    }
-    pattern += "".join(rf"|(^|; ){name} " for name in names)
-    return "\n".join(step.command for step in STEPS if re.search(pattern, step.command))
+    calls = []
+    for scenario in SCENARIOS:
+        script = "\n".join(step.command for step in scenario.steps).replace("\\\n", " ")
+        script = re.sub(r"'[^'\n]*'", "TEXT", script)
+        names = {command} if group == "service" and command in {"create", "update"} else set()
+        functions = re.findall(r"^(\w+)\(\) (.*)", script, re.MULTILINE)
+        names |= {name for name, body in functions if re.search(pattern, body)}
+        starts = "|".join([pattern, *(rf"(?:^|; |do ){name} " for name in names)])
+        calls += re.findall(rf"(?:{starts})(?:\$\([^)\n]*\)|[^;|&)\n])*", script, re.MULTILINE)
+    return "\n".join(calls)
+
+
+def test_every_command_really_runs():
+    broken = "unknown flag|unknown command|command not found|requires API version|gave up|not run:"
+    assert not [step.command for step in STEPS if re.search(broken, "\n".join(step.expected))]
 
 
 @pytest.mark.long
@@ -90,7 +91,7 @@ def test_every_command_and_flag_is_used(docker, group):
                 r"^ {2,6}(?:-\w, )?(--[\w-]+)", docker(group, command, "--help"), re.MULTILINE
             )
         )
-        unused = flags - KUBERNETES - set(re.findall(r"--[\w-]+", text))
+        unused = flags - set(re.findall(r"--[\w-]+", text))
         if unused or not text:
             missing.append(" ".join([group, command, *sorted(unused)]))
     assert not missing
@@ -107,36 +108,72 @@ def keys_of(schema):
 @pytest.mark.long
 @pytest.mark.usefixtures("docker")
 def test_every_key_of_a_stack_file_is_used():
-    program = Path(shutil.which(swarms.client())).read_bytes().decode("latin-1")
+    program = Path(shutil.which("docker")).read_bytes().decode("latin-1")
     starts = re.finditer(r'\{\s*"\$schema": "[^"]*",\s*"id": "config_schema_v3', program)
     schemas = [json.JSONDecoder().raw_decode(program, found.start())[0] for found in starts]
-    if not schemas:
-        pytest.skip("this docker command has the schemas of stack files only in compressed form")
+    assert schemas
     files = "\n".join(step.command for step in STEPS if "services:" in step.command)
     assert not set(keys_of(schemas)) - set(re.findall(r"([\w-]+):", files))
 
 
-def fields_of(message):
+def inner_message(field):
+    inner = field.message_type
+    is_ours = inner and inner.file.package == field.containing_type.file.package
+    return inner if is_ours and inner.fields and not inner.GetOptions().map_entry else None
+
+
+def fields_of(message, refused=()):
     for field in message.fields:
-        name, inner = f"{message.name}.{field.name}", field.message_type
+        name = f"{message.name}.{field.name}"
         if name not in NOT_IN_JSON:
-            yield name
-            if inner and inner.file.package == message.file.package:
-                yield from () if inner.GetOptions().map_entry else fields_of(inner)
+            yield name, field
+            if (inner := inner_message(field)) and name not in refused:
+                yield from fields_of(inner, refused)
 
 
-def test_every_field_takes_effect_or_is_refused():
+def fields_of_specs(refused=()):
     specs = ("ServiceSpec", "NetworkSpec", "SecretSpec", "ConfigSpec", "ClusterSpec")
-    fields = {name for spec in specs for name in fields_of(getattr(specs_pb2, spec).DESCRIPTOR)}
-    covered = {name for step in STEPS for name in step.covers}
-    whole = {name: f"{name.partition('.')[0]}.*" for name in fields}
-    assert not covered - fields - set(whole.values()), "these fields do not exist"
-    assert not {name for name in fields if not {name, whole[name]} & covered}
+    messages = (getattr(specs_pb2, spec).DESCRIPTOR for spec in specs)
+    return dict(pair for message in messages for pair in fields_of(message, refused))
 
 
-def test_every_difference_is_real_and_documented():
+def test_every_field_has_a_claim():
+    """A message that only one field has is covered by the claims for its own fields."""
+    claims = [claim for step in STEPS for claim in step.claims]
+    claimed = {claim.field for claim in claims}
+    assert not claimed - fields_of_specs().keys(), "these fields do not exist"
+    fields = fields_of_specs({claim.field for claim in claims if claim.kind == "refuses"})
+    users = Counter(map(inner_message, fields.values()))
+    wanted = {
+        name
+        for name, field in fields.items()
+        if not inner_message(field) or users[inner_message(field)] > 1
+    }
+    assert not wanted - claimed
+
+
+def json_key(name):
+    message, _, field = name.partition(".")
+    renamed = re.search(rf"(\w+)={field}\b", FORMS[message])
+    return f'"{renamed[1] if renamed else field.replace("_", "")}"'
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.path.stem)
+def test_a_claimed_field_is_set_and_has_its_own_evidence(scenario):
+    fields, script = fields_of_specs(), ""
+    for step in scenario.steps:
+        script += f"{step.command.lower()}\n"
+        for claim in step.claims:
+            assert (claim.setter or json_key(claim.field)).lower() in script, claim
+            assert claim.evidence, claim
+            assert claim.evidence in "\n".join(step.expected), claim
+        shown = [each.evidence for each in step.claims if not inner_message(fields[each.field])]
+        assert len(set(shown)) == len(shown), step.command
+
+
+def test_the_differences_are_exactly_the_documented_ones():
     section = DOCUMENT.read_text().partition("## What is different\n")[2].partition("\n## ")[0]
-    topics = set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE))
+    topics = set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE)) - {"Topic"}
     steps = [step for step in STEPS if step.topic]
-    assert not [step.command for step in steps if step.docker == step.overswarm != []]
-    assert not {step.topic for step in steps} - topics
+    assert not [step.command for step in steps if step.docker == step.overswarm]
+    assert {step.topic for step in steps} == topics

@@ -8,7 +8,7 @@ from difflib import unified_diff
 import pytest
 
 from conformance import swarms
-from conformance.scenario import WORDING, load_all
+from conformance.scenario import load_all
 
 RECORD = os.environ.get("RECORD", "")
 
@@ -23,7 +23,11 @@ pytestmark = [
 def hosts(request):
     """As many hosts as the selected scenarios need."""
     items = [item for item in request.session.items if item.path == request.path]
-    count = max(item.callspec.params["scenario"].hosts for item in items)
+    scenarios = [item.callspec.params["scenario"] for item in items]
+    if RECORD:
+        assert swarms.has_current_engines(), swarms.NEEDS_ENGINES
+    usable = swarms.has_current_engines()
+    count = max((each.hosts for each in scenarios if usable or each.has("fast")), default=1)
     with swarms.hosts(count, docker=RECORD not in {"", "overswarm"}) as hosts:
         yield hosts
 
@@ -36,12 +40,14 @@ def hosts(request):
     ],
 )
 def test_scenario(hosts, scenario, tmp_path):
+    if not scenario.has("fast") and not swarms.has_current_engines():
+        pytest.skip(swarms.NEEDS_ENGINES)
     results = hosts.play(scenario, tmp_path)
     if RECORD:
         for step, output in results:
             if RECORD != "overswarm":
                 step.docker = output
-            elif step.topic not in {"", WORDING}:
+            elif step.topic:
                 step.overswarm = output
         scenario.save()
     if RECORD not in {"", "overswarm"}:

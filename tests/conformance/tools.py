@@ -10,7 +10,8 @@ import sys
 
 def api(method, path, body=""):
     data = body.encode()
-    head = f"{method} /v1.41{path} HTTP/1.0\r\nContent-Type: application/json\r\n"
+    version = os.environ.get("API", "1.51")
+    head = f"{method} /v{version}{path} HTTP/1.0\r\nContent-Type: application/json\r\n"
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(os.environ["DOCKER_HOST"].removeprefix("unix://"))
         client.sendall(f"{head}Content-Length: {len(data)}\r\n\r\n".encode() + data)
