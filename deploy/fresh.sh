@@ -4,7 +4,9 @@
 # The system has python3, make, git and ca-certificates, and nothing else. If the project needs a package
 # that it does not install, the command fails there. Namespaces, daemons and container engines work in it.
 # debootstrap creates the system once; each run gets its own writable layer in memory, which is discarded.
-# FRESH_CACHE: where the system is kept (default /var/cache/overswarm/fresh).
+#
+# FRESH_CACHE  where the system and the downloads of apt and pip are kept (default /var/cache/overswarm/fresh)
+# FRESH_SHARE  a directory that the command sees as /mnt, for its input and output
 set -euo pipefail
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
@@ -16,20 +18,42 @@ cache=${FRESH_CACHE:-/var/cache/overswarm/fresh}
 # shellcheck source=/dev/null
 . /etc/os-release
 base=$cache/$VERSION_CODENAME
+downloads=$base.debs
 
+# Copy the settings with which this machine reaches its package sources: mirrors, proxies and private CAs.
+copy_sources() { # ROOT
+  for path in /etc/apt/sources.list /etc/apt/sources.list.d /etc/apt/apt.conf.d /etc/pip.conf /etc/xdg/pip \
+    /etc/ssl/certs /etc/hosts /etc/resolv.conf; do
+    rm -rf "${1:?}$path"
+    [ ! -e "$path" ] || { mkdir -p "$1${path%/*}"; cp -aL "$path" "$1$path"; }
+  done
+  # Debian's container images have these. They delete downloads, and make every apt command parse the package lists.
+  rm -f "$1"/etc/apt/apt.conf.d/docker-{clean,gzip-indexes}
+}
+
+mkdir -p "$downloads" "$cache/pip"
+exec 9> "$base.lock"
+flock 9
 if [ ! -e "$base.complete" ]; then
   command -v debootstrap >/dev/null || {
     apt-get update -qq
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends debootstrap >/dev/null
   }
   printf '==> creating a bare %s system in %s (once)\n' "$VERSION_CODENAME" "$base"
-  rm -rf "$base"
-  mkdir -p "$base"
+  rm -rf --one-file-system "$base"
+  mkdir -p "$base/etc/dpkg/dpkg.cfg.d"
+  echo force-unsafe-io > "$base/etc/dpkg/dpkg.cfg.d/no-fsync"
   mirror=$(apt-get indextargets --format '$(SITE)' "Codename: $VERSION_CODENAME" | head -n 1)
-  debootstrap --variant=minbase --include=python3,make,git,ca-certificates \
+  # In a mount namespace, so that an interrupted run leaves no mounts.
+  unshare --mount debootstrap --variant=minbase --include=python3,make,git,ca-certificates \
     "$VERSION_CODENAME" "$base" "$mirror" > "$base.log" 2>&1 || { tail -n 5 "$base.log" >&2; exit 1; }
+  rm -f "$base"/var/cache/apt/archives/*.deb
+  # With current package lists, "apt-get update" has little to do in each run.
+  copy_sources "$base"
+  chroot "$base" apt-get update >> "$base.log" 2>&1 || { tail -n 5 "$base.log" >&2; exit 1; }
   touch "$base.complete"
 fi
+exec 9>&-
 
 run=$(mktemp -d "$cache/run.XXXXXX")
 child=
@@ -47,18 +71,19 @@ mount -t overlay -o "lowerdir=$base,upperdir=$run/changes,workdir=$run/work" fre
 root=$run/root
 
 # Packages come from where this machine gets them; nothing else of this machine is visible.
-for path in /etc/apt/sources.list /etc/apt/sources.list.d /etc/apt/apt.conf.d /etc/pip.conf /etc/xdg/pip \
-  /etc/ssl/certs /etc/hosts /etc/resolv.conf; do
-  rm -rf "${root:?}$path"
-  [ ! -e "$path" ] || { mkdir -p "$root${path%/*}"; cp -aL "$path" "$root$path"; }
-done
-# Local package directories that pip is configured to use.
-for path in ${PIP_FIND_LINKS:-}; do
-  [ ! -d "$path" ] || { mkdir -p "$root$path"; mount --bind "$path" "$root$path"; }
-done
+copy_sources "$root"
+share() { mkdir -p "$root$2"; mount --bind "$1" "$root$2"; }
+for path in ${PIP_FIND_LINKS:-}; do [ ! -d "$path" ] || share "$path" "$path"; done
+[ -z "${FRESH_SHARE:-}" ] || share "$FRESH_SHARE" /mnt
+share "$cache/pip" /root/.cache/pip
+# apt locks its directory, so runs cannot share one.
+archives=$root/var/cache/apt/archives
+copy_packages() { flock "$base.lock" find "$1" -maxdepth 1 -name '*.deb' -exec cp --preserve=timestamps --update -t "$2" {} +; }
+copy_packages "$downloads" "$archives"
 git clone --quiet "$project" "$root/root/project"
 
 environment=(HOME=/root LANG=C.UTF-8 "TERM=${TERM:-dumb}" PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin)
+environment+=(PIP_COMPILE=false)  # a run imports few of the modules that it installs
 while IFS= read -r variable; do environment+=("$variable"); done < <(env | grep -E '^(CI|(PIP|SSL_CERT|OVERSWARM)_[A-Z_]+)=' || true)
 
 unshare --mount --pid --fork --kill-child bash -euc '
@@ -80,4 +105,5 @@ child=$!
 status=0
 wait "$child" || status=$?
 child=
+copy_packages "$archives" "$downloads"
 exit "$status"

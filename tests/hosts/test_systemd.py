@@ -1,13 +1,11 @@
 """The package on hosts with systemd and Docker: reboots, power cuts, and restarts of other services.
 
 All tests share a manager and a worker. Each begins and ends with everything working, which ``assert_working`` defines.
-``OVERSWARM_PACKAGE`` names a package that is already built.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -20,32 +18,26 @@ from swarmctl.lab import hosts
 from swarmctl.lab.image import IMAGE, busybox_image
 from swarmctl.lab.state import Host, LabState
 
-pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.interop,
+    pytest.mark.long,
+    pytest.mark.timeout(1200),
+    pytest.mark.xdist_group("package"),
+]
 
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
+PREPARE = Path(__file__).resolve().parents[2] / "deploy" / "prepare-hosts.sh"
 DOCKER = "docker -H unix:///run/swarm/docker.sock"
 SERVER = f"--init {IMAGE} httpd -f -h /www"
 TASK = "$(docker ps -qf name=web)"
 RUNNING = "docker ps --format '{{.Names}}'"
 
 
-def script(name, *arguments):
-    ended = subprocess.run(
-        ["bash", DEPLOY / name, *arguments], capture_output=True, text=True, check=False
-    )
-    assert ended.returncode == 0, ended.stderr
-    return Path(ended.stdout.splitlines()[-1])
-
-
-@pytest.fixture(scope="module")
-def package(tmp_path_factory):
-    built = os.environ.get("OVERSWARM_PACKAGE")
-    return Path(built) if built else script("package.sh", tmp_path_factory.mktemp("package"))
-
-
 @pytest.fixture(scope="module")
 def pair(package, tmp_path_factory):
-    image = script("prepare-hosts.sh")
+    prepared = subprocess.run(["bash", PREPARE], capture_output=True, text=True, check=False)
+    assert prepared.returncode == 0, prepared.stderr
+    image = Path(prepared.stdout.splitlines()[-1])
 
     def install(host):
         host.run(

@@ -1,4 +1,4 @@
-"""Installations outside the checkout contain everything that the demo needs."""
+"""An installation outside the checkout contains everything that the demo needs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ PROJECT = Path(__file__).resolve().parents[2]
 
 
 def run(*argv, cwd):
-    environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    unwanted = {"PYTHONPATH", "PYTHONDONTWRITEBYTECODE"}
+    environment = {key: value for key, value in os.environ.items() if key not in unwanted}
     ended = subprocess.run(
         argv, cwd=cwd, env=environment, capture_output=True, text=True, check=False
     )
@@ -25,32 +26,22 @@ def run(*argv, cwd):
     return ended.stdout
 
 
-@pytest.fixture(scope="module")
-def venv(tmp_path_factory):
-    """Both installations share the libraries."""
-    path = tmp_path_factory.mktemp("venv")
-    run(sys.executable, "-m", "venv", path, cwd=path)
-    return path
-
-
-@pytest.mark.parametrize("source", ["wheel", "git"])
-def test_the_demo_runs_from_another_directory(source, venv, tmp_path):
-    """Both are built from HEAD, so that generated files in the checkout cannot help."""
-    elsewhere = tmp_path / "elsewhere"
+def test_the_demo_runs_from_another_directory(tmp_path):
+    """These are the two steps of ``pip install git+URL``. Generated files in the checkout cannot help."""
+    venv, elsewhere = tmp_path / "venv", tmp_path / "elsewhere"
+    run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=tmp_path)
+    pip = (sys.executable, "-m", "pip", "--python", venv / "bin/python", "--quiet")
+    source = f"git+{PROJECT.as_uri()}@{run('git', 'rev-parse', 'HEAD', cwd=PROJECT).strip()}"
+    run(*pip, "wheel", "--no-deps", source, cwd=tmp_path)
+    (wheel,) = tmp_path.glob("overswarm-*.whl")
+    run(*pip, "install", "--no-compile", wheel, cwd=tmp_path)
     elsewhere.mkdir()
-    pip = (venv / "bin/pip", "--quiet", "--disable-pip-version-check")
-    wanted = f"git+{PROJECT.as_uri()}@{run('git', 'rev-parse', 'HEAD', cwd=PROJECT).strip()}"
-    if source == "wheel":
-        run(*pip, "wheel", "--no-deps", wanted, cwd=tmp_path)
-        (wanted,) = tmp_path.glob("overswarm-*.whl")
-    run(*pip, "uninstall", "--yes", "overswarm", cwd=tmp_path)
-    run(*pip, "install", wanted, cwd=tmp_path)
     for name in ("swarm", "swarmctl", "agent", "manager"):
         (elsewhere / f"{name}.py").write_text(
             "raise SystemExit('imported from the current directory')"
         )
 
-    lab = f"{source}{os.getpid()}"
+    lab = f"wheel{os.getpid()}"
     output = run(venv / "bin/swarm", "lab", "--name", lab, "demo", cwd=elsewhere)
     assert "The demo succeeded" in output
     assert find_leftovers(lab) == []

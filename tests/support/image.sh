@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # image.sh: build the container image and use it on a bare system, for use in deploy/fresh.sh.
+# The image is made from the Debian package, which is left in /mnt for the other tests.
 set -euo pipefail
 say() { printf '==> %s\n' "$*"; }
 die() { printf 'error: %s\n' "$*" >&2; docker logs --tail 20 overswarm >&2 || tail /tmp/dockerd.log >&2; exit 1; }
 
-# The base of the image is this system, without what it knows about this machine's package mirrors.
+# The base of the image is this system, without pip's settings and private CAs: as for any user of a mirror, they
+# must reach the build as secrets.
 tar --create --one-file-system --directory / --exclude './etc/ssl/certs/*' --exclude './etc/pip.conf' \
   --exclude './etc/xdg/pip' --exclude './root/*' --exclude './var/cache/apt/*' . > /tmp/base.tar
 bash deploy/packages.sh engine
@@ -42,7 +44,10 @@ docker import /tmp/base.tar base >/dev/null
 rm /tmp/base.tar
 arguments="--quiet --network host --build-arg BASE=base --secret id=ca.crt,src=/etc/ssl/certs/ca-certificates.crt"
 [ ! -e /etc/pip.conf ] || arguments+=" --secret id=pip.conf,src=/etc/pip.conf"
-make --silent image IMAGE_ARGS="$arguments"
+make --silent image IMAGE_ARGS="$arguments --target package"
+docker cp "$(docker create overswarm true)":/package/. /mnt
+say "built the package in $SECONDS s"
+make --silent image IMAGE_ARGS="$arguments"  # the first stage is cached now
 kill "$engine"
 wait "$engine" || true
 say "built in $SECONDS s"

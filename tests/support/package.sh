@@ -1,23 +1,22 @@
 #!/usr/bin/env bash
-# package.sh [FILE]: the life of the Debian package on a bare system with systemd, for use in deploy/fresh.sh.
-# Without FILE, it builds the package.
+# package.sh FILE: the life of the Debian package on a bare system with systemd, for use in deploy/fresh.sh.
 set -euo pipefail
 say() { printf '==> %s\n' "$*"; }
 die() { printf 'error: %s\n' "$*" >&2; [ ! -d /run/systemd/system ] || journalctl --no-pager -n 40 -u swarm >&2; exit 1; }
 export DEBIAN_FRONTEND=noninteractive
+package=$1
 
 if [ ! -d /run/systemd/system ]; then
   apt-get update -qq
-  package=${1:-$(bash deploy/package.sh)}
-  say "built $(du -h "$package" | cut -f1) in $SECONDS s"
-  # Systems inside have no way to the package mirror.
-  apt-get install -y -qq --no-install-recommends iputils-ping zsh fish man-db nftables >/dev/null
+  echo 'man-db man-db/auto-update boolean false' | debconf-set-selections  # man needs no index
+  apt-get install -y -qq --no-install-recommends systemd systemd-sysv dbus iputils-ping zsh fish man-db nftables \
+    iproute2 >/dev/null
+  # The system inside has no network.
   apt-get install -y -qq --no-install-recommends --download-only "$package" >/dev/null
   bash tests/support/systemd.sh bash "$PWD/tests/support/package.sh" "$package"
   exit
 fi
 
-package=$1
 install() { apt-get install -y -qq --no-install-recommends "$1" >/dev/null; }
 require_running() {
   for unit in swarm.service swarm.socket; do
@@ -60,7 +59,7 @@ fish -c "complete --do-complete 'swarm netw'" | grep -q ^network || die "fish do
 say "upgrading"
 dpkg-deb --raw-extract "$package" /tmp/next
 sed -i 's/^Version: .*/&+next/' /tmp/next/DEBIAN/control
-dpkg-deb -Zzstd -z1 --build /tmp/next /tmp/next.deb >/dev/null
+dpkg-deb -Znone --build /tmp/next /tmp/next.deb >/dev/null
 address=$(swarm exec a -- getent ahostsv4 b | cut -d' ' -f1 | head -n 1)
 nsenter --net="$(find /run/swarm/container-netns -type f | head -n 1)" ping -i 0.05 -q "$address" > /tmp/ping.log & ping=$!
 before=$(systemctl show --property MainPID swarm.service)

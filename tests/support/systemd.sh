@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# systemd.sh COMMAND...: run a command on a system of its own with systemd, for use in deploy/fresh.sh.
+# systemd.sh COMMAND...: run a command on a system of its own, for use in deploy/fresh.sh after systemd is installed.
 #
 # The system has no network but a loopback interface, so that a daemon in it does not change this machine's.
 set -euo pipefail
-command -v systemctl >/dev/null || apt-get install -y -qq --no-install-recommends systemd systemd-sysv dbus >/dev/null
 
 cgroup=/sys/fs/cgroup
 [ -e $cgroup/cgroup.procs ] || cgroup=$cgroup/unified  # the host uses version 1, too
