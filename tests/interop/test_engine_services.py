@@ -10,13 +10,12 @@ import json
 from collections.abc import Iterator
 
 import pytest
-from support.cluster import PROGRAM
 from support.mixed import Mixed
 from support.services import Service, make, scheduler
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
-from swarmctl.lab.engine import IMAGE
+from swarmctl.lab.engine import BUSYBOX, IMAGE
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long]
@@ -65,11 +64,6 @@ def running(mixed: Mixed, host: str) -> str:
     return mixed.cluster.swarm(host, "ps", "-a", "--format", "{{.Names}}")
 
 
-def resolved(mixed: Mixed, host: str, name: str, what: str) -> set[str]:
-    """The addresses of a name inside a container of ours."""
-    return set(mixed.program(host, name, "resolve", what).stdout.split())
-
-
 def pages(mixed: Mixed, host: str, name: str, url: str, count: int) -> set[str]:
     """What several fetches of a page say."""
     return {mixed.page(host, name, url).strip() for _ in range(count)}
@@ -96,11 +90,11 @@ def test_tasks_run_as_containers_and_answer_under_one_address(
 
     mixed.idle("w1", "shopper", network)
     wait_until(
-        lambda: resolved(mixed, "w1", "shopper", "tasks.shop") == given,
+        lambda: mixed.addresses("w1", "shopper", "tasks.shop") == given,
         seconds=20,
-        what=lambda: f"tasks.shop is {resolved(mixed, 'w1', 'shopper', 'tasks.shop')}",
+        what=lambda: f"tasks.shop is {mixed.addresses('w1', 'shopper', 'tasks.shop')}",
     )
-    (virtual,) = resolved(mixed, "w1", "shopper", "shop")
+    (virtual,) = mixed.addresses("w1", "shopper", "shop")
     assert virtual not in given
     hosts = {
         json.loads(mixed[host].docker("inspect", f"shop.{slot}.{task}"))[0]["Config"]["Hostname"]
@@ -151,7 +145,7 @@ def test_a_task_that_goes_leads_nobody_astray(
     service.reach("SHUTDOWN", one, seconds=40)
     left = json.loads(mixed["d2"].docker("inspect", f"pair.2.{two}"))[0]["Config"]["Hostname"]
     wait_until(
-        lambda: len(resolved(mixed, "w1", "asker", "tasks.pair")) == 1,
+        lambda: len(mixed.addresses("w1", "asker", "tasks.pair")) == 1,
         seconds=20,
         what=lambda: "the name of the task that is gone stays",
     )
@@ -193,7 +187,7 @@ def test_a_published_port_of_tasks_on_engines_answers_on_our_nodes(
 
     def fetch(node: str) -> str:
         url = f"http://{lab.state.require(node).address}:{PUBLISHED}/"
-        result = lab.run("out", *PROGRAM, "fetch", "--timeout", "3", url)
+        result = lab.run("out", "timeout", "--verbose", "3", str(BUSYBOX), "wget", "-qO-", url)
         return result.stdout.strip() or result.stderr.strip()
 
     for node in ("m1", "w1"):
@@ -225,7 +219,7 @@ def test_tasks_follow_their_engine_through_a_restart(
     wait_until(
         lambda: (
             len(pages(mixed, "w1", "loyal", "http://tough:8080/", 2)) == 1
-            and len(resolved(mixed, "w1", "loyal", "tasks.tough")) == 1
+            and len(mixed.addresses("w1", "loyal", "tasks.tough")) == 1
         ),
         seconds=20,
         what=lambda: str(pages(mixed, "w1", "loyal", "http://tough:8080/", 2)),

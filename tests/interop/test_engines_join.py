@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import ipaddress
 import json
-import time
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.cluster import PROGRAM
 from support.mixed import Mixed
+from support.waiting import wait_until
 
 from swarmctl.lab.engine import IMAGE
 
@@ -94,6 +96,7 @@ def test_an_engine_shows_our_network_as_it_is(mixed: Mixed, network: str) -> Non
     }
 
 
+@pytest.mark.distribution
 @pytest.mark.parametrize(("client", "server"), PAIRS)
 def test_ping_page_and_datagrams_by_name(
     mixed: Mixed, network: str, client: str, server: str
@@ -148,19 +151,11 @@ def test_an_engine_asks_datagrams_of_an_engine_and_of_us(mixed: Mixed, network: 
     words, environment = mixed.cluster.lab.argv(
         "d1", engine.within(["nsenter", "--target", pid, "--net", *PROGRAM, "echo", "9001"])
     )
-    import subprocess
-
     with subprocess.Popen(words, env=environment) as echo:
         try:
-            seen = []
-            for _ in range(50):
-                answer = mixed.program(
-                    "w1", "udp-w", "probe", "udp-d", "9001", "--size", "1422", "--timeout", "0.5"
-                )
-                seen.append(answer.stderr)
-                if answer.returncode == 0:
-                    break
-            assert answer.stdout == "1422\n", seen[-1]
+            mixed.eventually_echoes("w1", "udp-w", "udp-d", "9001")
+            answer = mixed.program("w1", "udp-w", "probe", "udp-d", "9001", "--size", "1422")
+            assert answer.stdout == "1422\n", answer.stderr
             assert mixed.address("d1", "udp-d", network) == address
         finally:
             echo.kill()
@@ -181,20 +176,17 @@ def test_a_megabyte_arrives_whole_on_an_engine(mixed: Mixed, network: str) -> No
 
 
 def test_a_requested_address_is_given_once(mixed: Mixed) -> None:
-    """``docker run --ip`` gets that address; a second one for it, or one outside, is refused in time."""
+    """``docker run --ip`` gets that address; a second one for it, or one outside, is refused with the reason."""
     mixed.cluster.network("fixednet", "--subnet", "172.31.7.0/24")
     try:
         assert mixed.idle("d1", "fixed", "fixednet", flags=("--ip", "172.31.7.77")) == "172.31.7.77"
         for host, wish in (("d2", "172.31.7.77"), ("d2", "10.77.0.1")):
-            began = time.monotonic()
             refused = mixed[host].attempt(
                 "run", "--rm", "--network", "fixednet", "--ip", wish, IMAGE, "sleep", "1"
             )
             assert refused.returncode == 125
             assert wish in refused.stderr
-            assert time.monotonic() - began < 10, (
-                "the refusal must not wait for Docker's own 20 s limit"
-            )
+            assert "deadline exceeded" not in refused.stderr, "Docker's own 20 s limit has ended it"
         refused = mixed.cluster.attempt(
             "w1", "run", "--network", "fixednet", "--ip", "172.31.7.77", "--", "true"
         )
@@ -229,8 +221,6 @@ def test_connect_and_disconnect_while_running(mixed: Mixed, network: str) -> Non
     mixed.eventually_pings("w1", "watcher", "latecomer")
     assert len(mixed.tasks(network)) == 2
     engine.docker("network", "disconnect", network, "late")
-    from swarmctl.lab.processes import wait_until
-
     wait_until(
         lambda: not mixed.resolves("w1", "watcher", "latecomer") and len(mixed.tasks(network)) == 1,
         seconds=20,
@@ -248,8 +238,6 @@ def test_a_network_in_use_on_an_engine_stays(mixed: Mixed, network: str) -> None
 
 def test_many_at_once(mixed: Mixed, network: str) -> None:
     """Twelve containers on two engines and our host, at the same time: twelve addresses, one session each."""
-    from concurrent.futures import ThreadPoolExecutor
-
     before = {host: mixed.sessions(node.id) for host, node in mixed.nodes().items()}
     jobs = [(host, f"crowd-{host}-{i}") for i in range(4) for host in ("d1", "d2", "w1")]
     with ThreadPoolExecutor(max_workers=6) as pool:

@@ -48,10 +48,9 @@ def test_engines_follow_our_root(mixed: Mixed, network: str) -> None:
     before = {
         host: (certificates(mixed, host) / "swarm-node.crt").read_bytes() for host in ("d1", "d2")
     }
-    with mixed.steady_ping("d1", "watch", target) as counts:
+    with mixed.lossless_ping("d1", "watch", target):
         mixed.cluster.swarm("m1", "ca", "--rotate", "--detach")
         new = await_end(mixed, old)
-    assert counts[0] == counts[1], f"{counts[0]} pings sent, {counts[1]} answered"
     for host, pem in before.items():
         assert (certificates(mixed, host) / "swarm-node.crt").read_bytes() != pem
         assert (certificates(mixed, host) / "swarm-root-ca.crt").read_text().strip() == new.strip()

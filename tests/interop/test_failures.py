@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -22,15 +21,13 @@ def test_manager_killed_and_back(mixed: Mixed, network: str) -> None:
     target = mixed.serve("w1", "base", network)
     first = mixed.idle("d1", "rover", network)
     mixed.eventually_pings("d1", "rover", "base")
-    with mixed.steady_ping("d1", "rover", target) as counts:
+    with mixed.lossless_ping("d1", "rover", target):
         mixed.cluster.lab.kill("m1", manager_only=True)
         # The same names answer while there is no manager.
         assert mixed.pings("d1", "rover", "base")
         mixed.cluster.lab.await_ready("m1", 4)
         second = mixed.idle("d2", "fresh", network)
         mixed.eventually_pings("d2", "fresh", "base")
-    assert counts[0] == counts[1], f"{counts[0]} pings sent, {counts[1]} answered"
-    assert int(counts[0]) > 10
     assert len({target, first, second}) == 3
     assert {task.networks[0].addresses[0].split("/")[0] for task in mixed.tasks(network)} == {
         target, first, second,
@@ -40,9 +37,14 @@ def test_manager_killed_and_back(mixed: Mixed, network: str) -> None:
 def test_manager_frozen_for_longer_than_the_heartbeats(mixed: Mixed, network: str) -> None:
     """A manager stopped in its tracks and released: engines take up their work with it without a restart."""
     mixed.idle("d1", "sleeper", network)
+    logs = {engine.log: len(engine.log.read_text()) for engine in mixed.engines.values()}
     mixed.cluster.lab.pause("m1")
     try:
-        time.sleep(6)  # a heartbeat period and more: the engines notice that nobody answers
+        wait_until(
+            lambda: all("heartbeat to manager" in log.read_text()[at:] for log, at in logs.items()),
+            seconds=40,
+            what="the engines do not notice that nobody answers",
+        )
     finally:
         mixed.cluster.lab.resume("m1")
     mixed.cluster.lab.await_ready("m1", 4)
@@ -62,7 +64,7 @@ def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) ->
     mixed["d1"].start()
     mixed.await_state("d1", types_pb2.NODE_STATE_READY)
     wait_until(
-        lambda: bool(_address(mixed, "d1", "phoenix", network)),
+        lambda: bool(mixed.address("d1", "phoenix", network)),
         seconds=20,
         what=lambda: mixed["d1"].docker("ps", "-a") + mixed["d1"].log.read_text()[-8000:],
     )
@@ -83,29 +85,27 @@ def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) ->
     )
 
 
-def _address(mixed: Mixed, host: str, name: str, network: str) -> str:
-    return mixed.address(host, name, network)
-
-
 def test_our_agent_restarted(mixed: Mixed, network: str) -> None:
     """SIGKILL to our agent and a new start: an engine's pings to its container all arrive, the name stays true."""
     target = mixed.serve("w1", "rock", network)
     mixed.idle("d1", "wave", network)
-    # On a busy machine, the restart can outlast the engine's failure detector, and the engine removes its routes.
-    for _ in range(3):
-        mixed.eventually_pings("d1", "wave", "rock")
-        logged = len(mixed["d1"].log.read_text())
-        with mixed.steady_ping("d1", "wave", target) as counts:
-            mixed.cluster.lab.kill("w1")
-            mixed.cluster.lab.start("w1")
-            assert mixed.address("w1", "rock", network) == target
-            mixed.cluster.lab.await_ready("m1", 4)
-            mixed.eventually_pings("d1", "wave", "rock")
-        if "NodeActive --> NodeFailed" not in mixed["d1"].log.read_text()[logged:]:
-            assert counts[0] == counts[1], f"{counts[0]} pings sent, {counts[1]} answered"
-            break
-    else:
-        pytest.fail("the engine declared w1 dead in each restart, so packet loss was not checked")
+    lab = mixed.cluster.lab
+    mixed.eventually_pings("d1", "wave", "rock")
+    with mixed.lossless_ping("d1", "wave", target):
+        # An engine removes its routes to a node that is silent for about 5 s. So that the speed of this machine does
+        # not decide the outcome, the other nodes' failure detectors stand still while Python starts.
+        with mixed["d1"].paused(), mixed["d2"].paused():
+            lab.pause("m1")
+            try:
+                lab.kill("w1")
+                lab.start("w1")
+            finally:
+                lab.resume("m1")
+        assert mixed.address("w1", "rock", network) == target
+        lab.await_ready("m1", 4)
+        mixed.idle("w1", "pebble", network)
+        mixed.eventually_pings("d1", "wave", "pebble")  # so the engine hears the new agent
+    assert mixed.pings("d1", "wave", "rock")
     mixed.idle("d2", "later", network)
     mixed.eventually_pings("w1", "rock", "later")
 

@@ -7,13 +7,13 @@ their owners, addresses and tunnel addresses.
 from __future__ import annotations
 
 import json
-import signal
-import time
 
 import pytest
 from support.mixed import Mixed, Row
+from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.overswarm.v1 import local_pb2
 from swarmctl.lab.faults import Partition
 from swarmctl.lab.processes import wait_until
 
@@ -64,6 +64,12 @@ def decryption_failures(mixed: Mixed) -> dict[str, int]:
     return failures
 
 
+def datagrams_received(mixed: Mixed, host: str) -> int:
+    with mixed.cluster.lab.client(host) as client:
+        status = client.local.GossipStatus(local_pb2.GossipStatusRequest(), timeout=10)
+    return status.counters["traffic.datagrams_received"]
+
+
 def test_tables_are_equal_after_churn(mixed: Mixed, network: str) -> None:
     identifier = network_id(mixed, network)
     names = fill(mixed, network, "stay")  # a node without containers leaves the network
@@ -95,20 +101,6 @@ def test_tables_are_equal_after_our_daemon_was_killed(mixed: Mixed, network: str
     mixed.await_equal_tables(identifier, ALL, wanted)
 
 
-def test_tables_are_equal_after_an_engine_was_killed(mixed: Mixed, network: str) -> None:
-    identifier = network_id(mixed, network)
-    names = fill(mixed, network, "e")
-    mixed.await_equal_tables(identifier, ALL, names)
-    mixed["d2"].stop(signal.SIGKILL)
-    survivors = ("m1", "w1", "d1")
-    mixed.await_equal_tables(identifier, survivors, names - {"e-d2"})
-    mixed.idle("w1", "meanwhile", network)
-    mixed["d2"].start()
-    mixed.idle("d2", "after-all", network)
-    wanted = names - {"e-d2"} | {"meanwhile", "after-all"}
-    mixed.await_equal_tables(identifier, ALL, wanted)
-
-
 def test_tables_are_equal_after_key_rotations(mixed: Mixed, network: str) -> None:
     identifier = network_id(mixed, network)
     names = fill(mixed, network, "r")
@@ -124,7 +116,9 @@ def test_tables_are_equal_after_key_rotations(mixed: Mixed, network: str) -> Non
     before = decryption_failures(mixed)
     names |= fill(mixed, network, "calm")
     mixed.await_equal_tables(identifier, ALL, names)
-    time.sleep(3)  # several rounds of probes and gossip
+    # Several rounds of probes and gossip.
+    received = datagrams_received(mixed, "w1")
+    eventually(lambda: datagrams_received(mixed, "w1"), lambda now: now >= received + 10)
     assert decryption_failures(mixed) == before
     for host in ("m1", "w1"):
         (status,) = json.loads(mixed.cluster.swarm(host, "gossip", "--format", "json"))

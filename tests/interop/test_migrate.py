@@ -83,7 +83,7 @@ def steady_requests(swarm: DockerSwarm, host: str, client: str, url: str) -> Ite
     def fetch() -> None:
         while not stop.wait(0.2):
             command = f"wget -qO- {url} || wget -qO- {url}"
-            result = swarm[host].attempt("exec", client, "sh", "-c", command)
+            result = swarm.mixed.busybox(host, client, "sh", "-c", command, seconds=SECONDS)
             pages.append(result.stdout or result.stderr)
 
     thread = threading.Thread(target=fetch)
@@ -193,6 +193,7 @@ def test_a_swarm_is_taken_over_without_a_restart_or_a_lost_packet(tmp_path: Path
         assert swarm.digests("swarm.before-overswarm") == files
 
 
+@pytest.mark.distribution
 def test_the_swarm_goes_back_to_docker() -> None:
     with docker_swarm("undo", managers=("m1", "m2"), init=("--autolock",)) as swarm:
         docker = swarm["m1"].docker
@@ -236,7 +237,14 @@ def test_the_swarm_goes_back_to_docker() -> None:
             what="the keys are not rotated",
             pause=1,
         )
+        logged = len(swarm["m2"].log.read_text())
         assert "restart docker" in swarm.migrate("m1", "undo", "--yes", status=3)
+        # Docker's manager will know no other node. m2 calls a failed node every second, but not one that has left.
+        wait_until(
+            lambda: "added to failed nodes list" in swarm["m2"].log.read_text()[logged:],
+            seconds=SECONDS,
+            what="m2 will not look for the manager",
+        )
         assert swarm.digests("swarm") == files
         assert "undo" in swarm.migrate("m1", status=1)
         swarm["m1"].stop()

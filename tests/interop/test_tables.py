@@ -71,9 +71,10 @@ def test_everybody_knows_every_member(mixed: Mixed) -> None:
 
 def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
     """An engine killed without a word: its names go everywhere; back again, the tables are equal."""
-    names = fill(mixed, network)
+    names = fill(mixed, network) | {"row-m1"}
+    mixed.idle("m1", "row-m1", network)
     identifier = network_id(mixed, network)
-    mixed.await_equal_tables(identifier, EVERY, names)
+    mixed.await_equal_tables(identifier, ("m1", *EVERY), names)
     mixed["d2"].stop(signal.SIGKILL)
     try:
         wait_until(
@@ -85,10 +86,13 @@ def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
             what=lambda: "the dead engine's name is still answered",
         )
         assert mixed.pings("w1", "row-w1", "row-d1"), "the others are not disturbed"
+        mixed.await_equal_tables(identifier, ("m1", "w1", "d1"), names - {"row-d2"})
+        mixed.idle("w1", "meanwhile", network)
     finally:
         mixed["d2"].start()
     mixed["d2"].docker("start", "row-d2")
-    mixed.await_equal_tables(identifier, EVERY, names)
+    mixed.idle("d2", "after-all", network)
+    mixed.await_equal_tables(identifier, ("m1", *EVERY), names | {"meanwhile", "after-all"})
     for host in ("w1", "d1"):
         mixed.eventually_pings(host, f"row-{host}", "row-d2")
 

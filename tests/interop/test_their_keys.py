@@ -31,8 +31,7 @@ def hurried(folder: Path) -> Path:
     """Return a copy of the engine's program whose managers rotate keys every few seconds."""
     original = Path(shutil.which("dockerd") or "dockerd").read_bytes()
     number = struct.pack("<q", PERIOD)
-    if original.count(number) != 1:
-        pytest.skip("the period of key rotation is not found in this engine's program")
+    assert original.count(number) == 1, "cannot locate the period of key rotation in dockerd"
     copy = folder / "dockerd"
     copy.write_bytes(original.replace(number, struct.pack("<q", HURRY)))
     copy.chmod(0o755)

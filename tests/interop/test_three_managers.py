@@ -104,7 +104,7 @@ def test_the_leader_dies_and_engines_go_on(trio: Mixed, overlay: str) -> None:
     trio.eventually_pings("d2", "walker", "still")
     dead = leader(trio)
     alive = [host for host in MANAGERS if host != dead]
-    with trio.steady_ping("d2", "walker", target) as counts:
+    with trio.lossless_ping("d2", "walker", target):
         lab.kill(dead)
         try:
             after = leader(trio, *alive)
@@ -123,7 +123,6 @@ def test_the_leader_dies_and_engines_go_on(trio: Mixed, overlay: str) -> None:
             trio.cluster.swarm(after, "node", "update", "--availability", "active", "d2")
         finally:
             lab.start(dead)
-    assert counts[0] == counts[1], f"{counts[0]} pings sent, {counts[1]} answered"
     lab.await_ready("m1", 5)
     wait_until(
         lambda: all(known_managers(trio, host) == addresses(trio) for host in ENGINES),

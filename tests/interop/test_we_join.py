@@ -147,16 +147,10 @@ def test_the_engine_restarts_and_we_follow(theirs: Mixed, overlay: str) -> None:
     target = theirs.idle("w1", "left", overlay)
     theirs.idle("w2", "right", overlay)
     theirs.eventually_pings("w2", "right", "left")
-    argv, environment = theirs.cluster.lab.argv(
-        "w2", ("swarm", "exec", "right", "ping", "-i", "0.2", "-W", "1", "-w", "6", target)
-    )
-    with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as pings:
+    with theirs.lossless_ping("w2", "right", target):
         theirs["d1"].stop()
         theirs["d1"].start()
-        output, _ = pings.communicate(timeout=60)
-    summary = next(line for line in output.splitlines() if "packets transmitted" in line).split()
-    assert summary[0] == summary[3], output
-    await_ready(theirs)
+        await_ready(theirs)
     theirs.idle("d1", "again", overlay)
     theirs.idle("w1", "later", overlay)
     for name in ("again", "later"):
@@ -231,7 +225,7 @@ def test_leave_and_come_again(theirs: Mixed, overlay: str) -> None:
         assert theirs.cluster.swarm("w2", "info", "--format", "{{.Swarm}}").strip() == "inactive"
         refused = theirs.cluster.attempt("w2", "run", "--network", overlay, "--", "true")
         assert refused.returncode == 125
-        assert theirs.page("w1", "stays", "http://stays:9/") != "", "the others are not disturbed"
+        assert theirs.pings("w1", "stays", "stays"), "the others are not disturbed"
         boss.docker("node", "rm", "--force", old)
     finally:
         token = boss.docker("swarm", "join-token", "-q", "worker").strip()

@@ -161,7 +161,7 @@ def test_traffic_continues_while_agent_and_engine_are_killed(hosts: Engines, blu
     mixed = Mixed(hosts.cluster, hosts.engines)
     # This container ends while nobody looks.
     process = hosts.docker("w1", "inspect", "--format", "{{.State.Pid}}", "short")
-    with mixed.steady_ping("m1", "client", hosts.container_address("w1", "web")) as pings:
+    with mixed.lossless_ping("m1", "client", hosts.container_address("w1", "web")):
         lab.kill("w1")
         engine.stop(signal.SIGKILL)
         command, environment = lab.argv("w1", engine.within(["sh", "-c", f"kill -9 {process}"]))
@@ -169,8 +169,6 @@ def test_traffic_continues_while_agent_and_engine_are_killed(hosts: Engines, blu
         lab.start("w1")
         engine.start("--live-restore")
         hosts.await_attachments("blue", 2)
-    sent, received = pings
-    assert sent == received
     assert hosts.page("w1", "web", "client").startswith("hello from")
     assert hosts.page("m1", "client", "web").startswith("hello from")
     # A container that is removed while the agent is away gives its address back.

@@ -18,6 +18,7 @@ from support.cluster import Cluster
 from support.mixed import Mixed, engine_lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 from swarmctl.lab.processes import wait_until
+from swarmctl.migrate.docker import Docker
 
 SECONDS = 120
 SERVER = ("httpd", "-f", "-p", "8080", "-h", "/www")
@@ -69,11 +70,11 @@ class DockerSwarm:
 
     def running(self, prefix: str) -> list[tuple[str, str]]:
         """Return host and name of the running containers whose name begins with a prefix."""
-        containers = self.containers().values()
         return sorted(
             (host, name)
-            for host, name, state, _ in containers
-            if name.startswith(prefix) and state == "running"
+            for host, engine in self.mixed.engines.items()
+            for each in Docker(str(engine.socket)).call("GET", "/containers/json")
+            if (name := each["Names"][0][1:]).startswith(prefix) and each["State"] == "running"
         )
 
     def await_running(self, **counts: int) -> None:

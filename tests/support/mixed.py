@@ -5,12 +5,15 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import signal
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +21,16 @@ import pytest
 
 from support.cluster import PROGRAM, Cluster
 from support.labs import clean_lab
+from support.waiting import eventually, wait_until
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2
 from swarm.api.networkdb.endpoint_pb2 import EndpointRecord
 from swarm.api.networkdb.peer_pb2 import PeerRecord
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import SwarmError
+from swarm.linux.netns import in_netns
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import (
+    BUSYBOX,
     DIAGNOSTIC_PORT,
     IMAGE,
     DockerEngine,
@@ -32,10 +38,10 @@ from swarmctl.lab.engine import (
     missing_programs,
     start_engines,
 )
-from swarmctl.lab.processes import wait_until
 
 GOSSIP_SECONDS = 30
 READY_SECONDS = 40
+PROBE_SECONDS = 5
 
 
 def require_engine() -> None:
@@ -175,18 +181,37 @@ class Mixed:
 
     # -- reaching -----------------------------------------------------------------------------
 
+    def process_directory(self, host: str, container: str) -> Path:
+        """The ``/proc`` directory of a running container."""
+        if host in self.engines:
+            directory = self.engines[host].process_directory(container)
+        else:
+            with self.cluster.lab.client(host) as client:
+                request = local_pb2.ListContainersRequest(all=True, container=container)
+                (found,) = client.local.ListContainers(request, timeout=10).containers
+            directory = Path(f"/proc/{found.pid}")
+        assert directory.exists(), f"{container} on {host} is not running"
+        return directory
+
+    def busybox(
+        self, host: str, container: str, *argv: str, seconds: float = PROBE_SECONDS
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a busybox program with a container's network and name server, at a fraction of the cost of ``exec``."""
+        directory = self.process_directory(host, container)
+        enter = ("nsenter", f"--mount={directory}/ns/mnt", f"--net={directory}/ns/net")
+        # wget's own option for a timeout crashes it.
+        command = ["timeout", "--verbose", str(seconds), *enter, str(BUSYBOX), *argv]
+        return subprocess.run(
+            command, env={"PATH": os.defpath}, capture_output=True, text=True, check=False
+        )
+
     def pings(self, host: str, container: str, target: str) -> bool:
         """Whether a ping by name (or address) is answered."""
-        result = self.execute(host, container, "ping", "-c", "1", "-W", "1", target)
-        return result.returncode == 0
+        return self.busybox(host, container, "ping", "-c", "1", "-W", "1", target).returncode == 0
 
     def page(self, host: str, container: str, url: str) -> str:
         """The page, fetched from inside a container; the error when it cannot be had."""
-        if host in self.engines:
-            words: tuple[str, ...] = ("wget", "-q", "-O", "-", url)  # busybox crashes on -T
-        else:
-            words = (*PROGRAM, "fetch", "--timeout", "3", url)
-        result = self.execute(host, container, *words)
+        result = self.busybox(host, container, "wget", "-qO-", url)
         return result.stdout if result.returncode == 0 else result.stderr
 
     def eventually_pings(self, host: str, container: str, target: str) -> None:
@@ -209,30 +234,37 @@ class Mixed:
         wait_until(answered, seconds=GOSSIP_SECONDS, what=lambda: said[-1])
 
     @contextmanager
-    def steady_ping(self, host: str, container: str, target: str) -> Iterator[list[str]]:
-        """Ping five times a second from an engine's container; afterwards the list holds sent and received."""
-        engine = self.engines[host]
-        pid = engine.docker("inspect", "--format", "{{.State.Pid}}", container).strip()
-        ping = ["nsenter", "--target", pid, "--net", "ping", "-i", "0.2", "-W", "1", target]
-        words, environment = self.cluster.lab.argv(host, engine.within(ping))
-        result: list[str] = []
-        with subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, text=True) as process:
+    def lossless_ping(self, host: str, container: str, address: str) -> Iterator[None]:
+        """Ping ten times a second from before the block until after it; every request must be answered."""
+        netns = self.process_directory(host, container) / "ns/net"
+        ping = ["nsenter", f"--net={netns}", "ping", "-n", "-i", "0.1", address]
+        with (
+            tempfile.NamedTemporaryFile() as output,
+            subprocess.Popen(ping, stdout=output) as process,
+        ):
+
+            def answers() -> list[int]:
+                text = Path(output.name).read_text(encoding="ascii")
+                return [int(each) for each in re.findall(r"bytes from .* icmp_seq=(\d+) ", text)]
+
             try:
-                yield result
+                eventually(answers, bool, seconds=GOSSIP_SECONDS)
+                yield
+                count = len(answers())
+                seen = eventually(answers, lambda now: len(now) > count + 1, seconds=GOSSIP_SECONDS)
             finally:
-                children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
-                for child in children.split():
-                    os.kill(int(child), signal.SIGINT)
-                output, _ = process.communicate(timeout=10)
-                summary = next(line for line in output.splitlines() if "transmitted" in line)
-                result += [summary.split()[0], summary.split()[3]]
+                process.kill()
+        lost = sorted(set(range(1, max(seen))) - set(seen))
+        assert not lost, f"of {max(seen)} pings, these were not answered: {lost}"
+
+    def addresses(self, host: str, container: str, name: str) -> set[str]:
+        """The IPv4 addresses of a name inside a container."""
+        answer = self.busybox(host, container, "nslookup", "-type=a", name, "127.0.0.11")
+        return set(re.findall(r"^Address: ([\d.]+)$", answer.stdout, re.MULTILINE))
 
     def resolves(self, host: str, container: str, name: str) -> bool:
         """Whether a name has an address inside a container."""
-        if host in self.engines:
-            found = self.execute(host, container, "nslookup", "-type=a", name, "127.0.0.11")
-            return found.returncode == 0
-        return self.program(host, container, "resolve", name).returncode == 0
+        return bool(self.addresses(host, container, name))
 
     # -- managers -----------------------------------------------------------------------------
 
@@ -276,26 +308,24 @@ class Mixed:
 
     def diagnose(self, host: str, path: str) -> str:
         """What the engine's diagnostic server says."""
-        result = self.cluster.lab.run(
-            host, *PROGRAM, "fetch", f"http://127.0.0.1:{DIAGNOSTIC_PORT}/{path}"
-        )
-        if result.returncode != 0:
-            # It listens only after a reload of the configuration.
-            self.engines[host].signal(1)
+        if not self._get(host, "ready"):
+            self.engines[host].signal(signal.SIGHUP)  # it listens only after a reload
             wait_until(
-                lambda: (
-                    self.cluster.lab.run(
-                        host, *PROGRAM, "fetch", f"http://127.0.0.1:{DIAGNOSTIC_PORT}/ready"
-                    ).returncode
-                    == 0
-                ),
+                lambda: bool(self._get(host, "ready")),
                 seconds=20,
-                what=lambda: f"the diagnostic server of {host} does not answer",
+                what=f"the diagnostic server of {host} does not answer",
             )
-            result = self.cluster.lab.run(
-                host, *PROGRAM, "fetch", f"http://127.0.0.1:{DIAGNOSTIC_PORT}/{path}"
-            )
-        return result.stdout
+        return self._get(host, path)
+
+    def _get(self, host: str, path: str) -> str:
+        with closing(HTTPConnection("127.0.0.1", DIAGNOSTIC_PORT, timeout=20)) as connection:
+            try:
+                with in_netns(self.cluster.lab.state.netns(host)):
+                    connection.connect()
+            except ConnectionRefusedError:
+                return ""
+            connection.request("GET", f"/{path}")
+            return connection.getresponse().read().decode()
 
     def _entries(self, host: str, table: str, network_id: str) -> dict[str, tuple[str, bytes]]:
         text = self.diagnose(host, f"gettable?nid={network_id}&tname={table}&json")
