@@ -24,9 +24,10 @@ from swarmctl.lab.processes import TIMEOUT_FACTOR, wait_until
 PROGRAM: Final = (sys.executable, "-P", "-m", "swarmctl.lab.workloads")
 STEP_TIMEOUT: Final = 30.0
 SERVICE_PORT: Final = 8090
-TRANSFER_SECONDS: Final = 6.0
+TRANSFER_SECONDS: Final = 120.0
+"""An upper bound: the demo ends the transfer after the restart."""
 TRANSFER_RATE: Final = round(20_000_000 / TIMEOUT_FACTOR**2)
-"""Bytes per second. On a slow machine the transfer lasts longer, and must leave CPU time for the restart."""
+"""Bytes per second. On a slow machine, the transfer must leave CPU time for the restart."""
 TRANSFER_PACKETS: Final = 50
 """Packets after which the transfer is certainly in progress; the kernel counts large packets as one."""
 
@@ -191,18 +192,14 @@ class Demo:
         )
         with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as transfer:
             try:
-                before = self.packet_counts("w1", "net1")[1]
-                wait_until(
-                    lambda: self.packet_counts("w1", "net1")[1] - before > TRANSFER_PACKETS,
-                    seconds=STEP_TIMEOUT,
-                    what="the transfer did not start",
-                )
-                time.sleep(TRANSFER_SECONDS / 3)
+                self._await_transfer("the transfer did not start")
                 pid = self.lab.kill("w1")[0]
                 self.say(f"killed the daemon on w1 (pid {pid}) during a transfer from w1 to w2")
                 time.sleep(0.5)
                 self.lab.start("w1")
                 self.say("started the daemon on w1 again")
+                self._await_transfer("the transfer did not continue")
+                self.swarm("w1", "stop", "--timeout", "60", "source", show=False)
                 output, _ = transfer.communicate(timeout=60 * TIMEOUT_FACTOR)
             finally:
                 transfer.kill()
@@ -214,6 +211,16 @@ class Demo:
         )
         self.check((received, digest) == (sent, expected), "a complete transfer", output)
         self.lab.await_ready("m1", 3)
+
+    def _await_transfer(self, failure: str) -> None:
+        """Wait until the daemon of w1 reports the network, and then a number of further packets."""
+
+        def sent() -> int:
+            return self.packet_counts("w1", "net1")[1]
+
+        wait_until(lambda: sent() > 0, seconds=STEP_TIMEOUT, what=failure)
+        before = sent()
+        wait_until(lambda: sent() - before > TRANSFER_PACKETS, seconds=STEP_TIMEOUT, what=failure)
 
     def clean_up(self) -> None:
         self.console.print(self.tree())

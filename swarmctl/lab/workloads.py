@@ -78,13 +78,18 @@ def resolve(name: str) -> int:
 
 
 def send(port: int, seconds: float, rate: int) -> int:
-    """Send ``rate`` bytes per second to the first client; print the number of bytes and their SHA-256."""
+    """Send ``rate`` bytes per second to the first client; print the number of bytes and their SHA-256.
+
+    SIGTERM ends the transfer early.
+    """
     digest, sent = hashlib.sha256(), 0
+    signals: list[int] = []
     with socket.create_server(("", port)) as listener:
         connection, _ = listener.accept()
+        signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
         with connection:
             start = time.monotonic()
-            while (elapsed := time.monotonic() - start) < seconds:
+            while (elapsed := time.monotonic() - start) < seconds and not signals:
                 if sent > elapsed * rate:
                     time.sleep((sent / rate) - elapsed)
                 block = hashlib.sha256(str(sent).encode()).digest() * (BLOCK_SIZE // 32)
