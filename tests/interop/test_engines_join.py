@@ -167,6 +167,7 @@ def test_a_megabyte_arrives_whole_on_an_engine(mixed: Mixed, network: str) -> No
     mixed.run(
         "w1", "source", network, *PROGRAM, "send", "9000", "--seconds", "0.5", "--rate", "20000000"
     )
+    mixed.await_listener("w1", "source", 9000)
     mixed.eventually_pings("d2", "sink", "source")
     received = mixed["d2"].run_in(
         "sink", *PROGRAM, "receive", mixed.address("w1", "source", network), "9000"

@@ -123,12 +123,22 @@ class Mixed:
         return self.run(host, name, network, "sleep", "1000", flags=flags)
 
     def serve(self, host: str, name: str, network: str, flags: tuple[str, ...] = ()) -> str:
-        """Start a web server on port 8080."""
-        if host in self.engines:
-            return self.run(
-                host, name, network, "httpd", "-f", "-p", "8080", "-h", "/www", flags=flags
-            )
-        return self.run(host, name, network, *PROGRAM, "serve", "8080", flags=flags)
+        """Start a web server on port 8080, and wait until it listens."""
+        httpd = ("httpd", "-f", "-p", "8080", "-h", "/www")
+        argv = httpd if host in self.engines else (*PROGRAM, "serve", "8080")
+        address = self.run(host, name, network, *argv, flags=flags)
+        self.await_listener(host, name, 8080)
+        return address
+
+    def await_listener(self, host: str, container: str, port: int) -> None:
+        """Wait until a TCP port is open: a container is on its network before its program has started."""
+        net = self.process_directory(host, container) / "net"
+        listening = re.compile(rf":{port:04X} 0+:0000 0A ")
+        wait_until(
+            lambda: any(listening.search((net / name).read_text()) for name in ("tcp", "tcp6")),
+            seconds=READY_SECONDS,
+            what=f"{container} on {host} does not listen on port {port}",
+        )
 
     def address(self, host: str, name: str, network: str) -> str:
         """The address of a container on a network, as its own host says."""
