@@ -13,7 +13,7 @@ interpreter() {
 }
 
 # Environments are shared by all checkouts of one user.
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/$(sha256sum deploy/requirements.txt | cut -c 1-12)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/$(sha256sum deploy/requirements-run.txt | cut -c 1-12)
 mkdir -p "$cache"
 exec 9> "$cache/lock"
 flock 9
@@ -27,7 +27,7 @@ for version in 3.11 3.12 3.13; do
   elif [ ! -e "$venv/complete" ]; then
     printf '==> installing the locked libraries for Python %s\n' "$version"
     "$python" -m venv --clear "$venv"
-    "$venv/bin/python" -m pip --quiet --disable-pip-version-check install --require-hashes --requirement deploy/requirements.txt
+    "$venv/bin/python" -m pip --quiet --disable-pip-version-check install --no-compile --require-hashes --requirement deploy/requirements-run.txt
     touch "$venv/complete"
   fi
   "$venv/bin/python" -W error - <<'IMPORTS'
