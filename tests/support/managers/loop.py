@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import errno
 import math
 from asyncio import events
 from collections import deque
@@ -156,6 +157,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
         self._work(func, args, done)
         return future
+
+    async def create_connection(self, *_: Any, **__: Any) -> Any:
+        """Only the managers' own messages are simulated."""
+        raise OSError(errno.ENETUNREACH, "there is no network")
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
