@@ -15,7 +15,7 @@ from swarmctl.ui.source import Source
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
-async def _until(source: Source, wanted: Any, seconds: float = 120.0) -> dict[str, Any]:
+async def _first_state(source: Source, wanted: Any, seconds: float = 120.0) -> dict[str, Any]:
     """Return the first state that meets a condition."""
     state: dict[str, Any] = {}
     async with asyncio.timeout(seconds):
@@ -42,21 +42,21 @@ async def test_the_page_follows_a_real_cluster() -> None:
         source = Source(socket)
         collecting = asyncio.create_task(source.run())
         try:
-            state = await _until(source, lambda state: len(state["paths"]) == 3)
+            state = await _first_state(source, lambda state: len(state["paths"]) == 3)
             names = {each["name"]: key for key, each in state["containers"].items()}
             assert names.keys() == {"web-m1", "web-w1", "web-w2"}
             hosts = {key: each["name"] for key, each in state["hosts"].items()}
             assert state["problems"] == []
             cluster.eventually_fetches("w1", "blue", "http://web-w2:8080/")
-            await _until(
+            await _first_state(
                 source, lambda state: any(each["rate"] for each in state["paths"].values())
             )
 
             _cut(lab, "w2", lab.state.require("w1").address, on=True)
-            state = await _until(source, lambda state: state["problems"])
+            state = await _first_state(source, lambda state: state["problems"])
             (problem,) = state["problems"]
             assert {hosts[each] for each in problem["hosts"]} == {"w1", "w2"}
-            state = await _until(
+            state = await _first_state(
                 source, lambda state: "table inet blocked" in str(state["problems"])
             )
             assert "chain input of table inet blocked" in state["problems"][0]["cause"]
@@ -64,13 +64,13 @@ async def test_the_page_follows_a_real_cluster() -> None:
             assert "failed" in {each["status"] for each in hops}
 
             _cut(lab, "w2", "", on=False)
-            state = await _until(source, lambda state: not state["problems"])
+            state = await _first_state(source, lambda state: not state["problems"])
             assert [each["kind"] for each in state["events"][:2]] == ["good", "bad"]
 
             stack = ("--label", "com.docker.stack.namespace=shop")
             command = ("sh", "-c", "seq 30; echo no database >&2; exit 3")
             cluster.swarm("m1", "service", "create", "--name", "shop_api", *stack, "--", *command)
-            state = await _until(
+            state = await _first_state(
                 source, lambda state: any("log" in each for each in state["services"].values())
             )
             (service,) = state["services"].values()

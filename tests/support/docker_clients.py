@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from support.labs import clean_lab
 from support.mixed import require_engine
+from support.waiting import eventually
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
-from swarmctl.lab.processes import wait_until
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,23 +48,12 @@ class DockerLab:
 
     def until(self, host: str, words: Sequence[str], wanted: str, seconds: float = 60) -> None:
         """Repeat a command until its output is as wanted."""
-        seen = ""
-
-        def is_wanted() -> bool:
-            nonlocal seen
-            seen = self.docker(host, *words)
-            return seen == wanted
-
-        what = f"docker {' '.join(words)} does not print {wanted!r}"
-        wait_until(is_wanted, seconds=seconds, what=lambda: f"{what} but {seen!r}")
+        eventually(lambda: self.docker(host, *words), wanted, seconds=seconds)
 
     def until_served(self, host: str, url: str, content: str, seconds: float = 60) -> None:
         """Wait until a page has this content: servers start after their containers."""
-
-        def is_served() -> bool:
-            return self.lab.run(host, "wget", "-T2", "-t1", "-qO-", url).stdout == content
-
-        wait_until(is_served, seconds=seconds, what=f"{url} does not have {content!r}")
+        fetch = ("wget", "-T2", "-t1", "-qO-", url)
+        eventually(lambda: self.lab.run(host, *fetch).stdout, content, seconds=seconds)
 
 
 @contextlib.contextmanager
