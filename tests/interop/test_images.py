@@ -199,7 +199,8 @@ def test_tasks_survive_the_agent_and_are_replaced_after_the_engine(fleet: Fleet)
     engine.start()
     wait_until(
         lambda: (
-            any(state == "Failed" for _, state, _ in fleet.tasks("calm"))
+            # Shutdown if the agent has noticed the outage, and else Failed.
+            any(state != "Running" and error for _, state, error in fleet.tasks("calm"))
             and fleet.containers("w1", "calm") != before
         ),
         seconds=60,

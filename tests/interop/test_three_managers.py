@@ -117,7 +117,7 @@ def test_the_leader_dies_and_engines_go_on(trio: Mixed, overlay: str) -> None:
             trio.eventually_pings("d1", "still", "ours")
             trio.cluster.swarm(after, "node", "update", "--availability", "drain", "d2")
             refused = trio[ENGINES[1]].attempt(
-                "run", "--rm", "--network", overlay, "overswarm/busybox", "true"
+                "run", "--rm", "--network", overlay, "overswarm/busybox", "echo"
             )
             assert "drain" in refused.stderr
             trio.cluster.swarm(after, "node", "update", "--availability", "active", "d2")

@@ -5,6 +5,7 @@ https://docs.docker.com/engine/network/drivers/overlay/
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -41,7 +42,7 @@ def test_the_page_line_by_line() -> None:
 
         # After some errors, clients would try to pull the image.
         refusal = hosts.refusal("m1", "run", "--network", "nothing", "busybox", "sh")
-        assert "Error response from daemon: network nothing not found" in refusal
+        assert re.search("Error response from daemon: (.*: )?network nothing not found", refusal)
 
         # "Containers are discoverable by doing a DNS lookup using the container name", across hosts.
         network = ("--network", "my-attachable-overlay")

@@ -28,6 +28,7 @@ from support.probes import (
     start_probe,
     status,
 )
+from support.waiting import eventually
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarmctl.lab.faults import Partition
@@ -239,6 +240,7 @@ def test_restarted_only_manager_joins_the_members_it_stored(five: Cluster) -> No
 
     five.lab.kill("m1")
     five.lab.start("m1")
+    eventually(lambda: five.attempt("m1", "gossip").returncode, 0)
     wait_until(lambda: alive() == len(HOSTS), seconds=8, what=lambda: f"m1 knows {alive()}")
     wait_until(
         lambda: status(five, "m1")["Seeds"] == [],

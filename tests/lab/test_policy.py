@@ -238,8 +238,8 @@ def test_a_stack_file_and_docker_run(tmp_path):
         run = ("run", "--rm", "--network", "shop_net", "--label")
         assert fetch(*run, "role=tool", "busybox", "http://db/") == "data"
         assert fetch(*run, "role=other", "busybox", "http://db/") == "reset"
-        assert "is not a port" in hosts.refusal("w1", *run, "overswarm.allow=x from y", "busybox", "true")  # fmt: skip
-        assert "cannot limit" in hosts.refusal("w1", *run, "overswarm.outbound=none", "busybox", "true")  # fmt: skip
+        assert "is not a port" in hosts.refusal("w1", *run, "overswarm.allow=x from y", "busybox", "echo")  # fmt: skip
+        assert "cannot limit" in hosts.refusal("w1", *run, "overswarm.outbound=none", "busybox", "echo")  # fmt: skip
         hosts.docker(
             "m1", "run", "-d", "--init", "--name", "cache", "--network", "shop_net",
             "--label", "overswarm.allow=80 from shop_api", "busybox", "sh", "-c", page,
