@@ -223,7 +223,13 @@ class TlsDialer:
     def _start(self, group: asyncio.TaskGroup, route: _Route) -> None:
         handle = functools.partial(self._serve, route)
         failed = functools.partial(self._failed, route)
-        route.server = group.create_task(serve(route.listener, handle, failed))
+        serving = serve(route.listener, handle, failed)
+        try:
+            route.server = group.create_task(serving)
+        except RuntimeError:  # run() is being cancelled; calls on this route fail as unavailable
+            serving.close()
+            route.listener.close()
+            return
         route.server.add_done_callback(lambda _: route.listener.close())
 
     @staticmethod
