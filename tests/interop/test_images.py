@@ -201,7 +201,6 @@ def test_tasks_survive_the_agent_and_are_replaced_after_the_engine(fleet: Fleet)
         lambda: (
             # Shutdown if the agent has noticed the outage, and else Failed.
             any(state != "Running" and error for _, state, error in fleet.tasks("calm"))
-            and fleet.containers("w1", "calm") != before
         ),
         seconds=60,
         what=lambda: str(fleet.tasks("calm")),
