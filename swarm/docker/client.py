@@ -39,7 +39,7 @@ class Engine:
         self.path = path
         self._http = aiohttp.ClientSession(
             "http://engine",
-            connector=aiohttp.UnixConnector(str(path), limit=0),
+            connector=aiohttp.UnixConnector(str(path), limit=0, force_close=not chunked),
             timeout=aiohttp.ClientTimeout(total=timeout),
             read_bufsize=LINE_BYTES,
             version=aiohttp.HttpVersion11 if chunked else aiohttp.HttpVersion10,
