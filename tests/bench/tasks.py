@@ -1,6 +1,6 @@
-"""Services on one host, against a Docker swarm: starting tasks, the outage during an update, and logs.
+"""One host, against a Docker swarm: starting tasks and containers, the outage during an update, and logs.
 
-The same commands go in turns to our socket and to a stock engine in swarm mode. The outage is measured on a host-mode port,
+The same commands go alternately to our socket and to a stock engine in swarm mode. The outage is measured on a host-mode port,
 because Docker's routing mesh needs IPVS. Both swarms have the engine start their containers, so one row shows what that
 alone takes.
 """
@@ -31,7 +31,7 @@ from swarmctl.lab.image import IMAGE
 from swarmctl.lab.processes import wait_until
 
 ROUNDS = 3
-LOG_ROUNDS = 15
+SHORT_ROUNDS = 15
 MANY = 20
 LINES: Final = 20_000
 PORT: Final = 8099
@@ -121,11 +121,11 @@ def run() -> Sequence[Row]:
             for host, path in sockets.items()
         ]
         for manager in managers:
-            manager.docker("network", "create", "-d", "overlay", "net")
+            manager.docker("network", "create", "-d", "overlay", "--attachable", "net")
+            manager.docker("network", "create", "--driver", "bridge", "plain")
             _start(manager, 1)  # the first container of an engine takes longer
         one = _compare("service create until 1 task runs", 0.5, managers, lambda m: _start(m, 1))
         many = _compare(f"the same with {MANY} tasks", 0.7, managers, lambda m: _start(m, MANY))
-        managers[1].docker("network", "create", "plain")
         alone = of_times(
             f"the engine alone: {MANY} containers on a bridge",
             [_start_containers(managers[1]) for _ in range(ROUNDS)],
@@ -135,8 +135,12 @@ def run() -> Sequence[Row]:
         outage = _compare("outage of a single replica in an update", 1, managers, _outage)
         for manager in managers:
             manager.create(1, IMAGE, "sh", "-c", f"busybox seq {LINES}; exec httpd -f")
-        logs = _compare(f"service logs, {LINES:,} lines", 1, managers, _logs, LOG_ROUNDS)
-        return [one, many, alone, outage, logs]
+        logs = _compare(f"service logs, {LINES:,} lines", 1, managers, _logs, SHORT_ROUNDS)
+        once = _compare("docker run --rm --network", 0.7, managers, _run, SHORT_ROUNDS)
+        for manager in managers:
+            manager.docker("run", "-d", "--name", "near", "--network", "plain", *WEB)
+        connect = _compare("docker network connect", 0.5, managers, _connect, SHORT_ROUNDS)
+        return [one, many, alone, outage, logs, once, connect]
 
 
 def _compare(
@@ -205,3 +209,17 @@ def _logs(manager: Manager) -> float:
     lines = manager.docker("service", "logs", "--raw", "s").count("\n")
     assert lines == LINES
     return time.perf_counter() - begun
+
+
+def _run(manager: Manager) -> float:
+    begun = time.perf_counter()
+    manager.docker("run", "--rm", "--network", "net", IMAGE, "echo")
+    return time.perf_counter() - begun
+
+
+def _connect(manager: Manager) -> float:
+    begun = time.perf_counter()
+    manager.docker("network", "connect", "net", "near")
+    seconds = time.perf_counter() - begun
+    manager.docker("network", "disconnect", "net", "near")
+    return seconds
