@@ -12,6 +12,7 @@ import pytest
 from hypothesis import settings
 from support.cluster import Cluster
 from support.labs import clean_lab
+from support.ports import private_ports
 
 from swarm import footprint
 
@@ -102,6 +103,13 @@ def _default_group(item: pytest.Item) -> str:
 
 def _uses_namespaces(item: pytest.Item) -> bool:
     return any(item.get_closest_marker(name) for name in ("netns", "lab", "interop", "kernel"))
+
+
+@pytest.fixture
+def own_ports() -> Iterator[None]:
+    """No other test can take a port that this one has just released, or the same number in another protocol."""
+    with private_ports():
+        yield
 
 
 @pytest.fixture(scope="session")

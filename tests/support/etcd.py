@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import random
 import shutil
 import socket
 import subprocess
@@ -16,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from support.ports import free_port
 from swarmctl.lab.cluster import Lab
 
 START_SECONDS = 30.0
@@ -162,16 +162,6 @@ def _running(members: list[Member], *options: str, scheme: str = "http") -> Iter
     finally:
         for member in members:
             member.stop()
-
-
-def free_port() -> int:
-    """Return a free port outside the range of ephemeral ports."""
-    dice = random.SystemRandom()
-    while True:
-        port = dice.randrange(10_000, 32_768)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
 
 
 def _serves(address: str) -> bool:

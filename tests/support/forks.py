@@ -5,6 +5,7 @@ pytest itself has threads and must not fork. ``python -m support.forks SCRIPT`` 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import gc
@@ -107,7 +108,7 @@ def run(
 
 def _ask(script: Path, request: object, descriptors: Sequence[int] = ()) -> int:
     with _lock:
-        channel, _ = _server(script)
+        channel = _server(script)
         socket.send_fds(channel, [json.dumps(request).encode()], descriptors)
         answer = channel.recv(16)
     assert answer, f"the process that forks {script} has ended"
@@ -115,16 +116,24 @@ def _ask(script: Path, request: object, descriptors: Sequence[int] = ()) -> int:
 
 
 @functools.cache
-def _server(script: Path) -> tuple[socket.socket, subprocess.Popen[bytes]]:
+def _server(script: Path) -> socket.socket:
     """Start the process that forks; it ends with this one, which closes its standard input."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
-        return ours, subprocess.Popen(
+        server = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__, script],
             stdin=theirs,
             stdout=subprocess.DEVNULL,
             env={**os.environ, "PYTHONPATH": f"{TESTS.parent}:{TESTS}"},
         )
+
+    @atexit.register
+    def stop() -> None:
+        server.kill()
+        server.wait()
+        ours.close()
+
+    return ours
 
 
 def _serve(script: str) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
-import socket
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -15,6 +14,7 @@ from typing import Any
 import uvloop
 
 from agent.gossip import LOCAL, Gossip, GossipConfig, GossipKey, MemberState, TableChange, Timing
+from support.ports import free_port
 from support.waiting import until
 
 NET, TABLE = "net-a", "endpoint_table"
@@ -34,26 +34,6 @@ LOOPS = [asyncio.new_event_loop, uvloop.new_event_loop]
 
 def keys(first: int) -> list[GossipKey]:
     return [GossipKey(lamport=tag, key=bytes((tag,)) * 16) for tag in range(first, first + 3)]
-
-
-def free_port(*hosts: str) -> int:
-    """Return a port that is free for datagrams and streams on all addresses."""
-    while True:
-        opened: list[socket.socket] = []
-        try:
-            port = 0
-            for host in hosts:
-                for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                    opened.append(socket.socket(socket.AF_INET, kind))
-                    opened[-1].bind((host, port))
-                    port = opened[-1].getsockname()[1]
-        except OSError:
-            continue
-        else:
-            return port
-        finally:
-            for sock in opened:
-                sock.close()
 
 
 @dataclass
@@ -100,7 +80,7 @@ def start(
 @asynccontextmanager
 async def cluster(*hosts: str, timing: Timing = FAST) -> AsyncIterator[list[Service]]:
     """Run one service per address; the first one is the seed."""
-    port = free_port(*hosts)
+    port = free_port()
     async with asyncio.TaskGroup() as group:
         services = [start(group, host, port, [(hosts[0], port)], timing) for host in hosts]
         for service in services:

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.ports import free_port
 
 from swarmctl.diagnose import echo
 from swarmctl.diagnose.connectivity import Connectivity, Kind, Result
@@ -41,9 +42,7 @@ def test_the_matrix(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_the_program_in_the_containers() -> None:
     """It is passed as text, and needs no package."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     text = Path(echo.__file__).read_text().replace(f"PORT = {echo.PORT}", f"PORT = {port}")
 
     def answers() -> bool:

@@ -8,7 +8,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from support.gossip_service import FAST_DETECTION, LOOPS, cluster, free_port, keys, run, start
+from support.gossip_service import FAST_DETECTION, LOOPS, cluster, keys, run, start
+from support.ports import free_port
 from support.waiting import until
 
 from agent.gossip import ChangeKind, Gossip, GossipConfig, GossipKey, MemberState, TableChange
@@ -81,7 +82,7 @@ async def exception_of_the_reader_ends_the_service() -> None:
     def fail(_: TableChange) -> None:
         raise ZeroDivisionError
 
-    port = free_port("127.0.0.1")
+    port = free_port()
     config = GossipConfig(
         advertise_host="127.0.0.1", advertise_port=port, bind_host="127.0.0.1", bind_port=port
     )

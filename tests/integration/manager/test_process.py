@@ -16,6 +16,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from support.ports import free_port
 
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.notify import Notifier
@@ -27,9 +28,7 @@ class Process:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         (directory / "s").mkdir()
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.address = f"127.0.0.1:{free_port()}"
         self.configure()
         self.notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self.notify.bind(str(directory / "n"))

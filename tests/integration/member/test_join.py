@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import dataclasses
 import random
-import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -15,6 +14,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from support.ports import free_port
 
 from agent.member.join import join
 from agent.member.renewal import (
@@ -244,8 +244,7 @@ async def test_bad_manager_addresses_are_rejected(remotes: list[str], tmp_path: 
 
 
 def _unused_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return f"127.0.0.1:{server.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"
 
 
 @dataclass

@@ -18,12 +18,12 @@ import grpc.aio
 import pytest
 import structlog.testing
 from support.certificates import MANAGER, WORKER, Cluster
+from support.ports import free_port
 
 from swarm.errors import ExhaustedError, HostError, InvalidArgumentError, PreconditionError
 from swarm.identity.certs import MANAGER_NAME, ROOT_NAME, Credentials, Role
 from swarm.net import dialer as dialer_module
 from swarm.net.dialer import DialError, TlsDialer
-from swarm.net.sockets import listen_tcp
 from swarm.net.tls import TlsFault, server_context
 from tests.integration.net.conftest import Dial, Serve, call, stop, who
 
@@ -43,9 +43,7 @@ async def failure(dialer: TlsDialer, target: str, server_name: str = MANAGER_NAM
 
 
 def unused_target() -> str:
-    (listener,) = listen_tcp("127.0.0.1", 0)
-    with listener:
-        return f"127.0.0.1:{listener.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"
 
 
 # Verification

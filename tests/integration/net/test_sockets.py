@@ -77,6 +77,7 @@ def test_port_in_use() -> None:
             listen_tcp("", port)
 
 
+@pytest.mark.usefixtures("own_ports")
 def test_port_in_use_only_with_ipv6() -> None:
     (taken,) = listen_tcp("::", 0)
     with taken:
@@ -92,6 +93,7 @@ def test_address_of_another_host() -> None:
         listen_tcp("192.0.2.77", 0)
 
 
+@pytest.mark.usefixtures("own_ports")
 def test_ipv4_and_ipv6_have_the_same_port() -> None:
     both = listen_tcp("", 0)
     try:

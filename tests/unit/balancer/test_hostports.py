@@ -33,7 +33,9 @@ def free(kind: socket.SocketKind = socket.SOCK_STREAM) -> tuple[socket.socket, i
 
 
 @pytest.fixture
-async def ports(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[HostPorts, Balancer]]:
+async def ports(
+    own_ports: None, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[HostPorts, Balancer]]:
     monkeypatch.setattr(hostports, "_enable_loopback", lambda *_: None)
     balancer = Balancer(None)  # type: ignore[arg-type]  # it is not running
     made = HostPorts(balancer)
@@ -63,9 +65,8 @@ async def test_publish_and_withdraw(ports: Any) -> None:
     made.withdraw("e")
     assert not targets(balancer, port)
     assert not made.holds("tcp", port.published)
-    holder = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    holder.bind(("", port.published))
-    holder.close()
+    with socket.socket() as holder:
+        holder.bind(("", port.published))
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
@@ -135,9 +136,8 @@ async def test_a_port_that_another_program_uses_in_one_ip_version_is_refused(por
         with pytest.raises(ConflictError, match=f"port {number}/tcp is in use"):
             made.publish("e", [parse(f"{number}:80/tcp")], (ADDRESS, ADDRESS6))
     assert not balancer._networks[HOST].backends.frontends
-    holder = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    holder.bind(("", number))
-    holder.close()
+    with socket.socket() as holder:
+        holder.bind(("", number))
 
 
 async def test_an_ipv6_address_needs_a_container_with_ipv6(ports: Any) -> None:
