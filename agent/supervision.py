@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 
 import structlog
 
+from agent.watched import wait_for
 from swarm.backoff import Backoff
 from swarm.errors import InvariantError, SwarmError, first_error
 
@@ -44,9 +44,7 @@ async def supervise(
         if error is not None:
             failed(error)
             log.warning("member.failed", reason=str(error), retry_in=backoff.pause)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(backoff.failed()):
-                await retry.wait()
+        await wait_for(retry, backoff.failed())
 
 
 async def first_of(*work: Awaitable[object]) -> int:

@@ -11,6 +11,13 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 
+async def wait_for(event: asyncio.Event, seconds: float | None) -> None:
+    """Wait until an event is set, but no longer than ``seconds``."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
 class Changes:
     """Announces that some state has changed. Its owner calls :meth:`notify` after each change."""
 
@@ -23,9 +30,7 @@ class Changes:
 
     async def changed(self, seconds: float | None = None) -> None:
         """Wait for the next change, but no longer than ``seconds``."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._event.wait()
+        await wait_for(self._event, seconds)
 
     async def until(self, condition: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait until a condition holds, but no longer than ``seconds``; return whether it does."""

@@ -15,6 +15,7 @@ import structlog
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.plugin import NAME
 from agent.networks.network import is_overlay
+from agent.watched import wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import ConflictError, HostError, SwarmError
@@ -59,9 +60,7 @@ class EngineNetworks:
                 is_complete = await self._synchronize(in_use)
             except SwarmError as error:
                 log.info("engine.networks.delayed", reason=str(error))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if is_complete else SYNC_RETRY):
-                    await self.changed.wait()
+            await wait_for(self.changed, None if is_complete else SYNC_RETRY)
 
     async def provide(self, assigned: NetworkAttachment) -> str:
         """Return the name of the engine's network for a task's attachment, after creating it if necessary.

@@ -13,6 +13,7 @@ from agent.member.address import Addresses, host_addresses, resolve, source_addr
 from agent.member.member import NOT_IN_SWARM, RECONNECT_TIMEOUT, Member
 from agent.member.settings import AddressOptions
 from agent.member.state import MemberInfo
+from agent.watched import wait_for
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.net.sockets import split_target
 
@@ -60,9 +61,7 @@ async def follow_host(member: Member) -> None:
                     is_settled = False
                     log.warning("addresses.unchecked", reason=str(error))
                 member.resume_running()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if is_settled else follow.POLL_SECONDS):
-                    await member.check_addresses.wait()
+            await wait_for(member.check_addresses, None if is_settled else follow.POLL_SECONDS)
 
 
 async def _follow_once(member: Member, info: MemberInfo, monitor: follow.AddressMonitor) -> bool:

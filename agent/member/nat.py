@@ -19,6 +19,7 @@ import structlog
 
 from agent.member.address import Addresses, host_addresses, interface_of
 from agent.member.state import StateDirectory
+from agent.watched import wait_for
 from swarm.api.overswarm.v1 import reachability_pb2, reachability_pb2_grpc
 from swarm.contract import GOSSIP_PORT
 from swarm.errors import HostError, InvalidArgumentError, SwarmError
@@ -89,9 +90,7 @@ class NatCheck:
     async def run(self) -> None:
         """Check whenever it is due, until cancelled. Gossip must be listening."""
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REPEAT_SECONDS if self.problem else None):
-                    await self._due.wait()
+            await wait_for(self._due, REPEAT_SECONDS if self.problem else None)
             self._due.clear()
             await self._check()
 

@@ -9,7 +9,6 @@ Source: SwarmKit ``ca/renewer.go``.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import random
 from collections.abc import Awaitable, Callable
@@ -20,6 +19,7 @@ import grpc.aio
 import structlog
 
 from agent.member.certificate import fetch_root, is_manager, request_certificate
+from agent.watched import wait_for
 from swarm.backoff import Backoff
 from swarm.errors import DeadlineError, PermissionDeniedError, SwarmError, UnavailableError
 from swarm.identity.certs import (
@@ -137,9 +137,7 @@ class CertificateRenewer:
                 self._fast_checks = max(self._fast_checks - 1, 0)
             else:
                 delay = max(self._schedule.at - _now(), 0.0)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay):
-                    await self._wake.wait()
+            await wait_for(self._wake, delay)
             if self._wake.is_set():
                 self._wake.clear()
                 if self._offered_root:

@@ -6,7 +6,6 @@ Source: SwarmKit ``agent/worker.go``.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
 from typing import Final
 
@@ -15,6 +14,7 @@ import structlog
 
 from agent.session.service import Session
 from agent.tasks.container import LogLine, LogOptions, TaskContainer
+from agent.watched import wait_for
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub
 from swarm.errors import SwarmError
@@ -101,9 +101,7 @@ class LogPublisher:
                 if not follow and all(reader.done() for reader in readers.values()):
                     break
                 batches.changed.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(NEW_TASKS_INTERVAL):
-                        await batches.changed.wait()
+                await wait_for(batches.changed, NEW_TASKS_INTERVAL)
         finally:
             for reader in readers.values():
                 reader.cancel()
@@ -136,9 +134,7 @@ class _Batches:
     async def gather(self) -> None:
         """Give a batch that has begun a moment to fill."""
         if self._lines:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(GATHER_SECONDS):
-                    await self._full.wait()
+            await wait_for(self._full, GATHER_SECONDS)
 
     def take(self) -> pb.PublishLogsMessage | None:
         if not self._lines:
