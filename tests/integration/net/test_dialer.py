@@ -20,10 +20,17 @@ import structlog.testing
 from support.certificates import MANAGER, WORKER, Cluster
 from support.ports import free_port
 
-from swarm.errors import ExhaustedError, HostError, InvalidArgumentError, PreconditionError
+from swarm.errors import (
+    ExhaustedError,
+    HostError,
+    InvalidArgumentError,
+    PreconditionError,
+    UnavailableError,
+)
 from swarm.identity.certs import MANAGER_NAME, ROOT_NAME, Credentials, Role
 from swarm.net import dialer as dialer_module
 from swarm.net.dialer import DialError, TlsDialer
+from swarm.net.sockets import connect_unix
 from swarm.net.tls import TlsFault, server_context
 from tests.integration.net.conftest import Dial, Serve, call, stop, who
 
@@ -315,6 +322,26 @@ async def test_number_of_managers_is_limited(
         with pytest.raises(ExhaustedError):
             dialer.route("192.0.2.3:1")
         await channel.close()
+
+
+async def test_a_route_that_is_opened_while_the_dialer_stops_leads_nowhere(
+    run_dir: Path, worker: Credentials
+) -> None:
+    """Its task group takes no new tasks while it waits for the old ones."""
+    dialer = TlsDialer(directory=run_dir, credentials=worker)
+    dialer.route("127.0.0.1:1")
+    running = asyncio.create_task(dialer.run())
+    await asyncio.sleep(0)
+    running.cancel()
+    await asyncio.sleep(0)
+    assert not running.done()
+    path = dialer.route("127.0.0.1:2").removeprefix("unix:")
+    with pytest.raises(ConnectionRefusedError):
+        await connect_unix(Path(path))
+    await asyncio.wait({running})
+    assert running.cancelled()
+    with pytest.raises(UnavailableError, match="this process is stopping"):
+        dialer.route("127.0.0.1:3")
 
 
 async def test_each_manager_has_one_socket(dial: Dial, worker: Credentials) -> None:
