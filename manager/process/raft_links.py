@@ -26,8 +26,12 @@ from manager.rpc.access import Authorize, Caller, access_of
 from swarm.api.overswarm.v1 import raft_pb2, raft_pb2_grpc
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.net.dialer import TlsDialer
-from swarm.net.sockets import listen_unix, serve
+from swarm.net.sockets import listen_unix, serve, set_ack_timeout
 from swarm.net.tls import RAFT_PROTOCOL
+
+ACK_SECONDS: Final = 3.0
+"""A stream is given up if the peer's host acknowledges nothing for this long. TCP doubles the pauses between
+retransmissions, so a stream that survived a partition would stay silent for as long again."""
 
 _MESSAGES: Final = raft_pb2.DESCRIPTOR.services_by_name["Raft"].methods_by_name["Messages"]
 
@@ -42,6 +46,8 @@ async def open_stream(
     connection = await dialer.connect(addr, RAFT_PROTOCOL)
     try:
         if connection.session.selected_alpn_protocol() == RAFT_PROTOCOL:
+            if not connection.transport.is_closing():
+                set_ack_timeout(connection.transport.get_extra_info("socket"), ACK_SECONDS)
             connection.expect_nothing()
             yield lambda message: connection.send(frame(message))
             return

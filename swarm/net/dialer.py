@@ -29,7 +29,7 @@ from swarm.files import private_directory
 from swarm.identity.certs import MANAGER_NAME, CertificateError, Credentials
 from swarm.net import grpc_options
 from swarm.net.relay import RelayConnection, TlsConnection, relay
-from swarm.net.sockets import listen_unix, serve, split_target
+from swarm.net.sockets import listen_unix, serve, set_ack_timeout, split_target
 from swarm.net.tls import (
     TlsFault,
     check_server,
@@ -46,8 +46,9 @@ MAX_ROUTES: Final = 256
 MAX_CONNECTIONS: Final = 64
 """TLS connections to one manager; gRPC makes one per channel."""
 
-CONNECT_TIMEOUT: Final = 5.0
-"""Seconds for each address of a host name."""
+CONNECT_TIMEOUTS: Final = (1.0, 1.0, 1.0, 2.0)
+"""Seconds for each attempt to connect to an address that is silent. A new attempt sends its SYN at once, whereas the
+kernel would double its pauses, and so be late to notice the end of a partition."""
 
 HANDSHAKE_TIMEOUT: Final = 10.0
 
@@ -357,16 +358,19 @@ async def _connect_tcp(host: str, port: int) -> socket.socket:
     for family, kind, protocol, _, address in await loop.getaddrinfo(
         host, port, type=socket.SOCK_STREAM
     ):
-        sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT):
+        for seconds in CONNECT_TIMEOUTS:
+            sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
+            try:
+                set_ack_timeout(sock, seconds)
                 await loop.sock_connect(sock, address)
-        except OSError as error:  # including TimeoutError
-            sock.close()
-            last = error
-        except BaseException:
-            sock.close()
-            raise
-        else:
-            return sock
+            except OSError as error:
+                sock.close()
+                last = error
+                if not isinstance(error, TimeoutError):
+                    break
+            except BaseException:
+                sock.close()
+                raise
+            else:
+                return sock
     raise last

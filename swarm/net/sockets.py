@@ -231,9 +231,17 @@ def tune(sock: socket.socket) -> None:
         (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30),
         (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
         (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
-        (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 60_000),
     ):
         sock.setsockopt(level, option, value)
+    set_ack_timeout(sock, 60)
+
+
+def set_ack_timeout(sock: socket.socket, seconds: float) -> None:
+    """Have the kernel fail a TCP connection whose data or SYN stays unacknowledged for so long.
+
+    Unlike a timer in this process, that does not mistake a busy process on either side for a lost packet.
+    """
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(seconds * 1000))
 
 
 # Files

@@ -1,0 +1,88 @@
+"""Connections do not wait for TCP's backoff after a partition. A socket filter drops the packets."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import socket
+import struct
+
+import pytest
+from support.waiting import until
+
+from manager.process import raft_links
+from swarm.api.overswarm.v1 import raft_pb2
+from swarm.net import dialer as dialer_module
+from swarm.net.dialer import DialError
+from swarm.net.relay import TlsConnection
+from swarm.net.sockets import listen_tcp
+from swarm.net.tls import RAFT_PROTOCOL, server_context
+
+SO_ATTACH_FILTER, SO_DETACH_FILTER, BPF_RET = 26, 27, 6
+
+pytestmark = pytest.mark.long
+
+
+def drop_packets(sock):
+    program = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RET, 0, 0, 0))
+    option = struct.pack("HP", 1, ctypes.addressof(program))
+    sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, option)
+
+
+async def accept(listener, credentials):
+    sock, _ = await asyncio.get_running_loop().sock_accept(listener)
+    context = server_context(credentials)
+    context.set_alpn_protocols([RAFT_PROTOCOL])
+    connection = TlsConnection(context, server_side=True)
+    await connection.adopt(sock)
+    await connection.handshake(30)
+    return connection
+
+
+async def test_a_raft_stream_ends_when_nothing_is_acknowledged(dial, manager, monkeypatch):
+    """Its writes succeed meanwhile, because they fit into the kernel's buffer."""
+    monkeypatch.setattr(raft_links, "ACK_SECONDS", 0.5)
+    (listener,) = listen_tcp("127.0.0.1", 0)
+    target = f"127.0.0.1:{listener.getsockname()[1]}"
+
+    async def send_heartbeats(write):
+        for _ in range(300):
+            await write(raft_pb2.RaftMessage())
+            await asyncio.sleep(0.1)
+
+    with listener:
+        accepting = asyncio.create_task(accept(listener, manager))
+        async with (
+            dial(manager) as dialer,
+            raft_links.open_stream(dialer, asyncio.get_running_loop(), target) as write,
+        ):
+            peer = await accepting
+            drop_packets(peer.transport.get_extra_info("socket"))
+            with pytest.raises(ConnectionResetError):
+                await send_heartbeats(write)
+            peer.abort()
+
+
+async def test_a_silent_address_is_tried_with_new_connections(dial, manager, monkeypatch):
+    attempts = []
+
+    def timeouts():
+        for seconds in (0.1, 0.1, 30):
+            attempts.append(seconds)
+            yield seconds
+
+    (listener,) = listen_tcp("127.0.0.1", 0)
+    target = f"127.0.0.1:{listener.getsockname()[1]}"
+    with listener:
+        drop_packets(listener)
+        async with dial(manager) as dialer:
+            monkeypatch.setattr(dialer_module, "CONNECT_TIMEOUTS", (0.1,))
+            with pytest.raises(DialError, match=target):
+                await dialer.connect(target, RAFT_PROTOCOL)
+            monkeypatch.setattr(dialer_module, "CONNECT_TIMEOUTS", timeouts())
+            connecting = asyncio.create_task(dialer.connect(target, RAFT_PROTOCOL))
+            await until(lambda: len(attempts) == 3)
+            listener.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+            peer = await accept(listener, manager)
+            (await connecting).abort()
+            peer.abort()
