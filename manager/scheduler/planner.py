@@ -147,6 +147,7 @@ class _Planner:
     def _start(self, slots: list[Slot]) -> None:
         Starter(
             view=self._view,
+            service=self._service,
             plan=self._plan,
             now=self._now,
             chooser=lambda: self._chooser,

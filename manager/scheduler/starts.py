@@ -9,8 +9,9 @@ from manager.cluster.tasks import is_active, is_assigned, is_live
 from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
+from manager.scheduler.volumes import why_wait
 from manager.store import View
-from swarm.model import NodeState, Task, TaskState
+from swarm.model import NodeState, Service, Task, TaskState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +26,7 @@ class Starter:
     """
 
     view: View
+    service: Service
     plan: ServicePlan
     now: int
     chooser: Callable[[], NodeChooser]
@@ -54,8 +56,9 @@ class Starter:
                     self.chooser().discount(task, stops=stops)
         # Room that an update has freed goes to the slot that it was taken from.
         unassigned.sort(key=lambda entry: not entry[0].state.paced)
+        obstacle = why_wait(self.view, self.service, self._may_be_running)
         for slot, new in unassigned:
-            self._assign(slot, new)
+            self._assign(slot, new, obstacle)
 
     def _may_start(self, slot: Slot, own: Task | None) -> bool:
         start_at = slot.state.start_at or 0
@@ -73,14 +76,16 @@ class Starter:
         node = self.view.nodes.get(task.node_id)
         return is_live(task) and node is not None and node.status.state is not NodeState.DOWN
 
-    def _assign(self, slot: Slot, new: NewTask) -> None:
+    def _assign(self, slot: Slot, new: NewTask, obstacle: str) -> None:
         pending = slot.head if new.task_id else None
         may_start = self._may_start(slot, pending)
         if may_start:
             new.desired_state = TaskState.RUNNING
         # A desired state never goes back, so a pending task that is to run stays pending while it must wait.
         may_prepare = self.may_prepare and slot.key[0] not in self.fixed
-        if may_start or (may_prepare and new.desired_state is TaskState.READY):
+        if obstacle:
+            new.error = obstacle
+        elif may_start or (may_prepare and new.desired_state is TaskState.READY):
             choice = self._choose(slot)
             if choice is not None:
                 new.node_id, new.resources = choice
