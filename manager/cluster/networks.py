@@ -17,6 +17,7 @@ from manager.cluster.network_spec import (
     driver_of,
     is_local,
 )
+from manager.cluster.removed_networks import check_released, explain_down_nodes
 from manager.cluster.requirements import use_features
 from manager.cluster.service_spec import service_networks
 from manager.cluster.subnets import allocate_subnets, allocate_vnis, requested_subnets
@@ -96,7 +97,8 @@ def remove_network(tx: Transaction, network_id: str) -> None:
     for task in tasks:
         is_ending = task.service_id and task.service_id not in tx.services
         if task.desired_state <= TaskState.RUNNING and not is_ending:
-            raise PreconditionError(f"network {network_id} is in use by task {task.id}")
+            remedy = explain_down_nodes(tx, [task])
+            raise PreconditionError(f"network {network_id} is in use by task {task.id}{remedy}")
     if tasks:
         tx.update(replace(network, pending_delete=True))
     else:
@@ -137,6 +139,7 @@ def allocate_network(view: View, network: Network) -> Network:
         driver = (spec.ipam.driver if spec.ipam else None) or Driver()
         ipam = IPAMOptions(driver=replace(driver, name=driver.name or "default"), configs=configs)
     allocated = replace(network, driver_state=state, ipam=ipam)
+    check_released(view, allocated)
     view.check(allocated)
     return allocated
 

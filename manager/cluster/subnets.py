@@ -14,6 +14,7 @@ from typing import Final
 
 from manager.cluster.network_options import routed_prefixes, with_options
 from manager.cluster.network_spec import check_subnets, is_any_subnet, is_local
+from manager.cluster.removed_networks import check_released
 from manager.store import (
     MAX_VNI,
     MIN_VNI,
@@ -87,13 +88,11 @@ def add_subnets(tx: Transaction, network: Network, requested: tuple[IPAMConfig, 
     missing = sum(each.family is IPAMFamily.IPV4 for each in configs) - len(vnis)
     vnis += next_vnis(tx, max(missing, 0))
     options = {**state.options, VNI_OPTION: ",".join(map(str, vnis))}
-    return tx.update(
-        replace(
-            network,
-            driver_state=replace(state, options=options),
-            ipam=replace(ipam, configs=configs),
-        )
+    grown = replace(
+        network, driver_state=replace(state, options=options), ipam=replace(ipam, configs=configs)
     )
+    check_released(tx, grown)
+    return tx.update(grown)
 
 
 def _configs(network: Network) -> tuple[IPAMConfig, ...]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from manager.ca.rotation import apply_ca_config
@@ -36,6 +37,7 @@ from manager.rpc.requests import (
     check_version,
     required,
     required_field,
+    retry_during_removal,
     retry_quorum_check,
 )
 from manager.rpc.secrets import FileCalls
@@ -111,9 +113,8 @@ class Control(FileCalls):
     ) -> pb.CreateNetworkResponse:
         spec = codec.decode(NetworkSpec, required_field(request, "spec"))
         network_id = caller.new_id()
-        view = await self._client.write(
-            caller, lambda tx: create_network(tx, spec, network_id=network_id)
-        )
+        build = partial(create_network, spec=spec, network_id=network_id)
+        view = await retry_during_removal(lambda: self._client.write(caller, build))
         if spec.ingress:
             node_ids = [node.id for node in view.nodes.all()]
             await transact_in_batches(self._client.store, node_ids, assign_ingress_address)

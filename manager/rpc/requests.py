@@ -12,11 +12,12 @@ from google.protobuf.message import Message
 
 from manager.cluster.errors import SequenceError
 from manager.cluster.nodes import QuorumError
+from manager.cluster.removed_networks import RemovalPendingError
 from manager.rpc import audit
 from manager.rpc.access import Caller
 from manager.store import RepeatedError, Store, StoreObject, Transaction, View
 from swarm.api import codec
-from swarm.errors import InvalidArgumentError
+from swarm.errors import InvalidArgumentError, SwarmError
 
 MAX_ID: Final = 128
 """Longest id or name in a request. Our ids have 25 characters, container ids 64."""
@@ -29,6 +30,9 @@ REMEMBERED: Final = 8192
 
 QUORUM_CHECK_SECONDS: Final = 1.5
 """A new leader has heard from every reachable manager after this time."""
+
+REMOVAL_SECONDS: Final = 20.0
+"""How long a new network waits for the subnet of a removed one. Tasks have 10 s to stop by default, and clients wait 30."""
 
 T = TypeVar("T")
 
@@ -125,12 +129,27 @@ def check_version(item: StoreObject, index: int) -> None:
 
 async def retry_quorum_check(attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request that fails only because a new leader has not heard from all managers."""
+    return await _retry(attempt, QUORUM_CHECK_SECONDS, lambda error: isinstance(error, QuorumError))
+
+
+async def retry_during_removal(attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request that fails only because the tasks of a removed network are still stopping."""
+    return await _retry(
+        attempt,
+        REMOVAL_SECONDS,
+        lambda error: isinstance(error, RemovalPendingError) and error.ends_by_itself,
+    )
+
+
+async def _retry(
+    attempt: Callable[[], Awaitable[T]], seconds: float, is_temporary: Callable[[SwarmError], bool]
+) -> T:
     now = asyncio.get_running_loop().time
-    deadline = now() + QUORUM_CHECK_SECONDS
+    deadline = now() + seconds
     while True:
         try:
             return await attempt()
-        except QuorumError:
-            if now() > deadline:
+        except SwarmError as error:
+            if now() > deadline or not is_temporary(error):
                 raise
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.1)

@@ -1,0 +1,82 @@
+"""The subnet and VNI of a removed network whose tasks have not stopped yet."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from manager.cluster.nodes import set_node_state
+from manager.rpc import requests
+from swarm.api.docker.swarmkit import control_pb2, types_pb2
+from swarm.contract import VNI_OPTION
+from swarm.model import NodeState
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def log_settings():
+    return {}
+
+
+def create(swarm, subnet="10.78.0.0/24", vni="5000"):
+    spec = {
+        "annotations": {"name": "back"},
+        "ipam": {"configs": [{"subnet": subnet}]},
+        "driver_config": {"name": "overlay", "options": {VNI_OPTION: vni}},
+    }
+    return swarm.control.CreateNetwork(control_pb2.CreateNetworkRequest(spec=spec))
+
+
+@pytest.fixture
+async def stopping(swarm):
+    """A node, its session, and its task, whose service and network were removed."""
+    engine = await swarm.worker()
+    session = await engine.register()
+    await swarm.use_scheduler()
+    network = (await create(swarm)).network
+    spec = {
+        "annotations": {"name": "web"},
+        "task": {"container": {"image": "nginx"}, "networks": [{"target": network.id}]},
+        "replicated": {"replicas": 1},
+    }
+    made = await swarm.control.CreateService(control_pb2.CreateServiceRequest(spec=spec))
+    (task_id,) = await session.assignments.until(lambda _: session.known())
+    await engine.report(session.id, task_id, types_pb2.TASK_STATE_RUNNING)
+    await swarm.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=made.service.id))
+    await swarm.control.RemoveNetwork(control_pb2.RemoveNetworkRequest(network_id=network.id))
+    return engine, session, task_id
+
+
+async def test_a_new_network_waits_for_the_tasks(swarm, stopping, code_of, monkeypatch):
+    engine, session, task_id = stopping
+    with monkeypatch.context() as patch:
+        patch.setattr(requests, "REMOVAL_SECONDS", 0)
+        assert await code_of(create(swarm)) == (
+            "ALREADY_EXISTS",
+            (
+                "subnet 10.78.0.0/24 belongs to the removed network back until its last tasks have"
+                " stopped on w1: try again then"
+            ),
+        )
+    creating = asyncio.ensure_future(create(swarm))
+    await asyncio.wait({creating}, timeout=0.2)
+    assert not creating.done()
+    await engine.report(session.id, task_id, types_pb2.TASK_STATE_SHUTDOWN)
+    assert (await creating).network.ipam.configs[0].subnet == "10.78.0.0/24"
+
+
+async def test_a_node_that_is_down_is_named_with_a_remedy_that_works(swarm, stopping, code_of):
+    node_id = stopping[0].node_id
+    await swarm.manager.store.transact(lambda tx: set_node_state(tx, node_id, NodeState.DOWN, ""))
+    for call, what in (
+        (lambda: create(swarm, "10.78.0.0/25", "5001"), "subnet 10.78.0.0/24"),
+        (lambda: create(swarm, "10.79.0.0/24"), "VNI 5000"),
+    ):
+        assert (await code_of(call()))[1] == (
+            f"{what} belongs to the removed network back until its last tasks have stopped, and node"
+            " w1 is down: start it, or run 'docker node rm w1' if it will not return"
+        )
+    await swarm.control.RemoveNode(control_pb2.RemoveNodeRequest(node_id=node_id))
+    assert (await create(swarm)).network.spec.annotations.name == "back"
