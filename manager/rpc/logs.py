@@ -16,7 +16,7 @@ from typing import ClassVar, Final
 from manager.rpc.access import Caller
 from manager.rpc.filters import bounded
 from manager.rpc.requests import StoreClient
-from manager.store import View
+from manager.store import View, name_of
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.errors import (
     ExhaustedError,
@@ -33,7 +33,7 @@ MAX_UNREAD: Final = 16
 """Batches of lines that wait for a client; then the nodes wait, too."""
 
 MATCH_SECONDS: Final = 1.0
-"""How often to look for new tasks while a client follows a service."""
+"""How often to look for nodes that are down, and for new tasks while a client follows a service."""
 
 LISTEN_SECONDS: Final = 3.0
 """How long to wait for a node that is not down but does not listen, as for a moment after a new session."""
@@ -104,11 +104,15 @@ class LogBroker:
             self._ask_nodes(subscription, view)
             next_match = loop.time() + MATCH_SECONDS
             while follow or subscription.nodes or not subscription.unread.empty():
-                if follow and loop.time() >= next_match:  # also while others write all the time
-                    self._ask_nodes(subscription, self._client.store.view)
+                if loop.time() >= next_match:  # also while others write all the time
+                    view = self._client.store.view
+                    if follow:
+                        self._ask_nodes(subscription, view)
+                    for node_id in [each for each in subscription.nodes if _is_down(view, each)]:
+                        subscription.finish(node_id, _unavailable(view, node_id))
                     next_match = loop.time() + MATCH_SECONDS
                 try:
-                    async with asyncio.timeout_at(next_match if follow else None):
+                    async with asyncio.timeout_at(next_match):
                         messages = await subscription.unread.get()
                 except TimeoutError:
                     continue
@@ -127,8 +131,7 @@ class LogBroker:
             )
 
     async def _await_listeners(self, node_ids: set[str], view: View) -> None:
-        nodes = filter(None, map(view.nodes.get, node_ids))
-        ready = {node.id for node in nodes if node.status.state is not NodeState.DOWN}
+        ready = {node_id for node_id in node_ids if not _is_down(view, node_id)}
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LISTEN_SECONDS), self._listening:
                 await self._listening.wait_for(lambda: ready <= self._listeners.keys())
@@ -136,12 +139,13 @@ class LogBroker:
     def _ask_nodes(self, subscription: _Subscription, view: View) -> None:
         """Send a subscription to the nodes of its tasks that have not got it yet."""
         for node_id in sorted(_nodes(subscription.message.selector, view) - subscription.asked):
-            if self._tell(node_id, subscription.message):
+            # The stream of a node that is cut off stays open for a minute.
+            if not _is_down(view, node_id) and self._tell(node_id, subscription.message):
                 subscription.nodes.add(node_id)
             elif subscription.message.options.follow:
                 continue  # it may listen soon
             else:
-                subscription.problems.append(f"node {node_id} is not available")
+                subscription.problems.append(_unavailable(view, node_id))
             subscription.asked.add(node_id)
 
     def _tell(self, node_id: str, message: pb.SubscriptionMessage) -> bool:
@@ -159,6 +163,7 @@ class LogBroker:
     ) -> AsyncGenerator[pb.SubscriptionMessage]:
         node_id = caller.node_id
         # A node that connects again replaces its old stream, which may be dead.
+        self._disconnect(node_id)
         queue = self._listeners[node_id] = asyncio.Queue(MAX_SUBSCRIPTIONS)
         try:
             async with self._listening:
@@ -167,10 +172,14 @@ class LogBroker:
                 yield await queue.get()
         finally:
             if self._listeners.get(node_id) is queue:
-                del self._listeners[node_id]
-                for subscription in tuple(self._subscriptions.values()):
-                    if node_id in subscription.nodes:
-                        subscription.finish(node_id, f"node {node_id} disconnected unexpectedly")
+                self._disconnect(node_id)
+
+    def _disconnect(self, node_id: str) -> None:
+        """Stop waiting for what a node was asked on its stream."""
+        self._listeners.pop(node_id, None)
+        for subscription in self._subscriptions.values():
+            if node_id in subscription.nodes:
+                subscription.finish(node_id, f"node {node_id} disconnected unexpectedly")
 
     async def PublishLogs(
         self, requests: AsyncIterator[pb.PublishLogsMessage], caller: Caller
@@ -200,10 +209,25 @@ class LogBroker:
         return claimed_node != node_id or (task is not None and task.node_id != node_id)
 
 
+def _is_down(view: View, node_id: str) -> bool:
+    node = view.nodes.get(node_id)
+    return node is None or node.status.state is NodeState.DOWN
+
+
+def _unavailable(view: View, node_id: str) -> str:
+    node = view.nodes.get(node_id)
+    if node is None:
+        return f"node {node_id} is not available (it was removed)"
+    state = "is down" if node.status.state is NodeState.DOWN else "does not answer"
+    return f"node {node_id} is not available ({name_of(node) or 'it'} {state})"
+
+
 def _nodes(selector: pb.LogSelector, view: View) -> set[str]:
-    """Return the nodes on which the selected tasks have started."""
+    """Return the nodes on which the selected tasks have started, unless they were removed."""
     tasks = [task for each in selector.service_ids for task in view.tasks.by_service(each)]
     tasks += filter(None, map(view.tasks.get, selector.task_ids))
     return {
-        task.node_id for task in tasks if task.node_id and task.status.state >= TaskState.RUNNING
+        task.node_id
+        for task in tasks
+        if task.node_id in view.nodes and task.status.state >= TaskState.RUNNING
     }

@@ -10,7 +10,8 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from swarm.errors import NotFoundError
+from swarm.docker.frames import ERROR_STREAM
+from swarm.errors import NotFoundError, SwarmError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.options import flag, option, parse_time, pass_api
 from swarmctl.cli.output import ID_LENGTH, harmless
@@ -60,6 +61,10 @@ def logs(
     prefixes = _Prefixes(api, None if no_trunc else ID_LENGTH)
     with api.stream(path(kind, found["ID"], "logs", **query)) as answer:
         for stream, line in _lines(answer, tty=tty):
+            if stream == ERROR_STREAM:
+                sys.stdout.flush()
+                text = line.removeprefix(b"Error grabbing logs: ").removeprefix(b"warning: ")
+                raise SwarmError(text.decode(errors="replace").strip())
             output = sys.stderr if stream == _STDERR else sys.stdout
             if stream == _STDERR:
                 sys.stdout.flush()  # keeps the order of the two streams

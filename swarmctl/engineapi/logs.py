@@ -11,7 +11,7 @@ from urllib.parse import quote_plus
 from aiohttp import web
 
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
-from swarm.docker.frames import frame
+from swarm.docker.frames import error_frame, frame
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 
@@ -56,8 +56,8 @@ async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> web.StreamRe
                 chunks.append(line if tty else frame(_STREAMS.get(message.stream, "stdout"), line))
             await response.write(b"".join(chunks))
     except RefusedError as error:  # too late for a status
-        text = f"Error grabbing logs: {error}\n".encode()
-        await response.write(text if tty else frame("stderr", text))
+        text = f"Error grabbing logs: {error.detail or error}\n".encode()
+        await response.write(text if tty else error_frame(text))
     except (ConnectionError, asyncio.CancelledError):
         return response  # the client has enough
     await response.write_eof()

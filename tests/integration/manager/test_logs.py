@@ -9,9 +9,10 @@ from typing import Any
 import grpc
 import pytest
 
+from manager.cluster.nodes import set_node_state
 from swarm.api.docker.swarmkit import control_pb2, logbroker_pb2, specs_pb2, types_pb2
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub, LogsStub
-from swarm.model import NetworkAttachmentSpec, Task, TaskSpec
+from swarm.model import NetworkAttachmentSpec, NodeState, Task, TaskSpec
 
 
 @pytest.fixture
@@ -138,3 +139,32 @@ async def test_a_node_that_listens_a_moment_late_is_asked(swarm: Any, service: A
     closing = logbroker_pb2.PublishLogsMessage(subscription_id=message.id, close=True)
     await broker.PublishLogs(iter([closing]))
     assert await reading is grpc.aio.EOF
+
+
+@pytest.mark.long
+async def test_a_node_that_is_cut_off_is_not_waited_for(
+    swarm: Any, service: Any, code_of: Any
+) -> None:
+    """Its stream stays open, but nothing answers."""
+    service_id, engine, _ = service
+    node_id = engine.node_id
+
+    def read() -> Any:
+        call = LogsStub(swarm.local).SubscribeLogs(request(service_id), timeout=30)
+        return asyncio.ensure_future(code_of(call.read()))
+
+    def listen() -> Any:
+        broker: Any = LogBrokerStub(engine.conn)
+        return broker.ListenSubscriptions(logbroker_pb2.ListenSubscriptionsRequest())
+
+    old, reading = listen(), read()
+    await old.read()
+    new = listen()
+    assert (await reading)[1].endswith(f"node {node_id} disconnected unexpectedly")
+
+    reading = read()
+    while (await new.read()).close:
+        pass
+    await swarm.manager.store.transact(lambda tx: set_node_state(tx, node_id, NodeState.DOWN, ""))
+    for each in (reading, read()):
+        assert (await each)[1].endswith(f"node {node_id} is not available (w1 is down)")
