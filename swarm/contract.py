@@ -98,6 +98,9 @@ ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
 ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
 """Begins that text, which is also a part of the daemon's error."""
 
+CLONE_PREFIX: Final = "a clone with the same node id is refused at "
+"""Begins the status message of a node whose identity other hosts use too. Their addresses and the remedy follow."""
+
 AGENT_VERSION_LABEL: Final = "overswarm.version"
 """Engine label that distinguishes our agent from a Docker engine.
 

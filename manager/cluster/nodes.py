@@ -94,19 +94,37 @@ def assign_ingress_address(tx: Transaction, node_id: str) -> None:
 
 
 def register_node(
-    tx: Transaction, node_id: str, description: NodeDescription, address: str, problem: str = ""
+    tx: Transaction,
+    node_id: str,
+    description: NodeDescription,
+    address: str,
+    problem: str = "",
+    *,
+    clones: str = "",
 ) -> None:
     """Mark a node that opened a session as ready. If it returns as it was, nothing is written.
 
-    A node that reports a problem is marked as disconnected: it keeps its tasks, and gets no new ones.
+    A node that reports a problem is marked as disconnected: it keeps its tasks, and gets no new ones. ``clones`` is as
+    in :func:`report_clones`.
     """
     node = tx.nodes.require(node_id)
     state = NodeState.DISCONNECTED if problem else NodeState.READY
-    message = problem or engine_of(description).labels.get(ENGINE_PROBLEM_LABEL, "")
+    message = problem or _ready_message(description, clones)
     status = NodeStatus(state=state, message=message, addr=address)
     if node.status != status or node.description != description:
         tx.update(replace(node, description=description, status=status))
     assign_ingress_address(tx, node_id)
+
+
+def report_clones(tx: Transaction, node_id: str, clones: str) -> None:
+    """Store which other hosts use the identity of a node that is ready; ``clones`` is empty if none does any more."""
+    node = tx.nodes.get(node_id)
+    if node is not None and node.status.state is NodeState.READY:
+        set_node_state(tx, node_id, NodeState.READY, _ready_message(node.description, clones))
+
+
+def _ready_message(description: NodeDescription | None, clones: str) -> str:
+    return clones or engine_of(description).labels.get(ENGINE_PROBLEM_LABEL, "")
 
 
 def set_node_state(tx: Transaction, node_id: str, state: NodeState, message: str) -> None:

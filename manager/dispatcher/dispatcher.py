@@ -13,6 +13,7 @@ import contextlib
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 import structlog
@@ -24,6 +25,7 @@ from manager.cluster.network_keys import next_keys
 from manager.cluster.nodes import (
     check_version,
     register_node,
+    report_clones,
     runs_own_agent,
     set_node_state,
 )
@@ -38,6 +40,7 @@ from manager.dispatcher.assignments import (
     is_assigned,
     load_balancers,
 )
+from manager.dispatcher.clones import Clones
 from manager.dispatcher.sessions import SECOND, Phase, Sessions, heartbeat_period
 from manager.store import Change, Store, Transaction
 from swarm.errors import (
@@ -78,6 +81,9 @@ EXPIRY_SECONDS: Final = 1.0
 
 MAX_DELAY: Final = 1.0
 """Seconds by which this manager may be late before nodes get more time for their heartbeats."""
+
+OVERDUE_PERIODS: Final = 1.5
+"""Heartbeat periods of silence after which a host with another address may take over a node's session."""
 
 WOKEN_AT_ONCE: Final = 10
 """Sessions woken before other work continues, when a change concerns all."""
@@ -152,6 +158,7 @@ class Dispatcher:
         self._wall = clock.wall
         self._rng = rng
         self._sessions = Sessions(rng)
+        self._clones = Clones()
         self._admission = Admission(clock.monotonic, rng)
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
@@ -166,6 +173,7 @@ class Dispatcher:
     async def run(self) -> None:
         """Serve the nodes until cancelled; then all streams end."""
         self._sessions = Sessions(self._rng)
+        self._clones = Clones()
         self._expired = {}
         self._engine_keys = {}  # another leader may have sent newer ones
         self._running = True
@@ -204,6 +212,10 @@ class Dispatcher:
         """
         self._check_running()
         self._store.view.nodes.require(node_id)
+        manager = self._managers().get(node_id)
+        if manager is not None:  # its agent may connect over loopback or the local socket
+            address = split_target(manager.addr)[0]
+        self._check_clone(node_id, session_id, address)
         check_version("this node", description)
         if reason := why_refused(self._store.view, node_id, description):
             await self._store.transact(
@@ -212,9 +224,6 @@ class Dispatcher:
             raise PreconditionError(reason)
         if not session_id or runs_own_agent(description):
             self._engine_keys.pop(node_id, None)  # it takes any keys
-        manager = self._managers().get(node_id)
-        if manager is not None:  # its agent may connect over loopback or the local socket
-            address = split_target(manager.addr)[0]
         streams = await self._open_session(node_id, session_id, description, address, problem)
         try:
             sent: SessionMessage | None = None
@@ -256,17 +265,35 @@ class Dispatcher:
         """Wait until this node is admitted, then open its streams and store that it is ready."""
         async with self._admission.slot():
             self._check_running()
+            self._check_clone(node_id, session_id, address)  # another host may have come first
+            if self._clones.has_moved(node_id, address):
+                session_id = ""  # whoever has stayed at the old address must not share the session
             streams = self._open_streams(node_id, session_id, description)
+            self._clones.opened(node_id, address, streams.session_id, self._overdue_at())
             streams.keys = streams.older_keys = self._engine_keys.get(node_id, ())
             try:
                 await self._store.transact(
-                    lambda tx: register_node(tx, node_id, description, address, problem)
+                    lambda tx: register_node(
+                        tx,
+                        node_id,
+                        description,
+                        address,
+                        problem,
+                        clones=self._clones.report(node_id),
+                    )
                 )
             except BaseException:
                 self._end_session(streams)
                 raise
         log.info("session.opened", node=node_id, address=address)
         return streams
+
+    def _check_clone(self, node_id: str, session_id: str, address: str) -> None:
+        is_connected = node_id in self._streams
+        self._clones.check(node_id, address, session_id, self._now(), is_connected=is_connected)
+
+    def _overdue_at(self) -> int:
+        return self._now() + int(OVERDUE_PERIODS * self._sessions.period)
 
     def _end_session(self, streams: _Streams) -> None:
         """End the streams of a session; the node remains ready until its heartbeats stop."""
@@ -278,6 +305,7 @@ class Dispatcher:
         """Record a heartbeat; return the nanoseconds until the next one."""
         self._check_running()
         period = self._sessions.heartbeat(node_id, session_id, self._now())
+        self._clones.heartbeat(node_id, self._overdue_at())
         streams = self._streams.get(node_id)
         if streams is not None and streams.older_keys:
             # What was sent a heartbeat ago has arrived. To repeat what an engine has does no harm.
@@ -469,6 +497,7 @@ class Dispatcher:
             case Node(id=node_id) if change.new is None:
                 self._apply_heartbeat_period()
                 self._sessions.forget(node_id)
+                self._clones.forget(node_id)
                 self._expired.pop(node_id, None)
                 self._engine_keys.pop(node_id, None)
                 self._close(node_id, _removed(node_id))
@@ -503,6 +532,7 @@ class Dispatcher:
                 self._sessions.expect_down(node.id, self._now())
             else:
                 self._sessions.expect(node.id, self._now())
+                self._clones.restore(node.id, node.status.addr, node.status.message, self._now())
 
     async def _set_state(self, node_ids: Sequence[str], state: NodeState, message: str) -> None:
         def build(tx: Transaction, node_id: str) -> None:
@@ -522,8 +552,12 @@ class Dispatcher:
             for node_id, phase in self._sessions.expire(self._now()):
                 self._expired[node_id] = phase
                 self._close(node_id, NotFoundError(f"node {node_id}: heartbeat failure"))
+                if phase is Phase.DOWN:
+                    self._clones.forget(node_id)
+            self._clones.expire(self._now())
             try:
                 await self._store_expired()
+                await self._store_clones()
             except InvariantError:
                 raise
             except SwarmError as error:
@@ -531,6 +565,16 @@ class Dispatcher:
                 await asyncio.sleep(RETRY_SECONDS)
             due = loop.time() + EXPIRY_SECONDS
             await asyncio.sleep(EXPIRY_SECONDS)
+
+    async def _store_clones(self) -> None:
+        """Store which nodes have clones, or have none any more."""
+        for node_id in sorted(self._clones.changed):
+            report = self._clones.report(node_id)
+            await self._store.transact(partial(report_clones, node_id=node_id, clones=report))
+            if self._clones.report(node_id) == report:
+                self._clones.changed.discard(node_id)
+            if report:
+                log.warning("node.cloned", node=node_id, detail=report)
 
     async def _store_expired(self) -> None:
         """Store which nodes are absent or down, and give up the tasks of those that have been down for long."""

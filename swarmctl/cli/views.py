@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from swarm.contract import AGENT_VERSION_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX
 from swarm.features import REFUSED_PREFIX
 from swarmctl.cli.api import SWARM_INFO, Api, path
 from swarmctl.cli.output import (
@@ -54,7 +54,8 @@ def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
         for each in sorted(nodes, key=lambda each: natural(hostname(each)))
     ]
     explain = any(
-        row["Status"] == "Disconnected" or row["Message"].startswith(REFUSED_PREFIX) for row in rows
+        row["Status"] == "Disconnected" or row["Message"].startswith((REFUSED_PREFIX, CLONE_PREFIX))
+        for row in rows
     )
     options.print(rows, _NODE_COLUMNS | (columns("Message") if explain else {}))
 

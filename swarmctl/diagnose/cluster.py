@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Final
 
-from swarm.contract import ENGINE_PROBLEM_LABEL
+from swarm.contract import CLONE_PREFIX, ENGINE_PROBLEM_LABEL
 from swarm.facts import NodeFacts, ProbeFacts
 from swarm.model import ClientCertificate, Node, NodeState, Reachability
 from swarmctl.diagnose.check import Check, Status, failed, passed, warning
@@ -171,6 +171,9 @@ def _judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
             )
         elif problem := _engine_labels(node).get(ENGINE_PROBLEM_LABEL, ""):
             yield judge_engine(name, problem)
+        if node.status.message.startswith(CLONE_PREFIX):
+            cause, _, remedy = node.status.message.partition(". ")
+            yield failed("nodes", f"{name}: {cause}", remedy)
 
 
 def _judge_managers(nodes: Sequence[Node], *, has_etcd: bool) -> Check:
