@@ -73,8 +73,10 @@ SWARM_LAB: Final = "SWARM_LAB"
 
 # gRPC
 
-MAX_MESSAGE: Final = 64 << 20
-"""Largest message on the local API, in bytes; a list of tens of thousands of objects fits."""
+MAX_MESSAGE: Final = (1 << 31) - 1
+"""Largest message of a manager or the local API, in bytes: the limit of protobuf itself.
+
+A list or a backup can be as large as the swarm's state, which the managers limit instead."""
 
 REQUEST_ID_KEY: Final = "request-id"
 """Request metadata: a retried call with the same id takes effect only once."""

@@ -15,7 +15,6 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from swarm.contract import MAX_MESSAGE
 from swarm.errors import ExhaustedError, InvalidArgumentError, PermissionDeniedError
 from swarm.text import BOM
 
@@ -38,12 +37,12 @@ def seal(state: bytes, passphrase: str) -> bytes:
     passphrase = _normalize(passphrase)
     if len(passphrase) < MIN_PASSPHRASE:
         raise InvalidArgumentError(f"the passphrase must have at least {MIN_PASSPHRASE} characters")
-    salt, nonce = os.urandom(_SALT), os.urandom(_NONCE)
-    sealed = AESGCM(_key(passphrase, salt)).encrypt(nonce, zlib.compress(state), _HEADER)
-    if len(state) > MAX_STATE or len(sealed) > MAX_MESSAGE - 1024:
+    if len(state) > MAX_STATE:
         raise ExhaustedError(
             f"the state of this cluster is too large for a backup ({len(state)} bytes)"
         )
+    salt, nonce = os.urandom(_SALT), os.urandom(_NONCE)
+    sealed = AESGCM(_key(passphrase, salt)).encrypt(nonce, zlib.compress(state), _HEADER)
     return _HEADER + salt + nonce + sealed
 
 

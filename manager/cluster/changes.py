@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, TypeVar
 
-from manager.store import Change, Commit, Store, Transaction
+from manager.store import Change, Commit, Store, TooLargeError, Transaction
 from swarm.errors import StaleError
 
 BATCH_SIZE: Final = 100
 """Objects changed per transaction. The event loop stops for that long, and Raft's heartbeats with it."""
+
+T = TypeVar("T")
 
 
 class ChangeFeed:
@@ -51,14 +53,21 @@ class ChangeFeed:
 
 
 async def transact_in_batches(
-    store: Store, ids: Sequence[str], build: Callable[[Transaction, str], None]
+    store: Store, items: Sequence[T], build: Callable[[Transaction, T], None]
 ) -> None:
-    """Run ``build`` for each of many objects, in transactions of :data:`BATCH_SIZE`."""
-    for start in range(0, len(ids), BATCH_SIZE):
-        batch = ids[start : start + BATCH_SIZE]
+    """Run ``build`` for each of many objects, in transactions of :data:`BATCH_SIZE`, or fewer if they are large."""
+    start, count = 0, BATCH_SIZE
+    while batch := items[start : start + count]:
 
-        def build_batch(tx: Transaction, batch: Sequence[str] = batch) -> None:
+        def build_batch(tx: Transaction, batch: Sequence[T] = batch) -> None:
             for each in batch:
                 build(tx, each)
 
-        await store.transact(build_batch)
+        try:
+            await store.transact(build_batch)
+        except TooLargeError:
+            if len(batch) == 1:
+                raise
+            count = len(batch) // 2
+        else:
+            start += count

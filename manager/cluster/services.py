@@ -178,10 +178,10 @@ def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> No
     tx.update(_with_endpoint(tx, replace(service, update_status=status)))
 
 
-def remove_service(tx: Transaction, service_id: str) -> None:
-    """Delete a service and stop its tasks; the task reaper deletes them once they have stopped."""
+def remove_service(tx: Transaction, service_id: str, *, at_once: int = SHUTDOWN_AT_ONCE) -> None:
+    """Delete a service and stop some of its tasks; the task reaper deletes them once they have stopped."""
     tx.delete(tx.services.require(service_id))
-    for task in tx.tasks.by_service(service_id)[:SHUTDOWN_AT_ONCE]:
+    for task in tx.tasks.by_service(service_id)[:at_once]:
         tx.update(replace(task, desired_state=TaskState.REMOVE))
 
 

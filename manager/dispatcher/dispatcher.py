@@ -363,14 +363,13 @@ class Dispatcher:
             return  # saves a log entry
         applied_by = ", ".join(sorted(self._managers()))
 
-        def build(tx: Transaction) -> None:
-            for task_id, status in updates:
-                task = tx.tasks.get(task_id)
-                if task is not None and task.node_id == node_id and _is_news(task, status):
-                    stored = replace(status, applied_by=applied_by, applied_at=tx.now)
-                    tx.update(replace(task, status=stored))
+        def build(tx: Transaction, update: tuple[str, TaskStatus]) -> None:
+            task, status = tx.tasks.get(update[0]), update[1]
+            if task is not None and task.node_id == node_id and _is_news(task, status):
+                stored = replace(status, applied_by=applied_by, applied_at=tx.now)
+                tx.update(replace(task, status=stored))
 
-        await self._store.transact(build)
+        await transact_in_batches(self._store, updates, build)
 
     def check_session(self, node_id: str, session_id: str) -> None:
         """Check that a session is the node's current one."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from manager.migrate.convert import convert
 from manager.migrate.docker_state import read_docker_state
 from manager.migrate.report import describe
-from swarm.contract import MAX_MESSAGE
+from manager.store.limits import MAX_STATE_BYTES, MIB
 from swarm.errors import ExhaustedError, SwarmError
 from swarm.identity.unlock import parse_unlock_key
 
@@ -29,18 +29,18 @@ def main() -> int:
         text = sys.stdin.readline().strip()
         docker = read_docker_state(options.directory, parse_unlock_key(text) if text else None)
         converted = convert(docker, time.time_ns())
-        state = zlib.compress(converted.state.SerializeToString())
-        if len(state) > MAX_MESSAGE - 4096:
+        size, limit = len(converted.state.snapshot), min(MAX_STATE_BYTES.values())
+        if size > limit:
             raise ExhaustedError(
-                f"the swarm's state has {len(state)} bytes after compression, and the limit is"
-                f" {MAX_MESSAGE}: remove secrets and configs that are not in use"
+                f"the swarm's state has {size // MIB} MiB, and the limit is"
+                f" {limit // MIB} MiB: remove secrets and configs that are not in use"
             )
     except SwarmError as error:
         print(json.dumps({"Error": str(error), "Status": error.status}))
         return 1
     print(json.dumps(describe(docker, converted.view, converted.findings)), flush=True)
     if options.state:
-        sys.stdout.buffer.write(state)
+        sys.stdout.buffer.write(zlib.compress(converted.state.SerializeToString()))
     return 0
 
 

@@ -41,7 +41,7 @@ from manager.rpc.requests import (
     retry_quorum_check,
 )
 from manager.rpc.secrets import FileCalls
-from manager.store import Transaction, View
+from manager.store import TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.errors import InvalidArgumentError
@@ -196,7 +196,10 @@ class Control(FileCalls):
         self, request: pb.RemoveServiceRequest, caller: Caller
     ) -> pb.RemoveServiceResponse:
         service_id = required(request.service_id, "service ID")
-        await self._client.write(caller, lambda tx: remove_service(tx, service_id))
+        try:
+            await self._client.write(caller, lambda tx: remove_service(tx, service_id))
+        except TooLargeError:  # its tasks have large specs
+            await self._client.write(caller, lambda tx: remove_service(tx, service_id, at_once=0))
         return pb.RemoveServiceResponse()
 
     def before_forwarding(self, method: str, parse: Callable[[], Any]) -> None:

@@ -29,6 +29,7 @@ The modules, from top to bottom: ``store`` (writes), ``watch``, ``machine`` (wha
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet
 from manager.store.claims import MAX_VNI, MIN_VNI, holds_addresses, vnis_of
+from manager.store.limits import TooLargeError
 from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
 from manager.store.next_log import state_for_next_log
@@ -52,6 +53,7 @@ __all__ = [
     "Subnet",
     "Table",
     "TableId",
+    "TooLargeError",
     "Transaction",
     "View",
     "Watch",

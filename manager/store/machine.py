@@ -89,17 +89,23 @@ class StoreMachine:
     Attributes:
         state: the objects.
         index: index of the last applied entry, or 0.
+        size: bytes of all encoded objects.
     """
 
     def __init__(self) -> None:
         self.state = StoreState()
         self.index = 0
+        self.size = 0
         # Each object as logged, in the parts that it shares with others. Encoding 10,000 tasks again
         # would add 0.35 s to each snapshot, and meanwhile the manager sends no heartbeats.
-        self._encoded: dict[tuple[TableId, str], tuple[bytes, ...]] = {}
+        self._encoded: dict[tuple[int, str], tuple[bytes, ...]] = {}
         self._outcomes: deque[StoreOutcome] = deque()
         self._by_attempt: dict[bytes, StoreOutcome] = {}
         self._by_request: dict[str, StoreOutcome] = {}
+
+    def size_of(self, table: int, object_id: str) -> int:
+        """Return the bytes of an encoded object; 0 if there is none."""
+        return sum(map(len, self._encoded.get((table, object_id), ())))
 
     def find_repeated(self, request_id: str) -> RepeatedError | None:
         """Return the error for a request that was already carried out, or None."""
@@ -188,6 +194,8 @@ class StoreMachine:
         # Nodes contain their networks, so they change with them.
         nodes = self.state.nodes.by_network(change.id) if isinstance(old, Network) else ()
         self.state.change(old, new, time, undo)
+        undo.add(setattr, self, "size", self.size)
+        self.size += sum(map(len, encoded or ())) - self.size_of(change.table, change.id)
         undo.put(self._encoded, (change.table, change.id), encoded)
         yield Change(kind=change.action, table=change.table, old=old, new=new)
         for node in nodes:
@@ -334,6 +342,7 @@ class StoreMachine:
         item = read_object(record.table, record.object, (), meta, self.state.networks.get)
         self.state.change(None, item, 0, UndoLog())
         self._encoded[record.table, item.id] = (record.object,)
+        self.size += len(record.object)
 
 
 def _pack(number: int) -> bytes:

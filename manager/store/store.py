@@ -11,11 +11,11 @@ from itertools import count
 from typing import Any, Generic, TypeVar
 
 from manager.replication import ReplicatedLog
+from manager.store.limits import check_size
 from manager.store.log_format import (
     BATCH_TRANSACTIONS,
     MAX_BATCH_BYTES,
     MAX_ID_BYTES,
-    MAX_TRANSACTION_BYTES,
     encode_entry,
 )
 from manager.store.machine import StoreMachine
@@ -124,7 +124,8 @@ class Store:
 
         Raises:
             RepeatedError: the request was already carried out.
-            ExhaustedError: too many writes are waiting.
+            ExhaustedError: too many writes are waiting, or the state would be too large.
+            TooLargeError: the transaction is too large.
             UnavailableError: :meth:`run` does not run any more.
             Exception: whatever ``build`` raises, conflicts that appear only when the transaction is
                 applied, and the errors of :meth:`manager.replication.ReplicatedLog.propose`.
@@ -202,12 +203,8 @@ class Store:
                 write.result = write.build(transaction)
                 transaction_id = self._id_prefix + next(self._id_numbers).to_bytes(8, "big")
                 message = transaction.close(transaction_id, write.request_id)
-                size = message.ByteSize()
-                if size > MAX_TRANSACTION_BYTES:
-                    raise InvalidArgumentError(  # noqa: TRY301  # handled like errors of build
-                        f"a transaction of {size} bytes exceeds {MAX_TRANSACTION_BYTES};"
-                        " split it into several"
-                    )
+                machine = self._machine
+                batch.growth += check_size(message, machine.size + batch.growth, machine.size_of)
             except Exception as error:  # noqa: BLE001  # the caller gets it
                 transaction.abandon()
                 write.error = error
@@ -215,7 +212,7 @@ class Store:
                 if not transaction.empty:
                     write.position = len(batch.transactions)
                     batch.transactions.append(message)
-                    return size
+                    return message.ByteSize()
         if write.after_barrier and not batch.transactions:
             write.finish(write.error)  # it has seen nothing uncommitted
         return 0

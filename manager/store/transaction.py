@@ -105,6 +105,8 @@ class TransactionBatch:
     transactions: list[store_pb2.StoreTransaction] = field(default_factory=list)
     """Encoded, in order."""
     format: int = FORMAT
+    growth: int = 0
+    """Bytes that they add to the state."""
 
 
 class _Draft(NamedTuple):

@@ -8,7 +8,7 @@ from swarm.contract import MAX_MESSAGE
 
 Options = tuple[tuple[str, int], ...]
 
-UNLIMITED: Final = (1 << 31) - 1
+UNLIMITED: Final = MAX_MESSAGE
 """The largest message size that gRPC accepts."""
 
 OWN_CONNECTIONS: Final[Options] = (("grpc.use_local_subchannel_pool", 1),)

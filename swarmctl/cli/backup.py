@@ -11,7 +11,6 @@ import click
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
-from swarm.contract import MAX_MESSAGE
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.files import replace_file
 from swarm.text import first_line
@@ -26,6 +25,9 @@ from swarmctl.cli.output import spinner
 from swarmctl.cli.settings import check_log_options
 
 BACKUP_TIMEOUT: Final = 120
+
+_MAX_FILE: Final = 1 << 30
+"""Twice the size of the largest snapshot."""
 
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PASSPHRASE_FILE: Final = option(
@@ -91,13 +93,15 @@ def restore(
 
 def _read(file: Path) -> bytes:
     try:
-        with file.open("rb") as opened:
-            data = opened.read(MAX_MESSAGE)
+        with file.open("rb") as opened:  # it may be a pipe
+            data = bytearray()
+            while len(data) < _MAX_FILE and (chunk := opened.read(1 << 20)):
+                data += chunk
     except OSError as error:
         raise HostError(f"cannot read {file}: {error.strerror}") from error
-    if len(data) == MAX_MESSAGE:
+    if len(data) >= _MAX_FILE:
         raise InvalidArgumentError(f"{file} is too large for a backup")
-    return data
+    return bytes(data)
 
 
 def _passphrase(file: Any, *, confirm: bool) -> str:

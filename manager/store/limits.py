@@ -1,0 +1,69 @@
+"""Limits on the size of a transaction, and of the whole state.
+
+The state must fit into a snapshot, or no manager could join and no backup could be restored. Only the leader checks
+this, when it builds a transaction, so managers of different releases still apply the same entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from manager.store.log_format import MAX_OBJECT_BYTES, MAX_TRANSACTION_BYTES, StoreAction
+from manager.store.tables import TableId
+from swarm.api.overswarm.v1 import store_pb2
+from swarm.errors import ExhaustedError, InvalidArgumentError
+
+MIB: Final = 1 << 20
+
+_USERS: Final = (TableId.SERVICE, TableId.SECRET, TableId.CONFIG)
+MAX_STATE_BYTES: Final[dict[tuple[int, int], int]] = {
+    **{(StoreAction.CREATE, table): 384 * MIB for table in (*_USERS, TableId.NETWORK)},
+    **{(StoreAction.CREATE, table): 416 * MIB for table in (TableId.TASK, TableId.NODE)},
+    **{(StoreAction.UPDATE, table): 448 * MIB for table in _USERS},
+}
+"""How large each kind of change may make the state. A swarm that takes no new services still replaces tasks, and one
+that takes no new tasks can still be scaled down. Other changes, such as statuses and removals, are never refused."""
+
+
+class TooLargeError(InvalidArgumentError):
+    """A transaction is too large; its parts may not be."""
+
+
+def check_size(
+    transaction: store_pb2.StoreTransaction, state: int, size_of: Callable[[int, str], int]
+) -> int:
+    """Check a transaction, and return by how many bytes its limited changes make the state grow.
+
+    Args:
+        transaction: encoded.
+        state: the size of the state before it.
+        size_of: returns the size of a stored object, by table and id.
+
+    Raises:
+        TooLargeError: the transaction is too large.
+        ExhaustedError: the state would be.
+    """
+    parts = [len(part) for part in transaction.parts]
+    shared = growth = 0
+    limits = set()
+    for change in transaction.changes:
+        size = sum([parts[place] for place in change.parts])
+        shared += size
+        if (limit := MAX_STATE_BYTES.get((change.action, change.table))) is not None:
+            growth += size + len(change.object) - size_of(change.table, change.id)
+            limits.add(limit)
+    for size, limit in (
+        (transaction.ByteSize(), MAX_TRANSACTION_BYTES),
+        (shared, MAX_OBJECT_BYTES),
+    ):
+        if size > limit:
+            raise TooLargeError(
+                f"a transaction of {size} bytes exceeds {limit}; make it smaller, or split it into several"
+            )
+    if growth > 0 and state + growth > min(limits):
+        raise ExhaustedError(
+            f"the state of the swarm would exceed {min(limits) // MIB} MiB: remove configs, secrets or"
+            " services, or lower the task history limit"
+        )
+    return growth
