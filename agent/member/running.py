@@ -38,7 +38,6 @@ from agent.session.events import (
     NodesRemoved,
     RenewalDemanded,
     RootOffered,
-    SessionConfig,
     SessionEvent,
     SessionOpened,
     TaskAssigned,
@@ -139,7 +138,6 @@ class RunningMember:
             managers += (Peer(node_id=info.node_id, addr=info.addresses.manager),)
         self.session = Session(
             SessionCore(
-                SessionConfig(),
                 node_id=info.node_id,
                 role=NodeRole.MANAGER if info.manager else NodeRole.WORKER,
                 managers=managers,
@@ -175,8 +173,6 @@ class RunningMember:
         self.gossiping = Gossiping(settings, info, self.session)
         self.failure = ""
         self.sessions = 0
-        self._assignments_complete = False
-        self._removed: frozenset[str] = frozenset()  # addresses of nodes that were removed lately
 
     @property
     def gossip(self) -> Gossip | None:
@@ -353,7 +349,7 @@ class RunningMember:
         group.create_task(networks.run())
         await networks.ready()
         self.networks = networks
-        networks.exchange.nodes_removed(self._removed)
+        networks.exchange.nodes_removed(self.session.removed)
         if self._node is not None:
             networks.node_changed(self._node)
         group.create_task(self._plugins.connect(networks, self.session))
@@ -367,15 +363,12 @@ class RunningMember:
             plugins=self._plugins,
             engine=self._plugins.engine,
         )
-        tasks = TaskRunner(
+        self._tasks = TaskRunner(
             session=self.session, networks=networks, runtime=self._runtime, images=images
         )
-        group.create_task(tasks.run())
-        await tasks.ready()
-        self._tasks = tasks
-        if self._assignments_complete:
+        group.create_task(self._tasks.run())
+        if self.session.has_all_tasks:
             networks.assignments_complete()
-            tasks.assignments_complete()
         return networks, dataplane
 
     def _routes_changed(self) -> None:
@@ -421,10 +414,8 @@ class RunningMember:
                     self.networks.node_changed(event.node)
             case KeysChanged():
                 self._save_session()
-            case NodesRemoved():
-                self._removed = event.addresses
-                if self.networks is not None:
-                    self.networks.exchange.nodes_removed(event.addresses)
+            case NodesRemoved() if self.networks is not None:
+                self.networks.exchange.nodes_removed(event.addresses)
             case ManagersChanged():
                 self._state_dir.save_managers(event.peers)
             case RootOffered():
@@ -433,21 +424,12 @@ class RunningMember:
                 self._renewer.demand(
                     Role.MANAGER if event.role is NodeRole.MANAGER else Role.WORKER
                 )
-            case TaskAssigned() if self.networks is not None:
-                if event.task.spec.attachment is not None:
-                    self.networks.task_assigned(event.task)
-                elif self._tasks is not None:
-                    self._tasks.assigned(event.task)
+            case TaskAssigned() if self.networks is not None and event.task.spec.attachment:
+                self.networks.task_assigned(event.task)
             case TaskRemoved() if self.networks is not None:
                 self.networks.task_removed(event.task_id)
-                if self._tasks is not None:
-                    self._tasks.removed(event.task_id)
-            case AssignmentsComplete():
-                self._assignments_complete = True
-                if self.networks is not None:
-                    self.networks.assignments_complete()
-                if self._tasks is not None:
-                    self._tasks.assignments_complete()
+            case AssignmentsComplete() if self.networks is not None:
+                self.networks.assignments_complete()
             case _:
                 pass
 

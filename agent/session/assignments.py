@@ -11,9 +11,9 @@ from dataclasses import replace
 from agent.session.events import (
     AssignmentsComplete,
     AssignmentsUpdate,
+    File,
     FileKey,
     InputRejected,
-    SessionRejectReason,
     TaskAssigned,
     TaskRemoved,
 )
@@ -30,8 +30,8 @@ class GapError(WireError):
 class Assignments:
     def __init__(self, node_id: str) -> None:
         self.tasks: dict[str, Task] = {}
-        self.files: dict[FileKey, bytes] = {}
-        self.templated: frozenset[FileKey] = frozenset()
+        self.files: dict[FileKey, File] = {}
+        self.is_complete = False  # a manager has listed all tasks since the agent started
         self._node_id = node_id
         self._position: str | None = None  # ``results_in`` of the stream's last message
 
@@ -54,19 +54,14 @@ class Assignments:
             )
         self._position = update.results_in
         files = {**({} if update.complete else self.files), **update.files}
-        self.files = {key: data for key, data in files.items() if data is not None}
-        self.templated = (self.templated.difference(update.files) | update.templated).intersection(
-            self.files
-        )
+        self.files = {key: file for key, file in files.items() if file is not None}
         events: list[AssignmentEvent] = []
-        for change in update.changes:
-            events += (
-                self._remove(change.task_id) if change.task is None else self._put(change.task)
-            )
+        for task_id, task in update.tasks.items():
+            events += self._remove(task_id) if task is None else self._put(task)
         if update.complete:
-            listed = {change.task_id for change in update.changes if change.task is not None}
-            for task_id in [known for known in self.tasks if known not in listed]:
+            for task_id in [known for known in self.tasks if known not in update.tasks]:
                 events += self._remove(task_id)
+            self.is_complete = True
             events.append(AssignmentsComplete())
         return events
 
@@ -75,11 +70,11 @@ class Assignments:
 
     def _put(self, task: Task) -> list[AssignmentEvent]:
         if task.node_id not in {"", self._node_id}:
-            return [InputRejected(reason=SessionRejectReason.OTHER_NODE, detail=task.id)]
+            return [InputRejected(reason=f"task {task.id} belongs to another node")]
         old = self.tasks.get(task.id)
         if old is not None:
             if task.desired_state < old.desired_state:
-                return [InputRejected(reason=SessionRejectReason.STATE_GOES_DOWN, detail=task.id)]
+                return [InputRejected(reason=f"the desired state of task {task.id} went back")]
             if _without_status(task) == _without_status(old):
                 return []
         self.tasks[task.id] = task

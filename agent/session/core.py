@@ -10,31 +10,26 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 
 from agent.session.assignments import Assignments, GapError
 from agent.session.events import (
     AssignmentsUpdate,
     Connect,
-    Disconnect,
-    FileKey,
     InputRejected,
     KeysChanged,
     ManagersChanged,
     NodeChanged,
     NodesRemoved,
-    OpenAssignments,
     RenewalDemanded,
     RootOffered,
     SendHeartbeat,
     SendStatuses,
-    SessionConfig,
     SessionLost,
     SessionOpened,
     SessionOutput,
     SessionPhase,
-    SessionRejectReason,
     SessionUpdate,
     TaskRemoved,
 )
@@ -48,15 +43,29 @@ from swarm.model import (
     NodeRole,
     NodeStatus,
     Peer,
-    Task,
     TaskStatus,
 )
+
+REGISTER_TIMEOUT = 5.0
+"""Seconds until the first message of a session, as in Docker engines."""
+
+BACKOFF_BASE, BACKOFF_MAX = 0.1, 8.0
+"""After each failure, the backoff doubles and grows by the base; the pause is random below it."""
+
+URGENT_BACKOFF = 0.5
+"""Longest pause while a user waits for the session."""
+
+MAX_RETRY_AFTER = 60.0
+"""Longest pause that a busy manager may ask for."""
+
+STATUS_BATCH = 64
+"""Most task statuses in one call."""
 
 CANDIDATES_AFTER = 3
 """Failed attempts after which nodes that are not known as managers are tried, too."""
 
-DEFAULT_HEARTBEAT = 5.0
-"""Seconds, until a manager has named the period."""
+DEFAULT_HEARTBEAT, MIN_HEARTBEAT, MAX_HEARTBEAT = 5.0, 0.1, 3600.0
+"""Seconds until a manager has named the period, and the bounds of what it may ask for."""
 
 NO_MANAGER = (
     "no manager is known: run 'swarm node reconnect MANAGER' with the address of one, "
@@ -73,13 +82,13 @@ class SessionCore:
         session_id: from the manager; sent again at every reconnect, empty before the first session.
         node: this node's object in the cluster, None before the first session.
         keys: network encryption keys.
+        removed: the addresses of nodes that were recently removed from the cluster.
         peer: the current or last manager.
         last_error: why the last session ended; empty while one is active.
     """
 
     def __init__(
         self,
-        config: SessionConfig,
         *,
         node_id: str,
         role: NodeRole,
@@ -89,12 +98,11 @@ class SessionCore:
         session_id: str = "",
         keys: tuple[EncryptionKey, ...] = (),
     ) -> None:
-        self._config = config
         self._rng = rng
         self._desired_role = role
         self._root_pem = root_pem
-        self._removed: frozenset[str] = frozenset()  # addresses of removed nodes
-        self._assignments = Assignments(node_id)
+        self.removed: frozenset[str] = frozenset()
+        self.assignments = Assignments(node_id)
         self._statuses: dict[str, TaskStatus] = {}
         self._unsent: dict[str, None] = {}  # task ids with a status to send, in order
         self._sending: tuple[tuple[str, TaskStatus], ...] = ()
@@ -117,21 +125,6 @@ class SessionCore:
         self.last_error = ""
         self.heartbeat_period = DEFAULT_HEARTBEAT
 
-    @property
-    def tasks(self) -> Mapping[str, Task]:
-        """The tasks assigned to this node, by id."""
-        return self._assignments.tasks
-
-    @property
-    def files(self) -> Mapping[FileKey, bytes]:
-        """The secrets and configs that these tasks need."""
-        return self._assignments.files
-
-    @property
-    def templated(self) -> frozenset[FileKey]:
-        """Those of :attr:`files` that have a template driver."""
-        return self._assignments.templated
-
     def take_outputs(self) -> list[SessionOutput]:
         outputs, self._outputs = self._outputs, []
         return outputs
@@ -150,13 +143,10 @@ class SessionCore:
     def restart(self, now: float) -> None:
         """Register again at once, because this node's description changed."""
         if self.phase in _CONNECTED:
-            self._outputs.append(Disconnect())
             self._connect(now)
 
     def close(self) -> None:
         """End the session for good."""
-        if self.phase in _CONNECTED:
-            self._outputs.append(Disconnect())
         self.phase = SessionPhase.CLOSED
         self._deadline = self._heartbeat_at = None
 
@@ -170,14 +160,14 @@ class SessionCore:
             return
         self._suggested, self._backoff = peer, 0.0
         if self.phase is SessionPhase.WAITING and not self._is_told_to_wait:
-            soon = now + self._rng.random() * self._config.urgent_backoff
+            soon = now + self._rng.random() * URGENT_BACKOFF
             self._deadline = min(self._deadline or now, soon)
 
     def set_urgent(self, urgent: bool, now: float) -> None:
         """Set whether a user waits for a session. Then pauses are short, except those that a busy manager asks for."""
         self._is_urgent = urgent
         if urgent and self.phase is SessionPhase.WAITING and not self._is_told_to_wait:
-            self._deadline = min(self._deadline or now, now + self._config.urgent_backoff)
+            self._deadline = min(self._deadline or now, now + URGENT_BACKOFF)
 
     def report(self, task_id: str, status: TaskStatus) -> None:
         """Send a task's status to the manager; one with an earlier state than the last is ignored."""
@@ -217,15 +207,15 @@ class SessionCore:
             return
         if not update.managers:
             # Docker engines forget all managers here, and can never reconnect.
-            self._reject(SessionRejectReason.NO_MANAGERS)
+            self._reject("the list of managers is empty")
         elif self.managers.replace(update.managers):
             self._outputs.append(ManagersChanged(peers=self.managers.peers))
         if update.root_ca and update.root_ca != self._root_pem:
             self._root_pem = update.root_ca
             self._outputs.append(RootOffered(root_pem=update.root_ca))
         self._update_keys(update.keys)
-        if (removed := frozenset(update.removed_addresses)) != self._removed:
-            self._removed = removed
+        if (removed := frozenset(update.removed_addresses)) != self.removed:
+            self.removed = removed
             self._outputs.append(NodesRemoved(addresses=removed))
         if update.node is not None:
             self._update_node(update.node)
@@ -234,7 +224,7 @@ class SessionCore:
         """Handle the answer to a heartbeat; the next is due in ``period`` seconds."""
         if self._is_stale(epoch) or self.phase is not SessionPhase.ACTIVE:
             return
-        period = min(max(period, self._config.min_heartbeat), self._config.max_heartbeat)
+        period = min(max(period, MIN_HEARTBEAT), MAX_HEARTBEAT)
         self._heartbeat_at, self.heartbeat_period = now + period, period
 
     def on_assignments(self, epoch: int, update: AssignmentsUpdate, now: float) -> None:
@@ -242,7 +232,7 @@ class SessionCore:
         if self._is_stale(epoch):
             return
         try:
-            events = self._assignments.apply(update)
+            events = self.assignments.apply(update)
         except GapError as error:
             self.on_lost(epoch, str(error), now)
             return
@@ -272,7 +262,6 @@ class SessionCore:
             return
         if self.peer is not None and retry_after is None:
             self.managers.observe(self.peer, FAILURE)
-        self._outputs.append(Disconnect())
         self._pause(reason, now, retry_after)
 
     # -- transitions -------------------------------------------------------------------------
@@ -280,7 +269,7 @@ class SessionCore:
     def _is_stale(self, epoch: int) -> bool:
         if epoch == self.epoch and self.phase is not SessionPhase.CLOSED:
             return False
-        self._reject(SessionRejectReason.STALE_EPOCH, str(epoch))
+        self._reject(f"connection {epoch} has ended")
         return True
 
     def _connect(self, now: float) -> None:
@@ -292,8 +281,8 @@ class SessionCore:
             return
         self.epoch += 1
         self.phase = SessionPhase.REGISTERING
-        self._deadline = now + self._config.register_timeout
-        self._assignments.stream_opened()
+        self._deadline = now + REGISTER_TIMEOUT
+        self.assignments.stream_opened()
         self._outputs.append(Connect(epoch=self.epoch, peer=self.peer))
 
     def _choose(self) -> Peer | None:
@@ -306,18 +295,15 @@ class SessionCore:
         return self.managers.choose(self._rng)
 
     def _pause(self, reason: str, now: float, retry_after: float | None = None) -> None:
-        config = self._config
         self._is_told_to_wait = retry_after is not None
         if retry_after is None:
-            self._backoff = min(
-                config.backoff_base + config.backoff_factor * self._backoff, config.backoff_max
-            )
+            self._backoff = min(BACKOFF_BASE + 2 * self._backoff, BACKOFF_MAX)
             self._failures += 1
-            longest = config.urgent_backoff if self._is_urgent else config.backoff_max
+            longest = URGENT_BACKOFF if self._is_urgent else BACKOFF_MAX
             retry_within = min(self._backoff, longest)
             self._deadline = now + self._rng.random() * retry_within
         else:
-            retry_within = min(max(retry_after, config.backoff_base), config.retry_after_max)
+            retry_within = min(max(retry_after, BACKOFF_BASE), MAX_RETRY_AFTER)
             self._deadline = now + retry_within
         self._heartbeat_at = None
         self._sending = ()
@@ -335,10 +321,7 @@ class SessionCore:
         self._failures = 0
         self._deadline = self._suggested = None
         self.managers.observe(self.peer, SUCCESS)
-        self._outputs += [
-            SessionOpened(peer=self.peer, session_id=self.session_id),
-            OpenAssignments(),
-        ]
+        self._outputs.append(SessionOpened(peer=self.peer, session_id=self.session_id))
         self._unsent = dict.fromkeys(self._statuses)
         self._send_statuses()
         self._outputs.append(SendHeartbeat())  # the manager counts the node as ready only after it
@@ -351,7 +334,7 @@ class SessionCore:
         }:
             return
         if (problem := find_key_problem(keys)) is not None:
-            self._reject(SessionRejectReason.BAD_KEYS, problem)
+            self._reject(problem)
             return
         self.keys = keys
         self._outputs.append(KeysChanged(keys=keys))
@@ -374,12 +357,12 @@ class SessionCore:
     def _send_statuses(self) -> None:
         if self.phase is not SessionPhase.ACTIVE or self._sending or not self._unsent:
             return
-        batch = list(self._unsent)[: self._config.status_batch]
+        batch = list(self._unsent)[:STATUS_BATCH]
         self._sending = tuple((task_id, self._statuses[task_id]) for task_id in batch)
         self._outputs.append(SendStatuses(statuses=self._sending))
 
-    def _reject(self, reason: SessionRejectReason, detail: str = "") -> None:
-        self._outputs.append(InputRejected(reason=reason, detail=detail))
+    def _reject(self, reason: str) -> None:
+        self._outputs.append(InputRejected(reason=reason))
 
 
 def find_key_problem(keys: tuple[EncryptionKey, ...]) -> str | None:

@@ -5,30 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
-from swarm.model import EncryptionKey, Node, NodeRole, Peer, Task, TaskStatus, WeightedPeer
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SessionConfig:
-    """Timing of a session, in seconds."""
-
-    register_timeout: float = 5.0
-    """Longest time to the first message of a session, as in Docker engines."""
-    backoff_base: float = 0.1
-    """After each failure the backoff becomes ``base + factor * backoff``; the pause is random below it."""
-    backoff_factor: float = 2.0
-    backoff_max: float = 8.0
-    urgent_backoff: float = 0.5
-    """Longest pause while a user waits for the session."""
-    retry_after_max: float = 60.0
-    """Longest pause that a busy manager may ask for."""
-    min_heartbeat: float = 0.1
-    """Bounds of the heartbeat period that a manager may ask for."""
-    max_heartbeat: float = 3600.0
-    status_batch: int = 64
-    """Most task statuses in one call."""
+from swarm.model import Driver, EncryptionKey, Node, NodeRole, Peer, Task, TaskStatus, WeightedPeer
 
 
 class SessionPhase(StrEnum):
@@ -60,11 +39,11 @@ FileKey: TypeAlias = tuple[str, str]
 """``secret`` or ``config``, and its id."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TaskChange:
-    task_id: str
-    task: Task | None = None
-    """None removes the task."""
+class File(NamedTuple):
+    """The content of a secret or config, and its template driver if it has one."""
+
+    data: bytes
+    templating: Driver | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,11 +53,9 @@ class AssignmentsUpdate:
     complete: bool
     applies_to: str
     results_in: str
-    changes: tuple[TaskChange, ...] = ()
-    files: Mapping[FileKey, bytes | None] = field(default_factory=dict)
-    """Secrets and configs that tasks need; None removes one."""
-    templated: frozenset[FileKey] = frozenset()
-    """Those of ``files`` that have a template driver."""
+    tasks: Mapping[str, Task | None] = field(default_factory=dict)
+    files: Mapping[FileKey, File | None] = field(default_factory=dict)
+    """Secrets and configs that tasks need. In both, None removes one."""
 
 
 # -- outputs: calls to make ----------------------------------------------------------------------
@@ -86,20 +63,10 @@ class AssignmentsUpdate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connect:
-    """Connect to ``peer`` and open the Session stream; ``epoch`` numbers the connections."""
+    """Close the last connection, and open the Session stream at ``peer``; ``epoch`` numbers the connections."""
 
     epoch: int
     peer: Peer
-
-
-@dataclass(frozen=True, slots=True)
-class Disconnect:
-    """Cancel every call of the connection and close it."""
-
-
-@dataclass(frozen=True, slots=True)
-class OpenAssignments:
-    """Open the Assignments stream."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +86,7 @@ class SendStatuses:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionOpened:
-    """A manager accepted the session."""
+    """A manager accepted the session, so the Assignments stream is to be opened."""
 
     peer: Peer
     session_id: str
@@ -191,20 +158,11 @@ class AssignmentsComplete:
     """A complete list of tasks was applied: the manager has no other tasks for this node."""
 
 
-class SessionRejectReason(StrEnum):
-    STALE_EPOCH = "stale_epoch"
-    NO_MANAGERS = "no_managers"
-    STATE_GOES_DOWN = "state_goes_down"
-    BAD_KEYS = "bad_keys"
-    OTHER_NODE = "other_node"
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InputRejected:
     """A message, or a part of one, was ignored."""
 
-    reason: SessionRejectReason
-    detail: str = ""
+    reason: str
 
 
 SessionEvent = (
@@ -221,4 +179,4 @@ SessionEvent = (
     | AssignmentsComplete
     | InputRejected
 )
-SessionOutput = Connect | Disconnect | OpenAssignments | SendHeartbeat | SendStatuses | SessionEvent
+SessionOutput = Connect | SendHeartbeat | SendStatuses | SessionEvent

@@ -21,9 +21,8 @@ from agent.session import wire
 from agent.session.core import SessionCore
 from agent.session.events import (
     Connect,
-    Disconnect,
+    File,
     InputRejected,
-    OpenAssignments,
     SendHeartbeat,
     SendStatuses,
     SessionEvent,
@@ -32,6 +31,7 @@ from agent.session.events import (
     SessionOutput,
     SessionPhase,
 )
+from agent.watched import Changes
 from swarm.api import codec
 from swarm.api.docker.swarmkit import (
     dispatcher_pb2,
@@ -81,7 +81,6 @@ class _Connection:
     peer: Peer
     channel: grpc.aio.Channel
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    closed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 _Call: TypeAlias = Callable[[_Connection], Coroutine[Any, Any, None]]
@@ -96,6 +95,9 @@ class Session:
         describe: returns this node's description for the next registration.
         on_event: called on the event loop for each event, in order; must not block.
         problem: returns why this node cannot run tasks, for the next registration; empty if it can.
+
+    Attributes:
+        changes: of the state below.
     """
 
     def __init__(
@@ -115,7 +117,7 @@ class Session:
         self._reported_problem = ""
         self._inputs: asyncio.Queue[Callable[[float], None]] = asyncio.Queue()
         self._connection: _Connection | None = None
-        self._active = asyncio.Event()
+        self.changes = Changes()
         self._users_waiting = 0
         self._description: NodeDescription | None = None  # as last sent
 
@@ -147,31 +149,37 @@ class Session:
         return self._core.heartbeat_period
 
     @property
+    def removed(self) -> frozenset[str]:
+        return self._core.removed
+
+    @property
     def source(self) -> str:
         """The IP address that the manager has recorded for this node; empty before the first session."""
         return "" if self._core.node is None else self._core.node.status.addr
 
     def task(self, task_id: str) -> Task | None:
-        return self._core.tasks.get(task_id)
+        return self._core.assignments.tasks.get(task_id)
 
     def tasks(self) -> tuple[Task, ...]:
-        return tuple(self._core.tasks.values())
+        return tuple(self._core.assignments.tasks.values())
 
-    def file(self, kind: str, file_id: str) -> bytes | None:
-        """Return the data of a secret or config that a task of this node needs."""
-        return self._core.files.get((kind, file_id))
+    @property
+    def has_all_tasks(self) -> bool:
+        """Whether a manager has sent a complete list of this node's tasks since the agent started."""
+        return self._core.assignments.is_complete
 
-    def is_templated(self, kind: str, file_id: str) -> bool:
-        """Tell whether a secret or config has a template driver."""
-        return (kind, file_id) in self._core.templated
+    def file(self, kind: str, file_id: str) -> File | None:
+        """Return a secret or config that a task of this node needs."""
+        return self._core.assignments.files.get((kind, file_id))
 
     async def active(self, *, urgent: bool = False) -> None:
         """Wait until a manager has accepted the session.
 
         Managers are tried more often if it is urgent, because a user waits.
         """
-        with self.urgently() if urgent and not self._active.is_set() else contextlib.nullcontext():
-            await self._active.wait()
+        if self.phase is not SessionPhase.ACTIVE:
+            with self.urgently() if urgent else contextlib.nullcontext():
+                await self.changes.until(lambda: self.phase is SessionPhase.ACTIVE)
 
     @contextlib.contextmanager
     def urgently(self) -> Iterator[None]:
@@ -251,7 +259,7 @@ class Session:
         """
         while True:
             await self.active()
-            connection = self._connection
+            epoch = self._core.epoch
             reason: SwarmError = UnavailableError("the manager closed the stream")
             try:
                 with self.channel() as channel:
@@ -260,11 +268,8 @@ class Session:
                 reason = error
             log.debug("stream.ended", stream=read.__qualname__, reason=str(reason))
             ended(reason)
-            if connection is not None:
-                pause = None if isinstance(reason, UnimplementedError) else STREAM_PAUSE
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
-                        await connection.closed.wait()
+            pause = None if isinstance(reason, UnimplementedError) else STREAM_PAUSE
+            await self.changes.until(lambda: self._core.epoch != epoch, pause)  # noqa: B023  # awaited here
 
     @contextlib.contextmanager
     def channel(self) -> Iterator[grpc.aio.Channel]:
@@ -274,7 +279,7 @@ class Session:
             UnavailableError: there is no session, or it ends.
         """
         connection = self._connection
-        if connection is None or not self._active.is_set():
+        if connection is None or self.phase is not SessionPhase.ACTIVE:
             detail = self.last_error or "not connected yet"
             raise UnavailableError(f"no manager of the swarm can be reached: {detail}")
         try:
@@ -299,6 +304,7 @@ class Session:
                 while True:
                     for output in self._core.take_outputs():
                         self._perform(output, group)
+                    self.changes.notify()
                     try:
                         async with asyncio.timeout_at(self._core.deadline()):
                             handle = await self._inputs.get()
@@ -309,7 +315,6 @@ class Session:
                     while not self._inputs.empty():
                         self._inputs.get_nowait()(loop.time())
         finally:
-            self._active.clear()
             self._core.close()
             if self._connection is not None:
                 await self._connection.channel.close()
@@ -318,20 +323,18 @@ class Session:
     def _perform(self, output: SessionOutput, group: asyncio.TaskGroup) -> None:
         match output:
             case Connect():
-                self._connect(output, group)
-            case Disconnect():
                 self._disconnect(group)
-            case OpenAssignments():
-                self._spawn(group, self._receive_assignments)
+                self._connect(output, group)
             case SendHeartbeat():
                 self._spawn(group, self._send_heartbeat)
             case SendStatuses():
                 self._spawn(group, partial(self._send_statuses, output))
             case SessionOpened():
-                self._active.set()
+                self._spawn(group, self._receive_assignments)
                 log.info("session.opened", manager=output.peer.addr, session=output.session_id)
                 self._on_event(output)
             case SessionLost():
+                self._disconnect(group)
                 log.warning(
                     "session.lost",
                     manager=output.peer and output.peer.addr,
@@ -340,7 +343,7 @@ class Session:
                 )
                 self._on_event(output)
             case InputRejected():
-                log.debug("session.input.rejected", reason=output.reason, detail=output.detail)
+                log.debug("session.input.rejected", reason=output.reason)
             case _:
                 self._on_event(output)
 
@@ -357,9 +360,7 @@ class Session:
 
     def _disconnect(self, group: asyncio.TaskGroup) -> None:
         connection, self._connection = self._connection, None
-        self._active.clear()
         if connection is not None:
-            connection.closed.set()
             for task in connection.tasks:
                 task.cancel()
             group.create_task(connection.channel.close())
@@ -417,7 +418,7 @@ class Session:
         request = dispatcher_pb2.HeartbeatRequest(session_id=self.session_id)
         stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
         answer = await stub.Heartbeat(request, timeout=HEARTBEAT_TIMEOUT)
-        period = answer.period.seconds + answer.period.nanos / 1e9
+        period = answer.period.ToNanoseconds() / 1e9
         self._inputs.put_nowait(partial(self._core.on_heartbeat, connection.epoch, period))
         # The registration may have caught a problem that ended before anyone else saw it.
         self.update_description()

@@ -6,17 +6,17 @@ Every size is limited, because a manager is authenticated but may be faulty or a
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final
 
-from agent.session.events import AssignmentsUpdate, FileKey, SessionUpdate, TaskChange
+from agent.session.events import AssignmentsUpdate, File, FileKey, SessionUpdate
 from swarm.api import codec
 from swarm.api.docker.swarmkit import dispatcher_pb2
 from swarm.api.overswarm.v1 import networks_pb2
 from swarm.contract import RETRY_AFTER_KEY
 from swarm.errors import WireError
 from swarm.identity.certs import MAX_PEM
-from swarm.model import EncryptionKey, Network, Node, Task, WeightedPeer
+from swarm.model import Driver, EncryptionKey, Network, Node, Task, WeightedPeer
 
 MAX_MANAGERS: Final = 64
 MAX_KEYS: Final = 32
@@ -85,17 +85,28 @@ def assignments_untrusted(message: dispatcher_pb2.AssignmentsMessage) -> Assignm
         dispatcher_pb2.AssignmentsMessage.INCREMENTAL,
     }:
         raise WireError(f"{message.type} is not a type of assignments message")
+    tasks: dict[str, Task | None] = {}
+    files: dict[FileKey, File | None] = {}
+    for change in message.changes:
+        kind = change.assignment.WhichOneof("item")
+        if kind not in {"task", "secret", "config"}:
+            continue
+        item = getattr(change.assignment, kind)
+        item_id = _text(f"{kind} id", item.id, MAX_ID)
+        is_removed = change.action == dispatcher_pb2.AssignmentChange.REMOVE
+        if kind != "task":
+            driver = Driver(name=item.spec.templating.name) if item.spec.templating.name else None
+            files[kind, item_id] = None if is_removed else File(item.spec.data, driver)
+        elif item_id:
+            tasks[item_id] = None if is_removed else codec.decode(Task, item)
+        else:
+            raise WireError("an assigned task has no id")
     return AssignmentsUpdate(
         complete=message.type == dispatcher_pb2.AssignmentsMessage.COMPLETE,
         applies_to=_text("sequence number", message.applies_to, MAX_ID),
         results_in=_text("sequence number", message.results_in, MAX_ID),
-        changes=tuple(
-            _change(change)
-            for change in message.changes
-            if change.assignment.WhichOneof("item") == "task"
-        ),
-        files=dict(_files(message.changes)),
-        templated=frozenset(_templated(message.changes)),
+        tasks=tasks,
+        files=files,
     )
 
 
@@ -107,36 +118,6 @@ def networks_untrusted(message: networks_pb2.WatchNetworksResponse) -> tuple[Net
     """
     _count("networks", len(message.networks), MAX_NETWORKS)
     return tuple(codec.decode(Network, each) for each in message.networks)
-
-
-def _files(
-    changes: Iterable[dispatcher_pb2.AssignmentChange],
-) -> Iterator[tuple[FileKey, bytes | None]]:
-    """Yield the secrets and configs in a message; None for those that are no longer needed."""
-    for change in changes:
-        kind = change.assignment.WhichOneof("item")
-        if kind in {"secret", "config"}:
-            file = getattr(change.assignment, kind)
-            removed = change.action == dispatcher_pb2.AssignmentChange.REMOVE
-            yield (kind, _text("file id", file.id, MAX_ID)), None if removed else file.spec.data
-
-
-def _templated(changes: Iterable[dispatcher_pb2.AssignmentChange]) -> Iterator[FileKey]:
-    for change in changes:
-        kind = change.assignment.WhichOneof("item")
-        if kind in {"secret", "config"}:
-            file = getattr(change.assignment, kind)
-            if file.spec.templating.name:
-                yield kind, file.id
-
-
-def _change(change: dispatcher_pb2.AssignmentChange) -> TaskChange:
-    task_id = _text("task id", change.assignment.task.id, MAX_ID)
-    if not task_id:
-        raise WireError("an assigned task has no id")
-    if change.action == dispatcher_pb2.AssignmentChange.REMOVE:
-        return TaskChange(task_id=task_id)
-    return TaskChange(task_id=task_id, task=codec.decode(Task, change.assignment.task))
 
 
 def _count(what: str, count: int, limit: int) -> None:

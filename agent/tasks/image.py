@@ -27,9 +27,9 @@ from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET
 from swarm.docker.client import EngineError
-from swarm.docker.task_templates import DRIVER, expand_payload, task_name
+from swarm.docker.task_templates import expand_payload, task_name
 from swarm.errors import SwarmError, UnavailableError
-from swarm.model import Driver, PortConfig, PortProtocol, PublishMode, Task, TaskState
+from swarm.model import PortConfig, PortProtocol, PublishMode, Task, TaskState
 
 PAUSE_LABEL: Final = "overswarm.network"
 """Label of the second container with which release 0.1.0 held a task's network namespace."""
@@ -87,16 +87,16 @@ class ImageContainer:
 
     def _read_file(self, kind: str, file_id: str) -> bytes | None:
         """Return a secret or config as the container sees it."""
-        host = self._host
-        if (data := host.session.file(kind, file_id)) is None:
+        session = self._host.session
+        if (file := session.file(kind, file_id)) is None:
             return None
         return expand_payload(
-            data,
-            Driver(name=DRIVER) if host.session.is_templated(kind, file_id) else None,
+            file.data,
+            file.templating,
             spec=specs.container_of(self._task.spec),
             task=self._task,
-            node=image_spec.node_description(host.hostname),
-            read=host.session.file,
+            node=image_spec.node_description(self._host.hostname),
+            read=lambda *key: included.data if (included := session.file(*key)) else None,
         )
 
     @property

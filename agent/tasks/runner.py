@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -54,9 +54,7 @@ class TaskRunner:
         self._timing = timing or TaskTiming()
         self._tasks: dict[str, ServiceTask] = {}
         self._runs: set[asyncio.Task[None]] = set()
-        self._group: asyncio.TaskGroup | None = None
-        self._ready = asyncio.Event()
-        self._complete = False  # managers have sent all tasks of this node
+        self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
         """Run tasks until cancelled; their commands continue.
@@ -64,61 +62,39 @@ class TaskRunner:
         Raises:
             InvariantError: a bug was found.
         """
-        try:
-            async with asyncio.TaskGroup() as group:
-                self._group = group
-                for task_id in await self._processes.task_ids():
-                    # Managers may have missed the end of a command.
-                    self._service_task(Task(id=task_id), self._processes).report_container()
-                for task in self._session.tasks():
-                    self.assigned(task)
-                publisher = LogPublisher(self._session, self._containers)
-                group.create_task(publisher.run())
-                self._ready.set()
-                while True:
-                    await self._images.engine.state.changed(CLEANUP_SECONDS)
-                    await self._delete_orphans()
-        finally:
-            self._group = None
-
-    async def ready(self) -> None:
-        """Wait until assignments are handled."""
-        await self._ready.wait()
+        async with self._group as group:
+            for task_id in await self._processes.task_ids():
+                # Managers may have missed the end of a command.
+                self._service_task(Task(id=task_id), self._processes).report_container()
+            group.create_task(LogPublisher(self._session, self._containers).run())
+            group.create_task(self._delete_orphans())
+            async for tasks in self._session.changes.values(self._session.tasks):
+                for task_id, known in self._tasks.items():
+                    known.update(self._session.task(task_id))
+                for task in tasks:
+                    if task.spec.attachment is None and task.id not in self._tasks:
+                        self._start(task)
 
     async def leave(self) -> None:
         """Stop and delete all tasks before this node leaves the cluster."""
         for run in self._runs:
             run.cancel()
-        for runtime in (self._processes, self._images):
-            for task_id in await _task_ids(runtime):
-                await self._service_task(Task(id=task_id), runtime).delete()
+        await self._delete_unless(lambda _: False)
 
-    def assigned(self, task: Task) -> None:
-        """Handle a task that is new or has changed; attachments are ignored."""
-        if task.spec.attachment is not None or self._group is None:
-            return
-        if task.id in self._tasks:
-            self._tasks[task.id].update(task)
-            return
+    def _start(self, task: Task) -> None:
         runtime = self._processes if task.spec.container is None else self._images
         self._tasks[task.id] = self._service_task(task, runtime)
-        run = self._group.create_task(self._run(self._tasks[task.id]))
+        run = self._group.create_task(self._run(task.id))
         self._runs.add(run)
         run.add_done_callback(self._runs.discard)
 
-    def removed(self, task_id: str) -> None:
-        """Handle a task that the manager has deleted."""
-        if task_id in self._tasks:
-            self._tasks[task_id].update(None)
-
-    def assignments_complete(self) -> None:
-        """Handle the end of a complete list of assignments: delete the tasks that are not in it."""
-        if self._group is None:
-            return
-        self._complete = True
-        for task_id in self._tasks.keys() - {task.id for task in self._session.tasks()}:
-            self.removed(task_id)
-        self._group.create_task(self._delete_orphans())
+    async def _run(self, task_id: str) -> None:
+        await self._tasks[task_id].run()
+        del self._tasks[task_id]
+        if (
+            task := self._session.task(task_id)
+        ) is not None:  # it has been assigned again meanwhile
+            self._start(task)
 
     def _containers(self) -> list[tuple[Task, TaskContainer]]:
         """Return the containers that have been started; a log that is followed earlier would end at once."""
@@ -129,19 +105,26 @@ class TaskRunner:
         ]
 
     async def _delete_orphans(self) -> None:
-        """Delete the containers of tasks that no longer exist."""
-        for runtime in (self._processes, self._images):
-            for task_id in await _task_ids(runtime) if self._complete else ():
-                known = {*self._tasks, *(task.id for task in self._session.tasks())}
-                if task_id not in known:
-                    log.info("task.orphaned", task=task_id)
-                    await self._service_task(Task(id=task_id), runtime).delete()
+        """Delete the containers of tasks that no longer exist, now and whenever the engine may show others."""
+        session, engine = self._session, self._images.engine.state
+        await session.changes.until(lambda: session.has_all_tasks)
+        while True:
+            seen = engine.value
+            await self._delete_unless(lambda key: key in self._tasks or session.task(key))
+            if engine.value == seen:
+                await engine.changed(CLEANUP_SECONDS)
 
-    async def _run(self, task: ServiceTask) -> None:
-        await task.run()
-        del self._tasks[task.task.id]
-        if not task.removed:  # the manager has assigned it again meanwhile
-            self.assigned(task.task)
+    async def _delete_unless(self, is_needed: Callable[[str], object]) -> None:
+        for runtime in (self._processes, self._images):
+            try:
+                task_ids = await runtime.task_ids()
+            except SwarmError as error:
+                log.warning("tasks.unknown", reason=str(error))
+                continue
+            for task_id in task_ids:
+                if not is_needed(task_id):
+                    log.info("task.deleting", task=task_id)
+                    await self._service_task(Task(id=task_id), runtime).delete()
 
     def _service_task(self, task: Task, runtime: TaskRuntime) -> ServiceTask:
         return ServiceTask(
@@ -152,12 +135,3 @@ class TaskRunner:
             timing=self._timing,
             others=self._tasks.values,
         )
-
-
-async def _task_ids(runtime: TaskRuntime) -> Collection[str]:
-    """Return the tasks that a runtime has containers of; none while it does not answer."""
-    try:
-        return await runtime.task_ids()
-    except SwarmError as error:
-        log.warning("tasks.unknown", reason=str(error))
-        return ()

@@ -92,10 +92,10 @@ class ServiceTask:
         self._message = task.status.message
 
     def update(self, task: Task | None) -> None:
-        """Handle a changed assignment; None if the manager has removed the task."""
-        self.removed = task is None
-        self.task = task or self.task
-        self._changes.notify()
+        """Handle the current assignment; None if the manager has removed the task."""
+        if task is not self.task or self.removed:
+            self.removed, self.task = task is None, task or self.task
+            self._changes.notify()
 
     @property
     def _id(self) -> str:

@@ -18,7 +18,6 @@ from support.waiting import until
 from agent.session.core import SessionCore
 from agent.session.events import (
     NodeChanged,
-    SessionConfig,
     SessionEvent,
     SessionLost,
     SessionOpened,
@@ -140,7 +139,6 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     await server.start()
     events: list[SessionEvent] = []
     core = SessionCore(
-        SessionConfig(backoff_max=0.05, backoff_base=0.01),
         node_id="n1",
         role=NodeRole.WORKER,
         managers=[Peer(node_id="m", addr="m:1")],

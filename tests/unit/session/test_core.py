@@ -7,30 +7,31 @@ from dataclasses import replace
 
 import pytest
 
-from agent.session.core import SessionCore, find_key_problem
+from agent.session.core import (
+    MIN_HEARTBEAT,
+    STATUS_BATCH,
+    URGENT_BACKOFF,
+    SessionCore,
+    find_key_problem,
+)
 from agent.session.events import (
     AssignmentsComplete,
     AssignmentsUpdate,
     Connect,
-    Disconnect,
     InputRejected,
     KeysChanged,
     ManagersChanged,
     NodeChanged,
-    OpenAssignments,
     RenewalDemanded,
     RootOffered,
     SendHeartbeat,
     SendStatuses,
-    SessionConfig,
     SessionLost,
     SessionOpened,
     SessionOutput,
     SessionPhase,
-    SessionRejectReason,
     SessionUpdate,
     TaskAssigned,
-    TaskChange,
     TaskRemoved,
 )
 from swarm.model import (
@@ -79,7 +80,6 @@ def update(session_id: str = "s1", **changes: object) -> SessionUpdate:
 
 def make(*, seed: int = 1, **options: object) -> SessionCore:
     return SessionCore(
-        SessionConfig(),
         node_id="n1",
         role=NodeRole.WORKER,
         managers=[M1],
@@ -114,7 +114,6 @@ def test_registration_opens_the_other_calls() -> None:
     outputs = core.take_outputs()
     assert kinds(outputs) == [
         SessionOpened,
-        OpenAssignments,
         SendHeartbeat,
         KeysChanged,
         NodeChanged,
@@ -137,7 +136,7 @@ def test_next_heartbeat_is_due_one_period_after_the_answer() -> None:
 def test_heartbeat_period_has_a_minimum() -> None:
     core = opened()
     core.on_heartbeat(core.epoch, 0.0, 10.0)
-    assert core.deadline() == 10.0 + SessionConfig().min_heartbeat
+    assert core.deadline() == 10.0 + MIN_HEARTBEAT
 
 
 def test_registration_times_out_after_five_seconds() -> None:
@@ -147,7 +146,7 @@ def test_registration_times_out_after_five_seconds() -> None:
     core.tick(4.9)
     assert core.take_outputs() == []
     core.tick(5.0)
-    assert kinds(core.take_outputs()) == [Disconnect, SessionLost]
+    assert kinds(core.take_outputs()) == [SessionLost]
     assert core.phase is SessionPhase.WAITING
 
 
@@ -196,7 +195,7 @@ def test_pauses_are_short_while_a_user_waits() -> None:
     for _ in range(9):
         deadline = core.deadline()
         assert deadline is not None
-        assert deadline - now <= SessionConfig().urgent_backoff
+        assert deadline - now <= URGENT_BACKOFF
         now = deadline
         core.tick(now)
         core.on_lost(core.epoch, "refused", now)
@@ -233,7 +232,7 @@ def test_a_suggested_node_is_tried_next_and_soon() -> None:
         core.tick(100.0)
         core.on_lost(core.epoch, "refused", 0.0)
     core.suggest(M2, 0.0)
-    core.tick(SessionConfig().urgent_backoff)
+    core.tick(URGENT_BACKOFF)
     assert (core.phase, core.peer) == (SessionPhase.REGISTERING, M2)
     core.on_lost(core.epoch, "refused", 0.0)
     core.tick(100.0)
@@ -272,22 +271,20 @@ def test_input_of_an_earlier_connection_is_ignored() -> None:
     core.on_session(old, update("evil"), 2.0)
     core.on_lost(old, "again", 2.0)
     core.on_assignments(old, AssignmentsUpdate(complete=True, applies_to="", results_in="1"), 2.0)
-    assert {
-        output.reason for output in core.take_outputs() if isinstance(output, InputRejected)
-    } == {SessionRejectReason.STALE_EPOCH}
+    assert core.take_outputs() == [InputRejected(reason=f"connection {old} has ended")] * 3
     assert core.phase is SessionPhase.REGISTERING
 
 
 def test_changed_session_id_ends_the_session() -> None:
     core = opened()
     core.on_session(core.epoch, update("other"), 1.0)
-    assert kinds(core.take_outputs()) == [Disconnect, SessionLost]
+    assert kinds(core.take_outputs()) == [SessionLost]
 
 
 def test_empty_manager_list_is_ignored() -> None:
     core = opened()
     core.on_session(core.epoch, update(managers=()), 1.0)
-    assert InputRejected(reason=SessionRejectReason.NO_MANAGERS) in core.take_outputs()
+    assert InputRejected(reason="the list of managers is empty") in core.take_outputs()
     assert core.managers.peers == (M1,)
 
 
@@ -369,7 +366,6 @@ def test_restart_registers_at_once_and_keeps_the_managers_weight() -> None:
     weight = core.managers.weight(M1)
     core.restart(5.0)
     assert core.take_outputs() == [
-        Disconnect(),
         Connect(epoch=2, peer=M1),
     ]
     assert core.managers.weight(M1) == weight
@@ -378,7 +374,6 @@ def test_restart_registers_at_once_and_keeps_the_managers_weight() -> None:
 def test_close_is_final() -> None:
     core = opened()
     core.close()
-    assert core.take_outputs() == [Disconnect()]
     core.tick(1000.0)
     core.on_session(1, update(), 1000.0)
     assert core.phase is SessionPhase.CLOSED
@@ -387,7 +382,6 @@ def test_close_is_final() -> None:
 
 def test_waits_without_managers() -> None:
     core = SessionCore(
-        SessionConfig(),
         node_id="n1",
         role=NodeRole.WORKER,
         managers=[],
@@ -405,7 +399,7 @@ class TestAssignments:
             complete=True,
             applies_to="",
             results_in=results_in,
-            changes=tuple(TaskChange(task_id=each.id, task=each) for each in tasks),
+            tasks={each.id: each for each in tasks},
         )
 
     def test_complete_list_and_changes(self) -> None:
@@ -414,13 +408,11 @@ class TestAssignments:
         assert kinds(core.take_outputs()) == [TaskAssigned, TaskAssigned, AssignmentsComplete]
         core.on_assignments(
             core.epoch,
-            AssignmentsUpdate(
-                complete=False, applies_to="1", results_in="2", changes=(TaskChange(task_id="t1"),)
-            ),
+            AssignmentsUpdate(complete=False, applies_to="1", results_in="2", tasks={"t1": None}),
             1.0,
         )
         assert core.take_outputs() == [TaskRemoved(task_id="t1")]
-        assert set(core.tasks) == {"t2"}
+        assert set(core.assignments.tasks) == {"t2"}
 
     def test_a_gap_ends_the_session(self) -> None:
         core = opened()
@@ -429,7 +421,7 @@ class TestAssignments:
         core.on_assignments(
             core.epoch, AssignmentsUpdate(complete=False, applies_to="7", results_in="8"), 1.0
         )
-        assert kinds(core.take_outputs()) == [Disconnect, SessionLost]
+        assert kinds(core.take_outputs()) == [SessionLost]
 
     def test_changes_without_a_complete_list_end_the_session(self) -> None:
         core = opened()
@@ -463,19 +455,14 @@ class TestAssignments:
         )
         core.take_outputs()
         core.on_assignments(core.epoch, self.complete(task("t1")), 1.0)
-        assert (
-            InputRejected(reason=SessionRejectReason.STATE_GOES_DOWN, detail="t1")
-            in core.take_outputs()
-        )
-        assert core.tasks["t1"].desired_state is TaskState.SHUTDOWN
+        assert InputRejected(reason="the desired state of task t1 went back") in core.take_outputs()
+        assert core.assignments.tasks["t1"].desired_state is TaskState.SHUTDOWN
 
     def test_task_of_another_node_is_rejected(self) -> None:
         core = opened()
         core.on_assignments(core.epoch, self.complete(task("t1", node_id="n2")), 1.0)
-        assert (
-            InputRejected(reason=SessionRejectReason.OTHER_NODE, detail="t1") in core.take_outputs()
-        )
-        assert not core.tasks
+        assert InputRejected(reason="task t1 belongs to another node") in core.take_outputs()
+        assert not core.assignments.tasks
 
 
 class TestReports:
@@ -525,16 +512,14 @@ class TestReports:
                 complete=True,
                 applies_to="",
                 results_in="1",
-                changes=(TaskChange(task_id="t1", task=task()),),
+                tasks={"t1": task()},
             ),
             1.0,
         )
         core.report("t1", self.RUNNING)
         core.on_assignments(
             core.epoch,
-            AssignmentsUpdate(
-                complete=False, applies_to="1", results_in="2", changes=(TaskChange(task_id="t1"),)
-            ),
+            AssignmentsUpdate(complete=False, applies_to="1", results_in="2", tasks={"t1": None}),
             1.0,
         )
         core.on_lost(core.epoch, "gone", 2.0)
@@ -551,7 +536,7 @@ class TestReports:
         core.take_outputs()
         core.on_reported(core.epoch)
         (sent,) = self.reports(core)
-        assert len(sent) == SessionConfig().status_batch
+        assert len(sent) == STATUS_BATCH
 
 
 @pytest.mark.parametrize(

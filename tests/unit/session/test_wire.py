@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.session import wire
+from agent.session.events import File
 from swarm.api.docker.swarmkit import dispatcher_pb2, types_pb2
 from swarm.errors import WireError
 
@@ -68,11 +69,10 @@ def test_files_arrive_beside_the_tasks() -> None:
     removed = message.changes.add(action=dispatcher_pb2.AssignmentChange.REMOVE)
     removed.assignment.config.id = "c"
     update = wire.assignments_untrusted(message)
-    assert update.changes == ()
-    assert update.files == {("secret", "s"): b"hush", ("config", "c"): None}
-    assert not update.templated
+    assert not update.tasks
+    assert update.files == {("secret", "s"): File(b"hush"), ("config", "c"): None}
     secret.spec.templating.name = "golang"
-    assert wire.assignments_untrusted(message).templated == {("secret", "s")}
+    assert wire.assignments_untrusted(message).files["secret", "s"].templating.name == "golang"
 
 
 @given(st.binary(max_size=300))

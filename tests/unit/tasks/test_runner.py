@@ -22,6 +22,7 @@ from agent.tasks import task as module
 from agent.tasks.container import Observed
 from agent.tasks.process import ProcessContainer
 from agent.tasks.spec import workload_id
+from agent.watched import Changes
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.errors import ConflictError, HostError, NotFoundError
 from swarm.model import (
@@ -62,6 +63,11 @@ class FakeSession:
     known: dict[str, Task] = field(default_factory=dict)
     log: list[TaskStatus] = field(default_factory=list)
     forgotten: list[str] = field(default_factory=list)
+    changes: Changes = field(default_factory=Changes)
+    has_all_tasks: bool = True
+
+    def task(self, task_id: str) -> Task | None:
+        return self.known.get(task_id)
 
     def tasks(self) -> tuple[Task, ...]:
         return tuple(self.known.values())
@@ -227,13 +233,16 @@ class World:
         )
         async with asyncio.timeout(10), asyncio.TaskGroup() as group:
             running = group.create_task(runner.run())
-            await runner.ready()
             yield runner
             running.cancel()
 
-    def assign(self, runner: TaskRunner, assigned: Task) -> None:
+    def assign(self, assigned: Task) -> None:
         self.session.known[assigned.id] = assigned
-        runner.assigned(assigned)
+        self.session.changes.notify()
+
+    def remove(self, task_id: str) -> None:
+        del self.session.known[task_id]
+        self.session.changes.notify()
 
     async def reached(self, state: str) -> None:
         await until(lambda: bool(self.session.log) and self.session.log[-1].state.name == state)
@@ -248,8 +257,8 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 
 
 async def test_a_task_runs_and_is_announced_once_it_listens(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
         assert world.session.states == RAN
         assert world.events == ["create", "attach", "start", "serving"]
@@ -262,16 +271,16 @@ async def test_a_task_that_never_listens_is_announced_after_a_while(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "listening_versions", lambda _: set())
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
         assert world.events[-1] == "serving"
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, "COMPLETE"), (3, "FAILED")])
 async def test_the_exit_code_of_a_command_is_reported(world: World, code: int, state: str) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
         world.runtime.end(ID, code)
         await world.reached(state)
@@ -285,10 +294,10 @@ async def test_the_exit_code_of_a_command_is_reported(world: World, code: int, s
 
 async def test_a_task_drains_before_it_is_stopped(world: World) -> None:
     world.networks.busy = 5
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
-        world.assign(runner, task(desired_state=TaskState.SHUTDOWN))
+        world.assign(task(desired_state=TaskState.SHUTDOWN))
         await world.reached("SHUTDOWN")
         assert world.events[-4:] == ["serving", "draining", "stop", "detach"]
         assert world.networks.busy < 1, "stopped before its connections ended"
@@ -299,11 +308,11 @@ async def test_the_only_backend_waits_for_connections_only_on_request(
     world: World, labels: dict[str, str], waits: bool
 ) -> None:
     world.networks.busy, world.networks.alone = 5, True
-    async with world.start() as runner:
+    async with world.start():
         named = task(service_annotations=Annotations(name="web", labels=labels))
-        world.assign(runner, named)
+        world.assign(named)
         await world.reached("RUNNING")
-        world.assign(runner, replace(named, desired_state=TaskState.SHUTDOWN))
+        world.assign(replace(named, desired_state=TaskState.SHUTDOWN))
         await world.reached("SHUTDOWN")
         assert (world.networks.busy < 5) is waits
 
@@ -313,10 +322,10 @@ async def test_the_stop_grace_period_does_not_prolong_draining(
 ) -> None:
     monkeypatch.setattr(ProcessContainer, "grace", 3600.0)
     world.networks.busy = 1 << 30
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
-        world.assign(runner, task(desired_state=TaskState.SHUTDOWN))
+        world.assign(task(desired_state=TaskState.SHUTDOWN))
         await world.reached("SHUTDOWN")
         assert world.runtime.graces == [3600.0]
 
@@ -334,8 +343,8 @@ async def test_an_unhealthy_task_drains_before_it_is_stopped(
     monkeypatch.setattr(ProcessContainer, "observed", property(observe))
     monkeypatch.setattr(ProcessContainer, "wait", lambda _: unhealthy.wait())
     world.networks.busy = 5
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
         unhealthy.set()
         await world.reached("FAILED")
@@ -351,18 +360,18 @@ async def test_a_task_whose_runtime_fails_does_not_go_on_beside_its_successor(
         raise HostError("input/output error")
 
     monkeypatch.setattr(ProcessContainer, "wait", fail)
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await until(lambda: world.events[-2:] == ["stop", "detach"])
         assert world.session.log[-1].err == "input/output error"
 
 
 async def test_connections_that_do_not_end_are_closed_after_the_grace_period(world: World) -> None:
     world.networks.busy = 1 << 30
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
-        world.assign(runner, task(desired_state=TaskState.SHUTDOWN))
+        world.assign(task(desired_state=TaskState.SHUTDOWN))
         await world.reached("SHUTDOWN")
 
 
@@ -371,21 +380,20 @@ async def test_a_label_sets_the_grace_period(
     world: World, labels: dict[str, str], grace: float
 ) -> None:
     world.networks.busy = 1 << 30
-    async with world.start() as runner:
+    async with world.start():
         named = task(service_annotations=Annotations(name="web", labels=labels))
-        world.assign(runner, named)
+        world.assign(named)
         await world.reached("RUNNING")
-        world.assign(runner, replace(named, desired_state=TaskState.SHUTDOWN))
+        world.assign(replace(named, desired_state=TaskState.SHUTDOWN))
         await world.reached("SHUTDOWN")
         assert world.runtime.graces == [grace]
 
 
 async def test_a_removed_task_is_stopped_and_deleted(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
-        del world.session.known["t1"]
-        runner.removed("t1")
+        world.remove("t1")
         await until(lambda: world.session.forgotten == ["t1"])
         assert world.runtime.workloads == {}
         assert "draining" in world.events
@@ -393,20 +401,20 @@ async def test_a_removed_task_is_stopped_and_deleted(world: World) -> None:
 
 async def test_a_task_that_is_assigned_again_while_it_stops_is_still_stopped(world: World) -> None:
     """The state of a task never goes back; the manager has to create another task."""
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
-        runner.removed("t1")
+        world.remove("t1")
         await until(lambda: "draining" in world.events)
-        world.assign(runner, task())
+        world.assign(task())
         await world.reached("SHUTDOWN")
-        runner.removed("t1")
+        world.remove("t1")
         await until(lambda: world.session.forgotten == ["t1"])
 
 
 async def test_a_task_with_an_image_is_rejected_with_a_reason(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task(spec=TaskSpec(container=b"\n\x05nginx")))
+    async with world.start():
+        world.assign(task(spec=TaskSpec(container=b"\n\x05nginx")))
         await world.reached("REJECTED")
         assert world.session.log[-1].err == (
             "this node cannot run images: it has no container engine. Install Docker or Podman"
@@ -416,8 +424,8 @@ async def test_a_task_with_an_image_is_rejected_with_a_reason(world: World) -> N
 
 async def test_a_task_whose_network_cannot_be_attached_is_rejected(world: World) -> None:
     world.networks.error = ConflictError("10.0.1.7 belongs to container x")
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("REJECTED")
         assert world.session.log[-1].err == "10.0.1.7 belongs to container x"
         assert world.runtime.workloads == {}
@@ -425,8 +433,8 @@ async def test_a_task_whose_network_cannot_be_attached_is_rejected(world: World)
 
 async def test_a_command_that_cannot_be_executed_fails_with_its_exit_code(world: World) -> None:
     world.runtime.start_error = CommandError("serve: not found", 127)
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("FAILED")
         status = world.session.log[-1]
         assert status.container is not None
@@ -436,41 +444,40 @@ async def test_a_command_that_cannot_be_executed_fails_with_its_exit_code(world:
 
 
 async def test_a_task_waits_in_ready_until_the_manager_starts_it(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task(desired_state=TaskState.READY))
+    async with world.start():
+        world.assign(task(desired_state=TaskState.READY))
         await world.reached("READY")
         assert world.events == ["create"], "its predecessor may still hold its ports"
-        world.assign(runner, task())
+        world.assign(task())
         await world.reached("RUNNING")
 
 
 async def test_a_task_that_is_stopped_in_ready_never_starts(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task(desired_state=TaskState.READY))
+    async with world.start():
+        world.assign(task(desired_state=TaskState.READY))
         await world.reached("READY")
-        world.assign(runner, task(desired_state=TaskState.SHUTDOWN))
+        world.assign(task(desired_state=TaskState.SHUTDOWN))
         await world.reached("SHUTDOWN")
         assert "start" not in world.events
         assert world.runtime.workloads == {}
 
 
 async def test_a_restarted_agent_takes_over_running_tasks(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
     events = list(world.events)
     world.session.log.clear()
-    async with world.start() as runner:
+    async with world.start():
         await world.reached("RUNNING")
-        runner.assignments_complete()
         world.runtime.end(ID, 0)
         await world.reached("COMPLETE")
         assert [each for each in world.events if each != "detach"] == events
 
 
 async def test_a_restarted_agent_prepares_unstarted_tasks_again(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task(desired_state=TaskState.READY))
+    async with world.start():
+        world.assign(task(desired_state=TaskState.READY))
         await world.reached("READY")
     world.session.log.clear()
     world.session.known["t1"] = task()
@@ -480,8 +487,8 @@ async def test_a_restarted_agent_prepares_unstarted_tasks_again(world: World) ->
 
 
 async def test_a_task_that_did_not_survive_a_reboot_has_failed(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task(status=TaskStatus(state=TaskState.RUNNING)))
+    async with world.start():
+        world.assign(task(status=TaskStatus(state=TaskState.RUNNING)))
         await world.reached("FAILED")
         assert "restarted" in world.session.log[-1].err
         assert world.events == []
@@ -490,8 +497,8 @@ async def test_a_task_that_did_not_survive_a_reboot_has_failed(world: World) -> 
 async def test_a_task_waits_until_a_replaced_one_of_its_service_has_stopped(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
     may_end, stop = asyncio.Event(), ProcessContainer.stop
 
@@ -501,9 +508,10 @@ async def test_a_task_waits_until_a_replaced_one_of_its_service_has_stopped(
 
     monkeypatch.setattr(ProcessContainer, "stop", stop_slowly)
     world.session.known["t1"] = task(status=TaskStatus(state=TaskState.SHUTDOWN))
-    async with world.start() as runner:
+    async with world.start():
+        await until(lambda: len(world.session.log) > len(RAN))  # what it has found
         world.session.log.clear()
-        world.assign(runner, task(id="t2"))
+        world.assign(task(id="t2"))
         await world.reached("READY")
         with pytest.raises(TimeoutError):
             await until(lambda: "STARTING" in world.session.states, seconds=0.05)
@@ -513,18 +521,22 @@ async def test_a_task_waits_until_a_replaced_one_of_its_service_has_stopped(
 
 
 async def test_workloads_of_unknown_tasks_are_removed(world: World) -> None:
-    async with world.start() as runner:
-        world.assign(runner, task())
+    async with world.start():
+        world.assign(task())
         await world.reached("RUNNING")
     world.session.known.clear()
-    async with world.start() as runner:
-        runner.assignments_complete()
+    world.session.has_all_tasks = False
+    async with world.start():
+        with pytest.raises(TimeoutError):
+            await until(lambda: not world.runtime.workloads, seconds=0.02)
+        world.session.has_all_tasks = True
+        world.session.changes.notify()
         await until(lambda: not world.runtime.workloads)
 
 
 async def test_leaving_stops_all_tasks(world: World) -> None:
     async with world.start() as runner:
-        world.assign(runner, task())
+        world.assign(task())
         await world.reached("RUNNING")
         await runner.leave()
         assert world.runtime.workloads == {}
