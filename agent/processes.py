@@ -1,4 +1,4 @@
-"""Helper processes that outlive the agent; the next agent finds them through their pid files."""
+"""Runs other programs. Helper processes outlive the agent; the next agent finds them through their pid files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from typing import Final
 
 import structlog
 
-from swarm.errors import HostError
+from agent.watched import wait_for
+from swarm.errors import DeadlineError, HostError
 from swarm.release import version
 
 STOP_TIMEOUT: Final = 10.0
@@ -121,6 +122,33 @@ async def wait(process: Process, pid_path: Path) -> int | None:
     return code
 
 
+async def output(name: str, *command: str, env: Mapping[str, str], within: float) -> str:
+    """Run a command to its end, and return what it has printed; errors call it ``name``.
+
+    Raises:
+        HostError: it cannot be run, or has failed; then the text is its own.
+        DeadlineError: it takes more than ``within`` seconds.
+    """
+    pipe, null = subprocess.PIPE, subprocess.DEVNULL
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *command, env=env, stdin=null, stdout=pipe, stderr=pipe, start_new_session=True
+        )
+    except OSError as error:
+        raise HostError(f"cannot run {command[0]}: {error.strerror}") from error
+    try:
+        async with asyncio.timeout(within):
+            printed, errors = await process.communicate()
+    except TimeoutError as error:
+        raise DeadlineError(f"{name} did not finish within {within:.0f} s") from error
+    finally:
+        if process.returncode is None:
+            process.terminate()
+    if process.returncode:
+        raise HostError(f"{name}: {errors.decode(errors='replace').strip()}")
+    return printed.decode(errors="replace")
+
+
 async def _stop(fd: int) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
@@ -135,17 +163,12 @@ async def readable(*fds: int, within: float | None = None) -> bool:
     A pidfd is readable when its process has ended, and a listening socket when a client connects.
     """
     loop = asyncio.get_running_loop()
-    event: asyncio.Future[None] = loop.create_future()
-
-    def settle() -> None:
-        if not event.done():
-            event.set_result(None)
-
+    event = asyncio.Event()
     for fd in fds:
-        loop.add_reader(fd, settle)
+        loop.add_reader(fd, event.set)
     try:
-        done, _ = await asyncio.wait({event}, timeout=within)
-        return bool(done)
+        await wait_for(event, within)
+        return event.is_set()
     finally:
         for fd in fds:
             loop.remove_reader(fd)

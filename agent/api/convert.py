@@ -107,7 +107,7 @@ def workload_spec(request: local_pb2.CreateContainerRequest, name: str) -> Conta
         id=secrets.token_hex(32),
         name=request.name or name,
         argv=tuple(request.argv),
-        env=environment(request.env),
+        env=messages.environment(request.env),
         cwd=request.cwd or "/",
         hostname=request.hostname,
         tty=request.tty,
@@ -121,17 +121,6 @@ def workload_spec(request: local_pb2.CreateContainerRequest, name: str) -> Conta
         mounts=messages.mounts(request.mounts),
         limits=messages.limits(request.limits, request.pids_limit),
     )
-
-
-def environment(lines: Iterable[str]) -> dict[str, str]:
-    """Parse ``NAME=value`` lines."""
-    found: dict[str, str] = {}
-    for line in lines:
-        name, equals, value = line.partition("=")
-        if not name or not equals:
-            raise InvalidArgumentError(f"invalid environment variable {line!r:.80}")
-        found[name] = value
-    return found
 
 
 def attach_request(

@@ -17,6 +17,7 @@ from agent.member import addressing, admission
 from agent.member.member import Member
 from agent.member.settings import AddressOptions
 from agent.networks import Attachment
+from agent.runtime import messages
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import State
 from swarm.api import codec
@@ -169,7 +170,7 @@ class LocalService:
             tuple(opened.argv),
             tty=opened.tty,
             stdin=opened.stdin_open,
-            env=convert.environment(opened.env),
+            env=messages.environment(opened.env),
             cwd=opened.cwd,
             size=(opened.rows, opened.columns),
         )

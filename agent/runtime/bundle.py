@@ -11,7 +11,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +28,7 @@ from agent.runtime.spec import (
 )
 from agent.runtime.user import User, find_user
 from swarm.errors import ConflictError, InvalidArgumentError
+from swarm.files import replace_file
 
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
@@ -87,17 +87,16 @@ class Bundle:
         for name in ("etc", "root", "run", "var/tmp"):
             (self.path / "rootfs" / name).mkdir(parents=True)
         self.path.chmod(0o700)
-        for name, text in (
-            ("resolv.conf", resolv_conf(spec.dns_search, spec.dns_options)),
-            ("hosts", hosts_file(spec.extra_hosts, spec.effective_hostname, ())),
-            ("hostname", f"{spec.effective_hostname}\n"),
-        ):
-            (self.path / name).write_text(text, encoding="utf-8")
+        search = f"search {' '.join(spec.dns_search)}\n" if spec.dns_search else ""
+        resolver = f"nameserver {ADDRESS}\n{search}options ndots:0\n"
+        (self.path / "resolv.conf").write_text(resolver, encoding="utf-8")
+        (self.path / "hostname").write_text(f"{spec.effective_hostname}\n", encoding="utf-8")
+        self.set_addresses(spec, ())
         for name in _TOP_LEVEL:
             if Path("/", name).is_symlink():
                 (self.path / "rootfs" / name).symlink_to(Path("/", name).readlink())
         (self.path / "config.json").write_text(json.dumps(config), encoding="utf-8")
-        replace_file(self.path / "spec.json", encode_spec(spec))
+        replace_file(self.path / "spec.json", encode_spec(spec).encode())
 
     def spec(self) -> ContainerSpec:
         """Read what the user asked for.
@@ -109,8 +108,9 @@ class Bundle:
 
     def set_addresses(self, spec: ContainerSpec, addresses: Iterable[str]) -> None:
         """Put the container's own addresses into its hosts file."""
+        own = ((address, spec.effective_hostname) for address in addresses)
+        text = "".join(f"{address}\t{names}\n" for address, names in (*_HOSTS, *own))
         # The container has this very file mounted, so it must not be replaced.
-        text = hosts_file(spec.extra_hosts, spec.effective_hostname, addresses)
         (self.path / "hosts").write_text(text, encoding="utf-8")
 
     def check_command(self, argv: Sequence[str], env: Mapping[str, str], cwd: str) -> None:
@@ -177,17 +177,6 @@ def environment(spec: ContainerSpec) -> dict[str, str]:
     return defaults | dict(spec.env)
 
 
-def replace_file(path: Path, text: str) -> None:
-    """Replace a file's content, so that readers see either the old or the new one."""
-    temporary = path.with_name(f"{path.name}.tmp")
-    temporary.write_text(text, encoding="utf-8")
-    temporary.replace(path)
-
-
-def remove_tree(path: Path) -> None:
-    shutil.rmtree(path, ignore_errors=True)
-
-
 def process_config(
     argv: Sequence[str],
     env: Mapping[str, str],
@@ -222,18 +211,6 @@ def _is_program(path: Path) -> bool:
         if error.errno in {errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG}:
             return False
         raise
-
-
-def resolv_conf(search: Iterable[str], options: Iterable[str]) -> str:
-    """Return the ``resolv.conf`` of a container on our networks."""
-    lines = {"nameserver": ADDRESS, "search": " ".join(search), "options": " ".join(options)}
-    return "".join(f"{name} {value}\n" for name, value in lines.items() if value)
-
-
-def hosts_file(extra: Iterable[tuple[str, str]], hostname: str, addresses: Iterable[str]) -> str:
-    """Return the ``hosts`` file of a container; ``extra`` are further lines, as (address, names)."""
-    own = ((address, hostname) for address in addresses)
-    return "".join(f"{address}\t{names}\n" for address, names in (*_HOSTS, *extra, *own))
 
 
 def _config(spec: ContainerSpec, path: Path, netns: Path, shared: Sequence[str]) -> dict[str, Any]:

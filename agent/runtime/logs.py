@@ -6,21 +6,29 @@ break does not belong to the output.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import os
 from datetime import datetime
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from swarm.errors import HostError
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogEntry:
+class LogLine(NamedTuple):
+    """A line of output.
+
+    Attributes:
+        stream: ``stdout`` or ``stderr``.
+        seconds: since the epoch.
+        nanos: nanoseconds within that second.
+        attributes: what an engine's log driver adds, by name.
+    """
+
     stream: str
-    """``"stdout"`` or ``"stderr"``."""
-    at: float
-    """Seconds since the epoch."""
+    seconds: int
+    nanos: int
     data: bytes
+    attributes: tuple[tuple[str, str], ...] = ()
 
 
 class LogReader:
@@ -31,13 +39,13 @@ class LogReader:
         self._file: BinaryIO | None = None
         self._rest = b""
 
-    def read(self) -> list[LogEntry]:
+    def read(self) -> list[LogLine]:
         """Return the complete lines written since the last call.
 
         Raises:
             HostError: the log is damaged.
         """
-        found: list[LogEntry] = []
+        found: list[LogLine] = []
         while True:
             if self._file is not None:
                 *lines, self._rest = (self._rest + self._file.read()).split(b"\n")
@@ -46,7 +54,9 @@ class LogReader:
                 current = self._path.open("rb")
             except FileNotFoundError:
                 return found
-            if self._file is not None and _inode(current) == _inode(self._file):
+            if self._file is not None and os.path.sameopenfile(
+                current.fileno(), self._file.fileno()
+            ):
                 current.close()
                 return found
             self.close()
@@ -58,15 +68,12 @@ class LogReader:
             self._file = None
 
 
-def parse_line(line: bytes) -> LogEntry:
+def parse_line(line: bytes) -> LogLine:
     try:
         time, stream, tag, text = line.split(b" ", 3)
-        # datetime knows microseconds; conmon writes nanoseconds.
-        at = datetime.fromisoformat(time[:26].decode() + time[29:].decode()).timestamp()
+        seconds = int(datetime.fromisoformat((time[:19] + time[29:]).decode()).timestamp())
+        return LogLine(
+            stream.decode(), seconds, int(time[20:29]), text if tag == b"P" else text + b"\n"
+        )
     except ValueError as error:
         raise HostError(f"damaged container log: {line!r:.80}") from error
-    return LogEntry(stream=stream.decode(), at=at, data=text if tag == b"P" else text + b"\n")
-
-
-def _inode(file: BinaryIO) -> int:
-    return Path(f"/proc/self/fd/{file.fileno()}").stat().st_ino

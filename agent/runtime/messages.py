@@ -1,4 +1,4 @@
-"""Converts the mounts and limits in SwarmKit's messages, for containers without an engine."""
+"""Converts the environment, mounts and limits in SwarmKit's messages, for containers without an engine."""
 
 from __future__ import annotations
 
@@ -6,7 +6,18 @@ from collections.abc import Iterable
 
 from agent.runtime.spec import Limits, Mount
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.errors import UnimplementedError
+from swarm.errors import InvalidArgumentError, UnimplementedError
+
+
+def environment(lines: Iterable[str]) -> dict[str, str]:
+    """Parse ``NAME=value`` lines."""
+    found: dict[str, str] = {}
+    for line in lines:
+        name, equals, value = line.partition("=")
+        if not name or not equals:
+            raise InvalidArgumentError(f"invalid environment variable {line!r:.80}")
+        found[name] = value
+    return found
 
 
 def mounts(messages: Iterable[specs_pb2.Mount]) -> tuple[Mount, ...]:

@@ -13,11 +13,12 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from agent.processes import readable
+from agent.processes import output, readable
 from swarm.errors import DeadlineError, HostError
 
 CREATE_TIMEOUT: Final = 40.0
@@ -104,7 +105,8 @@ class OciRuntime:
 
     async def delete(self, identity: str) -> None:
         """Remove what is left of a container, and kill it if it runs."""
-        await self._run("delete", "--force", identity)
+        with suppress(HostError, DeadlineError):  # it never existed, or is gone already
+            await self._run("delete", "--force", identity)
 
     def exec(self, identity: str, bundle: Path, process: Mapping[str, Any]) -> list[str]:
         """Return the command line that runs a further process in a container."""
@@ -115,21 +117,14 @@ class OciRuntime:
 
     async def _run(self, *words: str) -> None:
         _require("crun")
-        process = await asyncio.create_subprocess_exec(
-            "crun", f"--root={self.root}", *words,
-            env=_ENVIRONMENT, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-        )  # fmt: skip
-        try:
-            async with asyncio.timeout(COMMAND_TIMEOUT):
-                _, errors = await process.communicate()
-        except TimeoutError as error:
-            raise DeadlineError(f"crun {words[0]} timed out") from error
-        finally:
-            if process.returncode is None:
-                process.kill()
-        if process.returncode != 0:
-            raise HostError(f"crun {words[0]}: {errors.decode(errors='replace').strip()}")
+        await output(
+            f"crun {words[0]}",
+            "crun",
+            f"--root={self.root}",
+            *words,
+            env=_ENVIRONMENT,
+            within=COMMAND_TIMEOUT,
+        )
 
 
 def _require(*programs: str) -> None:

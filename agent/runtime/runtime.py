@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
+import shutil
 import signal as signals
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -16,16 +17,9 @@ import structlog
 
 from agent.linux.rtnetlink import loopback_up
 from agent.runtime import oci
-from agent.runtime.bundle import (
-    NOT_EXECUTABLE,
-    Bundle,
-    environment,
-    process_config,
-    remove_tree,
-    replace_file,
-)
-from agent.runtime.logs import LogEntry, LogReader
-from agent.runtime.session import AttachSession, CommandSession, ExecSession
+from agent.runtime.bundle import NOT_EXECUTABLE, Bundle, environment, process_config
+from agent.runtime.logs import LogLine, LogReader
+from agent.runtime.session import AttachSession, CommandSession, execute
 from agent.runtime.shims import ShimContainers, refuse_if_adopted
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State, validate
 from agent.runtime.user import find_user
@@ -38,6 +32,7 @@ from swarm.errors import (
     PreconditionError,
     SwarmError,
 )
+from swarm.files import read_json, write_json
 from swarm.linux.netns import NetnsDirectory, in_netns
 from swarm.lookup import lookup
 
@@ -63,7 +58,7 @@ class _Container:
     settled: asyncio.Event = field(default_factory=asyncio.Event)
     """``on_exit`` has returned and the namespaces are released."""
     started: asyncio.Event = field(default_factory=asyncio.Event)
-    execs: int = 0
+    execs: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_EXECS))
 
     @property
     def path(self) -> Path:
@@ -200,7 +195,7 @@ class Runtime:
                 _write_failure(container.path, error)  # Docker reports this at the start, too
             else:
                 await self._oci.create(spec.id, bundle.path, stdin=spec.stdin_open, tty=spec.tty)
-            replace_file(container.path / "created", "")
+            (container.path / "created").touch()
         except BaseException:
             await self._delete(container)
             raise
@@ -245,8 +240,7 @@ class Runtime:
         except (HostError, DeadlineError) as error:
             failure = CommandError(str(error), NOT_EXECUTABLE)
             _write_failure(path, failure)
-            with suppress(HostError, DeadlineError):
-                await self._oci.delete(identity)
+            await self._oci.delete(identity)
             raise failure from error
         finally:
             container.started.set()
@@ -388,7 +382,7 @@ class Runtime:
         if current.state is not State.RUNNING:
             raise PreconditionError(f"container {current.spec.name} is not running")
         refuse_if_adopted(container.path)
-        if container.execs >= MAX_EXECS:
+        if container.execs.locked():
             raise PreconditionError(f"container {current.spec.name} is running too many commands")
         terminal = {"TERM": "xterm"} if tty else {}
         variables = environment(current.spec) | terminal | dict(env or {})
@@ -397,21 +391,20 @@ class Runtime:
         user = find_user(current.spec.user)
         process = process_config(argv, variables, directory, user=user, tty=tty, size=size)
         command = self._oci.exec(current.spec.id, container.path, process)
-        session = ExecSession(on_close=lambda: self._exec_closed(container))
-        container.execs += 1
-        await session.run(command, stdin=stdin, tty=tty, size=size)
-        return session
+        await container.execs.acquire()
+        return await execute(
+            command, stdin=stdin, tty=tty, size=size, on_close=container.execs.release
+        )
 
-    @staticmethod
-    def _exec_closed(container: _Container) -> None:
-        container.execs -= 1
-
-    async def logs(self, reference: str, *, follow: bool = False) -> AsyncIterator[LogEntry]:
+    async def logs(
+        self, reference: str, *, follow: bool = False, tail: int | None = None
+    ) -> AsyncIterator[LogLine]:
         """Yield what the command has written.
 
         Args:
             reference: the container.
             follow: continue until the command ends.
+            tail: how many of the lines that it has written so far; None for all.
 
         Raises:
             NotFoundError: there is no such container.
@@ -422,8 +415,9 @@ class Runtime:
             while True:
                 self._refresh(container)
                 ended = not follow or container.current.state.over
-                for entry in reader.read():
-                    yield entry
+                lines, tail = deque(reader.read(), maxlen=tail), None
+                for line in lines:
+                    yield line
                 if ended:
                     return
                 await asyncio.sleep(FOLLOW_INTERVAL)
@@ -474,10 +468,9 @@ class Runtime:
             return
         self._refresh(container)
         if not container.current.state.over:
-            with suppress(HostError, DeadlineError):
-                await self._oci.delete(identity)
+            await self._oci.delete(identity)
             with suppress(FileNotFoundError):  # it was removed meanwhile
-                replace_file(path / "dead", "")
+                (path / "dead").touch()
 
     # -- watching ----------------------------------------------------------------------------
 
@@ -504,7 +497,7 @@ class Runtime:
         if spec.id not in self._containers:
             return  # removed by the callback
         with suppress(OSError):  # without this file, on_exit is called again after a restart
-            replace_file(container.path / "settled", "")
+            (container.path / "settled").touch()
         await self._release(container)
         container.settled.set()
         if spec.auto_remove:
@@ -512,14 +505,13 @@ class Runtime:
 
     async def _release(self, container: _Container) -> None:
         """Remove everything of a container but its log and its exit code."""
-        with suppress(HostError, DeadlineError):  # what never existed, or is gone already
-            await self._oci.delete(container.current.spec.id)
+        await self._oci.delete(container.current.spec.id)
         await asyncio.to_thread(self._namespaces.remove, container.current.spec.id)
         container.current = replace(container.current, netns_path="")
 
     async def _delete(self, container: _Container) -> None:
         await self._release(container)
-        await asyncio.to_thread(remove_tree, container.path)
+        await asyncio.to_thread(shutil.rmtree, container.path, ignore_errors=True)
 
     async def _forget(self, container: _Container) -> None:
         spec = container.current.spec
@@ -568,16 +560,12 @@ def read_state(current: Container, path: Path, *, monitored: bool) -> Container:
 
 
 def _write_failure(path: Path, error: CommandError) -> None:
-    failure = {"message": str(error), "exit_code": error.exit_code}
-    replace_file(path / "failure.json", json.dumps(failure))
+    write_json(path / "failure.json", {"message": str(error), "exit_code": error.exit_code})
 
 
 def _read_failure(path: Path) -> CommandError | None:
-    try:
-        failure = json.loads((path / "failure.json").read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        return None
-    return CommandError(str(failure["message"]), int(failure["exit_code"]))
+    failure = read_json(path / "failure.json")
+    return None if failure is None else CommandError(failure["message"], failure["exit_code"])
 
 
 def _modified(path: Path) -> float | None:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import signal
 import socket
-import struct
 import termios
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from pathlib import Path
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 from agent.linux.descriptors import lifted
+from agent.processes import readable
 from agent.runtime.bundle import NOT_EXECUTABLE
 from agent.runtime.spec import CommandError
 from swarm.errors import UnavailableError
@@ -29,36 +29,17 @@ _STREAMS: Final = {2: "stdout", 3: "stderr"}
 _END_OF_TRANSMISSION: Final = b"\x04"
 
 
-class CommandSession(ABC):
+class CommandSession(AbstractAsyncContextManager["CommandSession"]):
     """Iterate over it for the output. Iteration ends with the command, and then ``exit_code`` is set.
 
-    The command waits while nobody reads, so close a session that is no longer needed.
+    The command waits while nobody reads, so use it as a context manager, which detaches.
     """
 
-    def __init__(self) -> None:
-        self.exit_code: int | None = None
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        await self.close()
+    exit_code: int | None = None
 
     @abstractmethod
     def __aiter__(self) -> AsyncIterator[tuple[str, bytes]]:
         """Yield (``"stdout"`` or ``"stderr"``, data); a terminal's output is all stdout."""
-
-    async def wait(self) -> int:
-        """Read and discard the output up to the end, and return the exit code."""
-        async for _ in self:
-            pass
-        assert self.exit_code is not None  # noqa: S101  # set when iteration ends
-        return self.exit_code
 
     @abstractmethod
     async def write_stdin(self, data: bytes) -> None: ...
@@ -72,9 +53,6 @@ class CommandSession(ABC):
 
     @abstractmethod
     async def signal(self, number: int) -> None: ...
-
-    @abstractmethod
-    async def close(self) -> None: ...
 
 
 class AttachSession(CommandSession):
@@ -95,7 +73,6 @@ class AttachSession(CommandSession):
         ended: Callable[[], Awaitable[int]],
         send_signal: Callable[[int], Awaitable[None]],
     ) -> None:
-        super().__init__()
         self._bundle = bundle
         self._tty = tty
         self._ended = ended
@@ -160,59 +137,72 @@ class AttachSession(CommandSession):
     async def signal(self, number: int) -> None:
         await self._send_signal(number)
 
-    async def close(self) -> None:
+    async def __aexit__(self, *_: object) -> None:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
 
 
-class ExecSession(CommandSession):
-    """Attached to an additional command, run by a runtime process that this session owns."""
+async def execute(
+    command: Sequence[str],
+    *,
+    stdin: bool,
+    tty: bool,
+    size: tuple[int, int],
+    on_close: Callable[[], None],
+) -> ExecSession:
+    """Start a runtime process that runs an additional command; ``on_close`` is also called if that fails.
 
-    def __init__(self, on_close: Callable[[], None]) -> None:
-        super().__init__()
+    Raises:
+        CommandError: the command line is too long.
+    """
+    terminal = outside = None
+    if tty:
+        terminal, outside = os.openpty()
+        os.set_blocking(terminal, False)
+        termios.tcsetwinsize(terminal, size if all(size) else (0, 0))
+    pipe, null = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *command,
+            stdin=outside if tty else pipe if stdin else null,
+            stdout=outside if tty else pipe,
+            stderr=outside if tty else pipe,
+            start_new_session=True,
+        )
+    except OSError as error:
+        on_close()
+        if terminal is not None:
+            os.close(terminal)
+        raise CommandError(f"exec: {(error.strerror or '').lower()}", NOT_EXECUTABLE) from error
+    finally:
+        if outside is not None:
+            os.close(outside)
+    return ExecSession(process, terminal, on_close)
+
+
+class ExecSession(CommandSession):
+    """Attached to an additional command. It owns the runtime's process, and the terminal if there is one."""
+
+    def __init__(
+        self,
+        process: asyncio.subprocess.Process,
+        terminal: int | None,
+        on_close: Callable[[], None],
+    ) -> None:
         self._on_close = on_close
-        self._closed = False
-        self._process: asyncio.subprocess.Process | None = None
-        self._terminal = -1
+        self._process = process
+        self._terminal = terminal
         self._output: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue(maxsize=1)
         """Name of a stream and its data; empty at its end."""
-        self._open_streams = 0
-        self._readers: list[asyncio.Task[None]] = []
-
-    async def run(
-        self, command: Sequence[str], *, stdin: bool, tty: bool, size: tuple[int, int]
-    ) -> None:
-        """Start the command.
-
-        Raises:
-            CommandError: the command line is too long.
-        """
-        outside = -1
-        if tty:
-            self._terminal, outside = os.openpty()
-            os.set_blocking(self._terminal, False)
-            if all(size):
-                await self.resize(*size)
-        pipe, null = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
-        try:
-            self._process = await asyncio.create_subprocess_exec(
-                *command,
-                stdin=outside if tty else pipe if stdin else null,
-                stdout=outside if tty else pipe,
-                stderr=outside if tty else pipe,
-                start_new_session=True,
-            )
-        except OSError as error:
-            await self.close()
-            raise CommandError(f"exec: {(error.strerror or '').lower()}", NOT_EXECUTABLE) from error
-        finally:
-            if tty:
-                os.close(outside)
-        self._read_streams()
+        pipes = {"stdout": process.stdout, "stderr": process.stderr}
+        sources = {name: partial(pipe.read, MAX_INPUT) for name, pipe in pipes.items() if pipe}
+        if terminal is not None:
+            sources = {"stdout": partial(_read_terminal, terminal)}
+        self._open_streams = len(sources)
+        self._readers = [asyncio.create_task(self._copy(*source)) for source in sources.items()]
 
     async def __aiter__(self) -> AsyncIterator[tuple[str, bytes]]:
-        assert self._process is not None  # noqa: S101
         while self._open_streams:
             stream, data = await self._output.get()
             if data:
@@ -222,87 +212,55 @@ class ExecSession(CommandSession):
         code = await self._process.wait()
         self.exit_code = 128 - code if code < 0 else code
 
-    def _read_streams(self) -> None:
-        """Begin to read the command's output, until :meth:`close`."""
-        assert self._process is not None  # noqa: S101
-        if self._terminal >= 0:
-            sources = {"stdout": self._read_terminal}
-        else:
-            assert self._process.stdout is not None  # noqa: S101
-            assert self._process.stderr is not None  # noqa: S101
-            out, err = self._process.stdout, self._process.stderr
-            sources = {"stdout": lambda: out.read(MAX_INPUT), "stderr": lambda: err.read(MAX_INPUT)}
-        self._open_streams = len(sources)
-        self._readers = [
-            asyncio.ensure_future(self._copy(stream, read)) for stream, read in sources.items()
-        ]
-
     async def _copy(self, stream: str, read: Callable[[], Awaitable[bytes]]) -> None:
         while data := await read():
             await self._output.put((stream, data))
         await self._output.put((stream, b""))
 
-    async def _read_terminal(self) -> bytes:
-        """Read from the terminal; empty once no process has it open any more."""
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                return os.read(self._terminal, MAX_INPUT)
-            except BlockingIOError:
-                readable = asyncio.Event()
-                loop.add_reader(self._terminal, readable.set)
-                try:
-                    await readable.wait()
-                finally:
-                    loop.remove_reader(self._terminal)
-            except OSError:
-                return b""
-
     async def write_stdin(self, data: bytes) -> None:
-        if self._terminal >= 0:
+        if self._terminal is not None:
             await asyncio.to_thread(_write_all, self._terminal, data)
-            return
-        assert self._process is not None  # noqa: S101
-        if self._process.stdin is not None:
-            try:
+        elif self._process.stdin is not None:
+            with suppress(OSError):  # the command has closed its input
                 self._process.stdin.write(data)
                 await self._process.stdin.drain()
-            except OSError:
-                return  # the command has closed its input
 
     async def close_stdin(self) -> None:
-        if self._terminal >= 0:
+        if self._terminal is not None:
             await self.write_stdin(_END_OF_TRANSMISSION)
-        elif self._process is not None and self._process.stdin is not None:
+        elif self._process.stdin is not None:
             self._process.stdin.close()
 
     async def resize(self, rows: int, columns: int) -> None:
-        if self._terminal >= 0:
-            fcntl.ioctl(
-                self._terminal, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0)
-            )
-            if self._process is not None:
-                await self.signal(signal.SIGWINCH)
+        if self._terminal is not None:
+            termios.tcsetwinsize(self._terminal, (rows, columns))
+            await self.signal(signal.SIGWINCH)
 
     async def signal(self, number: int) -> None:
-        if self._process is not None and self._process.returncode is None:
+        if self._process.returncode is None:
             self._process.send_signal(number)
 
-    async def close(self) -> None:
+    async def __aexit__(self, *_: object) -> None:
         """Detach. The command loses its streams, and its terminal hangs up."""
+        self._on_close()
         for reader in self._readers:
             reader.cancel()
-        if self._readers:
-            await asyncio.wait(self._readers)  # they use the terminal until then
-        if self._terminal >= 0:
+        await asyncio.wait(self._readers)  # they use the terminal until then
+        if self._terminal is not None:
             os.close(self._terminal)
-            self._terminal = -1
-        if self._process is not None and self._process.returncode is None:
-            self._process.kill()  # the runtime's process, not the command
-            await self._process.wait()
-        if not self._closed:
-            self._closed = True
-            self._on_close()
+        await self.signal(signal.SIGKILL)  # the runtime's process, not the command
+        await self._process.wait()
+
+
+async def _read_terminal(terminal: int) -> bytes:
+    """Read from a terminal; empty once no process has it open any more."""
+    while True:
+        try:
+            return os.read(terminal, MAX_INPUT)
+        except BlockingIOError:
+            await readable(terminal)
+        except OSError:
+            return b""
 
 
 def _write_all(descriptor: int, data: bytes) -> None:

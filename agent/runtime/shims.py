@@ -20,9 +20,9 @@ from typing import Any, Final
 
 import structlog
 
-from agent.runtime.bundle import replace_file
 from agent.runtime.oci import MAX_LOG, ConmonProcess
-from swarm.errors import PreconditionError, SwarmError
+from swarm.errors import HostError, PreconditionError, SwarmError
+from swarm.files import replace_file
 from swarm.linux.netns import NetnsDirectory
 
 POLL_INTERVAL: Final = 0.25
@@ -97,7 +97,7 @@ class ShimContainers:
             _OFFSET: "0",
         }
         for name, text in files.items():
-            replace_file(staged / name, text)
+            replace_file(staged / name, text.encode())
         _set_time(staged / "started", status.get("started_at"))
         os.link(directory / "hosts", staged / "hosts")  # the container has this inode mounted
         if status["state"] == "running" and ConmonProcess(staged, directory.name).running():
@@ -111,12 +111,11 @@ class ShimContainers:
             try:
                 is_alive = ConmonProcess(bundle, directory.name).running()
                 status = _status(directory)
-                with contextlib.suppress(
-                    OSError
-                ):  # a full disk loses output, as it does with conmon
+                # A full disk loses output, as it does with conmon.
+                with contextlib.suppress(OSError, HostError):
                     _copy_log(directory, bundle)
                 if status["state"] == "exited" and bundle.exists():
-                    replace_file(bundle / "exit", str(status["exit_code"]))
+                    replace_file(bundle / "exit", str(status["exit_code"]).encode())
                     _set_time(bundle / "exit", status.get("finished_at"))
                 if status["state"] == "exited" or not is_alive:
                     _end(directory, signal.SIGTERM)
@@ -136,7 +135,7 @@ def _set_time(path: Path, seconds: float | None) -> None:
 def _end(directory: Path, number: int) -> None:
     """Signal a container's shim, if it still runs, and remove its directory."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError, SwarmError):
-        replace_file(directory / "conmon.pid", str(_status(directory)["shim_pid"]))
+        replace_file(directory / "conmon.pid", str(_status(directory)["shim_pid"]).encode())
         descriptor = ConmonProcess(directory, directory.name).open()
         if descriptor is not None:
             try:
@@ -169,4 +168,4 @@ def _copy_log(directory: Path, bundle: Path) -> None:
             offset = source.tell()
         if target.tell() > 2 * MAX_LOG:
             (bundle / "log").unlink()
-    replace_file(bundle / _OFFSET, str(offset))
+    replace_file(bundle / _OFFSET, str(offset).encode())

@@ -94,9 +94,6 @@ class ContainerSpec:
     auto_remove: bool = False
     """Remove the container once its command has ended and ``on_exit`` has returned."""
     dns_search: tuple[str, ...] = ()
-    dns_options: tuple[str, ...] = ("ndots:0",)
-    extra_hosts: tuple[tuple[str, str], ...] = ()
-    """Lines for /etc/hosts: (address, names)."""
     user: str = ""
     """``NAME|UID[:GROUP|GID]``; empty for root."""
     read_only: bool = False
@@ -150,11 +147,9 @@ def validate(spec: ContainerSpec) -> None:
     for name in spec.env:
         if not name or "=" in name or "\0" in name:
             raise InvalidArgumentError(f"invalid environment variable {name!r}")
-    for word in (*spec.dns_search, *spec.dns_options, *(a for a, _ in spec.extra_hosts)):
+    for word in spec.dns_search:
         if not _WORD.fullmatch(word):
-            raise InvalidArgumentError(f"{word!r} is not allowed in resolv.conf or hosts")
-    if any("\n" in names or "\0" in names for _, names in spec.extra_hosts):
-        raise InvalidArgumentError("a line of the hosts file cannot contain a line break")
+            raise InvalidArgumentError(f"{word!r} is not allowed in resolv.conf")
     if 0 < spec.limits.memory < MIN_MEMORY:
         raise InvalidArgumentError(f"the minimum memory limit is {MIN_MEMORY >> 20}m")
     for mount in spec.mounts:
@@ -170,7 +165,8 @@ def validate(spec: ContainerSpec) -> None:
 
 def encode_spec(spec: ContainerSpec) -> str:
     """Return a spec as JSON."""
-    return json.dumps(asdict(spec) | {"hostname": spec.effective_hostname})
+    constant = {"dns_options": ["ndots:0"], "extra_hosts": []}  # release 0.2.0 requires these keys
+    return json.dumps(asdict(spec) | constant | {"hostname": spec.effective_hostname})
 
 
 def decode_spec(text: str) -> ContainerSpec:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
+from agent.runtime.logs import LogLine
 from agent.runtime.spec import State
 from swarm.model import PortConfig, Task
 
@@ -50,23 +51,6 @@ class LogOptions:
     follow: bool = False
     tail: int | None = None
     since: float = 0
-
-
-class LogLine(NamedTuple):
-    """A line of output.
-
-    Attributes:
-        stream: ``stdout`` or ``stderr``.
-        seconds: since the epoch.
-        nanos: nanoseconds within that second.
-        attributes: what the log driver adds, by name.
-    """
-
-    stream: str
-    seconds: int
-    nanos: int
-    data: bytes
-    attributes: tuple[tuple[str, str], ...] = ()
 
 
 class TaskContainer(Protocol):

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qsl
 
-from agent.tasks.container import LogLine
+from agent.runtime.logs import LogLine
 from swarm.docker.frames import split_frames
 from swarm.errors import HostError
 

@@ -12,9 +12,10 @@ from functools import cached_property
 from typing import Any, Final
 
 from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
+from agent.runtime.logs import LogLine
 from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
-from agent.tasks.container import ContainerLostError, LogLine, LogOptions, Observed
+from agent.tasks.container import ContainerLostError, LogOptions, Observed
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost

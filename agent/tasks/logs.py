@@ -12,8 +12,9 @@ from typing import Final
 import grpc.aio
 import structlog
 
+from agent.runtime.logs import LogLine
 from agent.session.service import Session
-from agent.tasks.container import LogLine, LogOptions, TaskContainer
+from agent.tasks.container import LogOptions, TaskContainer
 from agent.watched import wait_for
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Collection, Sequence
 
 from agent.engines.detect import TASK_LABEL
 from agent.networks import Networks
-from agent.runtime.logs import LogEntry
+from agent.runtime.logs import LogLine
 from agent.runtime.runtime import Runtime
 from agent.tasks import endpoints, spec
-from agent.tasks.container import LogLine, LogOptions, Observed
+from agent.tasks.container import LogOptions, Observed
 from swarm.errors import HostError, NotFoundError
 from swarm.model import Task
 
@@ -102,26 +101,9 @@ class ProcessContainer:
         """Nothing but a file keeps the network."""
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
-        async for entry in self._entries(options):
-            seconds, nanos = divmod(round(entry.at * 1e9), 10**9)
-            yield (LogLine(entry.stream, seconds, nanos, entry.data),)
-
-    async def _entries(self, options: LogOptions) -> AsyncIterator[LogEntry]:
-        skip = 0
-        if options.tail is not None:
-            last: deque[LogEntry] = deque(maxlen=options.tail)
-            async for entry in self._runtime.logs(self._id):
-                last.append(entry)
-                skip += 1
-            for entry in last:
-                if entry.at >= options.since:
-                    yield entry
-            if not options.follow:
-                return
-        async for entry in self._runtime.logs(self._id, follow=options.follow):
-            skip -= 1
-            if skip < 0 and entry.at >= options.since:
-                yield entry
+        async for line in self._runtime.logs(self._id, follow=options.follow, tail=options.tail):
+            if line.seconds + line.nanos / 1e9 >= options.since:
+                yield (line,)
 
     async def remove(self) -> None:
         with contextlib.suppress(NotFoundError):

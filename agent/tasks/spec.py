@@ -20,12 +20,12 @@ from agent.runtime.spec import ContainerSpec
 from swarm import addressing, balancing, specs
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.contract import PROCESS_KIND
 from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.ip import IPNetwork
 from swarm.model import NetworkAttachment, PortConfig, PublishMode, Task
 
-KIND: Final = "process"
 MAX_PAYLOAD: Final = 512 * 1024
 """Bytes; longer command lines are not possible anyway."""
 
@@ -59,9 +59,9 @@ def workload_spec(task: Task, created_at: float) -> ContainerSpec:
     generic = task.spec.generic
     if generic is None:
         raise InvalidArgumentError("the task has neither an image nor a command")
-    if generic.kind != KIND:
+    if generic.kind != PROCESS_KIND:
         raise UnimplementedError(
-            f"this node has no runtime {generic.kind!r:.80}, only the generic runtime {KIND!r}"
+            f"this node has no runtime {generic.kind!r:.80}, only the generic runtime {PROCESS_KIND!r}"
         )
     process = _process(generic.payload or b"")
     needs = specs.parse(types_pb2.ResourceRequirements(), task.spec.resources)
@@ -69,7 +69,7 @@ def workload_spec(task: Task, created_at: float) -> ContainerSpec:
         id=workload_id(task.id),
         name=task_name(task),
         argv=tuple(process.argv),
-        env=dict(map(_variable, (*process.env, *resource_variables(task)))),
+        env=messages.environment((*process.env, *resource_variables(task))),
         cwd=process.cwd or "/",
         hostname=process.hostname or task.id,
         labels={**task.service_annotations.labels, **task_labels(task)},
@@ -96,13 +96,6 @@ def _process(payload: bytes) -> scheduler_pb2.Process:
     if not process.argv or not process.argv[0]:
         raise InvalidArgumentError("the task has no command")
     return process
-
-
-def _variable(line: str) -> tuple[str, str]:
-    name, equals, value = line.partition("=")
-    if not name or not equals:
-        raise InvalidArgumentError(f"invalid environment variable {line!r:.80} in the task")
-    return name, value
 
 
 def resource_variables(task: Task) -> list[str]:

@@ -11,7 +11,6 @@ import contextlib
 import os
 import re
 import shutil
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -20,8 +19,9 @@ import structlog
 
 from agent.engines.cni import plugin
 from agent.engines.restarts import ATTEMPTS, after_outages
+from agent.processes import output
 from agent.session.service import Session
-from swarm.errors import HostError
+from swarm.errors import HostError, SwarmError
 from swarm.untrusted import json_untrusted
 
 MAX_REFUSED: Final = 4096
@@ -87,7 +87,7 @@ class RefusedContainers:
                 for each in await _to_start(container_id):
                     await _podman("start", each)
                     log.info("container.restarted", container=each[:12])
-            except HostError as error:
+            except SwarmError as error:
                 log.warning(
                     "container.restart.failed", container=container_id[:12], reason=str(error)
                 )
@@ -134,26 +134,6 @@ async def _podman(*words: str) -> str:
     environment = {
         key: text for key, text in os.environ.items() if not key.startswith(_OF_OUR_UNIT)
     }
-    try:
-        process = await asyncio.create_subprocess_exec(
-            "podman",
-            *words,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            start_new_session=True,
-        )
-    except OSError as error:
-        raise HostError(f"cannot run podman: {error.strerror}") from error
-    try:
-        async with asyncio.timeout(PODMAN_TIMEOUT):
-            output, errors = await process.communicate()
-    except TimeoutError as error:
-        raise HostError(f"'podman {words[0]}' timed out") from error
-    finally:
-        if process.returncode is None:
-            process.terminate()
-    if process.returncode:
-        raise HostError(errors.decode(errors="replace").strip())
-    return output.decode(errors="replace")
+    return await output(
+        f"podman {words[0]}", "podman", *words, env=environment, within=PODMAN_TIMEOUT
+    )

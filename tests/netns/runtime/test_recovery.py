@@ -58,7 +58,8 @@ async def test_running_workload_is_found_again_and_usable(
     assert (found.spec.labels, found.spec.networks) == ({"a": "b"}, ("n1",))
     async with await runtime.attach(spec.id) as session:
         await session.write_stdin(b"after\n")
-        assert await session.wait() == 5
+        assert [data async for _, data in session] == [b"after\n"]
+        assert session.exit_code == 5
     assert [e.data async for e in runtime.logs(spec.id)] == [b"before\n", b"after\n"]
     await again.settled.wait()
     assert [w.exit_code for w in again.ended] == [5]
@@ -134,8 +135,9 @@ async def test_kill_of_the_monitor_is_noticed_and_takes_the_command_along(
     await asyncio.wait_for(ended.wait(), 10)
     asyncio.get_running_loop().remove_reader(command)
     os.close(command)
-    assert await session.wait() == 137
-    await session.close()
+    async with session:
+        assert [each async for each in session] == []
+    assert session.exit_code == 137
     await node.runtime.remove(spec.id)
 
 

@@ -225,7 +225,6 @@ async def test_workload_has_its_own_names_and_files(runtime: Runtime, make_spec:
         env={"EXTRA": "yes"},
         cwd="/usr",
         dns_search=("example.org",),
-        extra_hosts=(("192.0.2.9", "peer"),),
     )
     await runtime.create(spec)
     await runtime.set_addresses(spec.id, ("10.0.1.7", "fd00::7"))
@@ -240,12 +239,12 @@ async def test_workload_has_its_own_names_and_files(runtime: Runtime, make_spec:
         "box",
         "lo",
     ]
-    assert {"192.0.2.9\tpeer", "10.0.1.7\tbox", "fd00::7\tbox"} < set(lines)
+    assert {"10.0.1.7\tbox", "fd00::7\tbox"} < set(lines)
     assert lines[-3].endswith("/bin box yes")
     assert lines[-2] == "/usr"
     assert int(lines[-1], 16) & 1, "lo is up"
     assert socket.gethostname() != "box"
-    assert "192.0.2.9" not in Path("/etc/hosts").read_text()
+    assert "10.0.1.7" not in Path("/etc/hosts").read_text()
 
 
 async def test_addresses_of_a_running_workload_change_in_place(
@@ -350,9 +349,8 @@ async def test_reader_that_goes_away_lets_the_command_go_on(
 ) -> None:
     spec = make_spec("sh", "-c", "head -c 6000000 /dev/zero")
     await runtime.create(spec)
-    session = await runtime.attach(spec.id)
-    await runtime.start(spec.id)
-    await session.close()
+    async with await runtime.attach(spec.id):
+        await runtime.start(spec.id)
     assert await asyncio.wait_for(runtime.wait(spec.id), 20) == 0
 
 
@@ -392,7 +390,8 @@ async def test_input_to_a_command_that_closed_it_is_dropped(
         await expect(session, b"closed")
         await session.write_stdin(bytes(200_000))
         await session.close_stdin()
-        assert await session.wait() == 0
+        await collect(session)
+        assert session.exit_code == 0
 
 
 async def test_terminal_echoes_resizes_and_interrupts(
@@ -418,7 +417,8 @@ async def test_terminal_echoes_resizes_and_interrupts(
         await session.write_stdin(b"echo still-$((1+1))\n")
         await expect(session, b"still-2\r\n")
         await session.close_stdin()
-        assert await session.wait() == 0
+        await collect(session)
+        assert session.exit_code == 0
 
 
 async def test_signals_reach_the_command(runtime: Runtime, make_spec: MakeSpec) -> None:
@@ -507,7 +507,8 @@ async def test_exec_ends_with_the_container(runtime: Runtime, make_spec: MakeSpe
     async with await runtime.exec(spec.id, ["sh", "-c", "echo up; exec sleep 600"]) as session:
         await expect(session, b"up")
         await runtime.stop(spec.id)
-        assert await session.wait() == 137
+        await collect(session)
+        assert session.exit_code == 137
 
 
 @pytest.mark.long
@@ -516,8 +517,8 @@ async def test_exec_on_a_terminal_hangs_up_when_its_caller_leaves(
 ) -> None:
     spec = make_spec("sleep", "600")
     await started(runtime, spec)
-    session = await runtime.exec(spec.id, ["sleep", "321"], tty=True)
-    await session.close()
+    async with await runtime.exec(spec.id, ["sleep", "321"], tty=True):
+        pass
     for _ in range(200):
         if "321" not in await executed(runtime, spec.id, "sh", "-c", "cat /proc/[0-9]*/cmdline"):
             break
@@ -533,7 +534,9 @@ async def test_logs_keep_both_streams_and_outlive_the_command(
     await runtime.wait(spec.id)
     entries = [entry async for entry in runtime.logs(spec.id)]
     assert [(e.stream, e.data) for e in entries] == [("stdout", b"one\n"), ("stderr", b"two\n")]
-    assert entries[0].at < entries[1].at
+    assert (entries[0].seconds, entries[0].nanos) < (entries[1].seconds, entries[1].nanos)
+    assert [entry async for entry in runtime.logs(spec.id, tail=1)] == entries[1:]
+    assert [entry async for entry in runtime.logs(spec.id, tail=0, follow=True)] == []
 
 
 async def test_followed_logs_come_while_the_command_runs_and_end_with_it(

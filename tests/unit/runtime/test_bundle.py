@@ -36,7 +36,7 @@ def bundle(tmp_path: Path) -> Bundle:
 
 def test_files_of_etc(tmp_path: Path) -> None:
     bundle = Bundle(tmp_path / "one")
-    spec = replace(SPEC, dns_search=("a.org", "b.org"), extra_hosts=(("192.0.2.1", "peer"),))
+    spec = replace(SPEC, dns_search=("a.org", "b.org"))
     bundle.write(spec, tmp_path / "netns")
     assert (bundle.path / "resolv.conf").read_text() == (
         "nameserver 127.0.0.11\nsearch a.org b.org\noptions ndots:0\n"
@@ -45,7 +45,7 @@ def test_files_of_etc(tmp_path: Path) -> None:
     bundle.set_addresses(bundle.spec(), ("10.0.0.7", "fd00::7"))
     lines = (bundle.path / "hosts").read_text().splitlines()
     assert lines[0] == "127.0.0.1\tlocalhost"
-    assert lines[-3:] == ["192.0.2.1\tpeer", "10.0.0.7\tbox", "fd00::7\tbox"]
+    assert lines[-2:] == ["10.0.0.7\tbox", "fd00::7\tbox"]
     with pytest.raises(ConflictError):
         bundle.write(SPEC, tmp_path / "netns")
 

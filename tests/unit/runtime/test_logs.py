@@ -22,7 +22,7 @@ def test_lines_and_parts_of_lines(tmp_path: Path) -> None:
         file.write(f"o\n{TIME} stderr F \n".encode())
     entries = reader.read()
     assert [(each.stream, each.data) for each in entries] == [("stderr", b"two"), ("stderr", b"\n")]
-    assert entries[0].at == pytest.approx(1797498688.961073)
+    assert (entries[0].seconds, entries[0].nanos) == (1797498688, 961073831)
     assert reader.read() == []
     reader.close()
 

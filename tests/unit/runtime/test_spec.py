@@ -29,7 +29,6 @@ SPEC = ContainerSpec(
     created_at=12.5,
     auto_remove=True,
     dns_search=("example.org",),
-    extra_hosts=(("192.0.2.1", "peer other"),),
     mounts=(Mount(source="/srv", target="/data", read_only=True),),
     limits=Limits(pids=9),
 )
@@ -41,6 +40,10 @@ def test_spec_survives_the_disk() -> None:
 
 def test_a_key_of_a_later_release_is_ignored() -> None:
     assert decode_spec(encode_spec(SPEC)[:-1] + ', "x": 1}') == SPEC
+
+
+def test_the_keys_that_the_last_release_requires_are_written() -> None:
+    assert {"dns_options", "extra_hosts"} <= json.loads(encode_spec(SPEC)).keys()
 
 
 def test_host_name_is_the_short_id_by_default() -> None:
@@ -71,9 +74,6 @@ def test_host_name_is_the_short_id_by_default() -> None:
         {"hostname": "b x"},
         {"hostname": "x" * 64},
         {"dns_search": ("a b",)},
-        {"dns_options": ("ndots:0\nnameserver 192.0.2.1",)},
-        {"extra_hosts": (("192.0.2.1", "a\n192.0.2.2 b"),)},
-        {"extra_hosts": (("192.0.2.1 x", "a"),)},
     ],
 )
 def test_impossible_specs_are_refused(wrong: dict[str, Any]) -> None:

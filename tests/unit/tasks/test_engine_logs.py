@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.tasks.container import LogLine
+from agent.runtime.logs import LogLine
 from agent.tasks.engine_logs import MAX_LINE, read_lines
 from swarm.docker.frames import frame
 
