@@ -15,6 +15,8 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -28,15 +30,13 @@ from agent.api.redirect import Redirect
 from agent.api.server import ApiServer
 from agent.api.service import LocalService
 from agent.diagnostics.answers import Answers
-from agent.diagnostics.listener import QuestionListener
+from agent.diagnostics.listener import listen
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
-from agent.engines.detect import DOCKER, PODMAN, SOCKETS
-from agent.gossip import LAN, LOCAL
+from agent.engines.detect import DOCKER, PODMAN
 from agent.linux.descriptors import allow_many
 from agent.member.addressing import follow_host
 from agent.member.member import Member
-from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
@@ -93,37 +93,19 @@ async def serve(
     engine = redirect.engine if replacing else options.engine
     dns = DnsService(NameTable(), rng=random.SystemRandom())
     runtime = Runtime(run_dir, shared=tuple(map(str, options.share)))
-    member = Member(
-        MemberSettings(
-            state_dir=state_dir,
-            run_dir=run_dir,
-            hostname=options.hostname or socket.gethostname(),
-            log_level=options.log_level,
-            timing=LOCAL if options.gossip_timing == "local" else LAN,
-            engine=engine,
-            outbound_pool=options.outbound_pool,
-            outbound_pool6=options.outbound_pool6,
-            fast_path=options.fast_path,
-        ),
-        dns=dns,
-        runtime=runtime,
+    hostname = options.hostname or socket.gethostname()
+    settings = replace(
+        options, state_dir=state_dir, run_dir=run_dir, hostname=hostname, engine=engine
     )
-    containers = Containers(runtime, member, random.SystemRandom())
+    member = Member(settings, dns=dns, runtime=runtime)
+    containers = Containers(runtime, member)
     api = ApiServer(
         run_dir / DAEMON_SOCKET,
         LocalService(member, runtime, containers),
         ManagerProxy(run_dir, member.require_manager, lambda: member.manager_problem),
         group=options.socket_group,
     )
-    docker = DockerSocket(
-        run_dir,
-        api.path,
-        SOCKETS if engine is None else (engine,),
-        log_level=options.log_level,
-        group=options.socket_group,
-        remote=split_target(options.api_addr) if options.api_addr else None,
-        names=options.api_name,
-    )
+    docker = DockerSocket(settings)
     metrics = None
     if options.metrics_addr:
         from agent.metrics import Metrics  # prometheus_client takes 2 MiB
@@ -148,10 +130,7 @@ async def serve(
         else:
             redirect.undo()
         group.create_task(dns.run())
-        answers = Answers(member, runtime)
-        group.create_task(
-            member.run(follow_host, lambda session: QuestionListener(session, answers).run())
-        )
+        group.create_task(member.run(follow_host, partial(listen, Answers(member, runtime))))
         await member.ready.wait()
         group.create_task(runtime.run())
         if metrics is not None:

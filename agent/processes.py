@@ -15,7 +15,6 @@ from typing import Final
 
 import structlog
 
-from agent.watched import wait_for
 from swarm.errors import DeadlineError, HostError
 from swarm.release import version
 
@@ -163,12 +162,18 @@ async def readable(*fds: int, within: float | None = None) -> bool:
     A pidfd is readable when its process has ended, and a listening socket when a client connects.
     """
     loop = asyncio.get_running_loop()
-    event = asyncio.Event()
+    event: asyncio.Future[None] = loop.create_future()
+
+    def settle() -> None:
+        if not event.done():
+            event.set_result(None)
+
     for fd in fds:
-        loop.add_reader(fd, event.set)
+        loop.add_reader(fd, settle)
     try:
-        await wait_for(event, within)
-        return event.is_set()
+        # In Python 3.11, asyncio.timeout does not work in a task that is being cancelled.
+        done, _ = await asyncio.wait({event}, timeout=within)
+        return bool(done)
     finally:
         for fd in fds:
             loop.remove_reader(fd)

@@ -47,6 +47,13 @@ async def supervise(
         await wait_for(retry, backoff.failed())
 
 
+async def cancel(task: asyncio.Task[None] | None) -> None:
+    """Cancel a task, if there is one, and wait for its end."""
+    if task is not None:
+        task.cancel()
+        await asyncio.wait({task})
+
+
 async def first_of(*work: Awaitable[object]) -> int:
     """Run these until one ends, and cancel the others; return its index, or raise its error."""
     tasks = [asyncio.ensure_future(each) for each in work]

@@ -10,7 +10,6 @@ import secrets
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from random import Random
 from typing import Final
 
 import structlog
@@ -18,7 +17,6 @@ import structlog
 from agent.balancer.hostports import HostPort
 from agent.member.member import Member
 from agent.networks import Attachment, AttachRequest
-from agent.runtime.naming import generate_name
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import Container, ContainerSpec, State
 from swarm import policy
@@ -42,19 +40,12 @@ class Containers:
     Args:
         runtime: runs the containers; its ``on_exit`` is set here.
         member: provides the networks.
-        rng: used to generate names.
     """
 
-    def __init__(self, runtime: Runtime, member: Member, rng: Random) -> None:
+    def __init__(self, runtime: Runtime, member: Member) -> None:
         self._runtime = runtime
         self._member = member
-        self._rng = rng
-        runtime.on_exit = self._exited
-
-    def new_name(self) -> str:
-        """Return a random name that no container has."""
-        names = {workload.spec.name for workload in self._runtime.list()}
-        return generate_name(self._rng, names)
+        runtime.on_exit = lambda container: member.container_gone(container.spec.id)
 
     async def create(
         self, spec: ContainerSpec, networks: Sequence[AttachRequest], publish: Sequence[str]
@@ -164,10 +155,8 @@ class Containers:
 
     def endpoints(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints of this host, or of one container; none outside a cluster."""
-        running = self._member.running
-        if running is None or running.networks is None:
-            return []
-        return running.networks.attachments(container_id)
+        networks = self._member.current_networks
+        return [] if networks is None else networks.attachments(container_id)
 
     def _container_id(self, reference: str) -> str:
         try:
@@ -203,9 +192,6 @@ class Containers:
                 log.warning(
                     "container.undo.failed", endpoint=attachment.endpoint_id, reason=str(error)
                 )
-
-    async def _exited(self, workload: Container) -> None:
-        await self._member.container_gone(workload.spec.id)
 
 
 def _check_published(requests: Iterable[AttachRequest], attached: Iterable[Attachment]) -> None:

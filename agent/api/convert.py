@@ -5,18 +5,17 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Any
 
 from google.protobuf.message import Message
 
 from agent.dataplane.model import VxlanCounters
 from agent.dataplane.plan import gateways
 from agent.gossip import Gossip, GossipMember
-from agent.member.member import Lifecycle
 from agent.member.settings import ClusterOptions, InitOptions, JoinOptions, RestoreOptions
 from agent.networks import Attachment, AttachRequest, LocalNetwork
 from agent.runtime import messages
-from agent.runtime.spec import Container, ContainerSpec, State
+from agent.runtime.spec import Container, ContainerSpec
 from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import InvalidArgumentError
@@ -24,29 +23,12 @@ from swarm.identity.certs import Credentials
 from swarm.model import NodeAvailability
 from swarm.net.sockets import join_address
 
-LIFECYCLES: Final = {
-    Lifecycle.INACTIVE: local_pb2.NODE_LIFECYCLE_INACTIVE,
-    Lifecycle.PENDING: local_pb2.NODE_LIFECYCLE_PENDING,
-    Lifecycle.ACTIVE: local_pb2.NODE_LIFECYCLE_ACTIVE,
-    Lifecycle.ERROR: local_pb2.NODE_LIFECYCLE_ERROR,
-    Lifecycle.LOCKED: local_pb2.NODE_LIFECYCLE_LOCKED,
-}
-_STATES: Final = {
-    State.CREATED: local_pb2.CONTAINER_STATE_CREATED,
-    State.RUNNING: local_pb2.CONTAINER_STATE_RUNNING,
-    State.EXITED: local_pb2.CONTAINER_STATE_EXITED,
-    State.DEAD: local_pb2.CONTAINER_STATE_DEAD,
-}
-
 # -- requests --------------------------------------------------------------------------------
 
 
 def init_options(request: local_pb2.InitRequest) -> InitOptions:
     return InitOptions(
-        listen_addr=request.listen_addr,
-        advertise_addr=request.advertise_addr,
-        data_path_addr=request.data_path_addr,
-        availability=_availability(request.availability),
+        **_node_options(request),
         force_new_cluster=request.force_new_cluster,
         spec=request.spec.SerializeToString(),
         cluster=ClusterOptions(
@@ -66,14 +48,7 @@ def init_options(request: local_pb2.InitRequest) -> InitOptions:
 
 
 def restore_options(request: local_pb2.RestoreRequest) -> RestoreOptions:
-    return RestoreOptions(
-        listen_addr=request.listen_addr,
-        advertise_addr=request.advertise_addr,
-        data_path_addr=request.data_path_addr,
-        availability=_availability(request.availability),
-        log=request.log,
-        log_cert=request.log_cert,
-    )
+    return RestoreOptions(**_node_options(request), log=request.log, log_cert=request.log_cert)
 
 
 def join_options(request: local_pb2.JoinRequest) -> JoinOptions:
@@ -85,20 +60,26 @@ def join_options(request: local_pb2.JoinRequest) -> JoinOptions:
         )
         if request.certificate
         else None,
-        listen_addr=request.listen_addr,
-        advertise_addr=request.advertise_addr,
-        data_path_addr=request.data_path_addr,
-        availability=_availability(request.availability),
+        **_node_options(request),
     )
 
 
-def _availability(number: int) -> NodeAvailability:
+def _node_options(
+    request: local_pb2.InitRequest | local_pb2.RestoreRequest | local_pb2.JoinRequest,
+) -> dict[str, Any]:
+    """Return the options that all ways into a cluster have."""
     try:
-        return NodeAvailability(number)
+        availability = NodeAvailability(request.availability)
     except ValueError:
         raise InvalidArgumentError(
-            f"unknown availability {number}: use active, pause or drain"
+            f"unknown availability {request.availability}: use active, pause or drain"
         ) from None
+    return {
+        "listen_addr": request.listen_addr,
+        "advertise_addr": request.advertise_addr,
+        "data_path_addr": request.data_path_addr,
+        "availability": availability,
+    }
 
 
 def workload_spec(request: local_pb2.CreateContainerRequest, name: str) -> ContainerSpec:
@@ -124,29 +105,17 @@ def workload_spec(request: local_pb2.CreateContainerRequest, name: str) -> Conta
 
 
 def attach_request(
-    options: local_pb2.EndpointSettings,
-    *,
-    container_id: str,
-    container_name: str,
-    netns: str = "",
-    interface: str = "",
-    foreign: bool = False,
-    upstreams: Iterable[str] = (),
-    publish: Iterable[str] = (),
+    options: local_pb2.EndpointSettings, container_id: str, name: str
 ) -> AttachRequest:
+    """Return the request for one of our containers, still without its namespace."""
     return AttachRequest(
         target=options.network,
         container_id=container_id,
-        container_name=container_name,
-        netns=netns,
-        interface=interface,
+        container_name=name,
+        netns="",
         ipv4=options.ipv4,
         ipv6=options.ipv6,
         aliases=tuple(options.aliases),
-        foreign=foreign,
-        outbound=not foreign,
-        upstreams=tuple(upstreams),
-        publish=tuple(publish),
     )
 
 
@@ -194,7 +163,7 @@ def container(
         id=spec.id,
         name=spec.name,
         argv=spec.argv,
-        state=_STATES[workload.state],
+        state=local_pb2.ContainerState.Value(f"CONTAINER_STATE_{workload.state.name}"),
         pid=workload.pid,
         exit_code=workload.exit_code or 0,
         endpoints=[endpoint(each, networks) for each in attachments],

@@ -15,17 +15,18 @@ import socket
 import struct
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
 import structlog
 
 from agent import processes
 from agent.api.keeper import Keeper, take_over
+from agent.config import Options
+from agent.engines.detect import SOCKETS
 from swarm.backoff import Backoff
-from swarm.contract import DOCKER_SOCKET, SOCKET_GROUP
+from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError
-from swarm.net.sockets import listen_tcp, listen_unix
+from swarm.net.sockets import listen_tcp, listen_unix, split_target
 
 GROUP: Final = "docker"
 """Owns the socket. Its members can become root: an engine lets them mount any directory."""
@@ -41,38 +42,22 @@ log = structlog.get_logger(component="api")
 class DockerSocket:
     """Serves ``docker.sock`` in the run directory: call ``open()``, ``run()`` and ``close()``.
 
-    Args:
-        run_dir: directory for the socket and the pid file.
-        daemon: the daemon's own socket.
-        engines: candidate sockets of this host's container engine.
-        log_level: log level of the API process.
-        group: a group that may also use the socket. It is the group of the daemon's own socket, so that the ``swarm``
-            command can use both.
-        remote: listen address for remote clients with a certificate; None to disable remote access.
-        names: additional names for the certificate that these clients check.
+    The group of the daemon's own socket may use it, too, so that the ``swarm`` command can use both.
     """
 
-    def __init__(
-        self,
-        run_dir: Path,
-        daemon: Path,
-        engines: Sequence[Path],
-        *,
-        log_level: str,
-        group: str = SOCKET_GROUP,
-        remote: tuple[str, int] | None = None,
-        names: Sequence[str] = (),
-    ) -> None:
-        self._path = run_dir / DOCKER_SOCKET
-        self._group = group
-        self._remote = remote
+    def __init__(self, options: Options) -> None:
+        self._path = options.run_dir / DOCKER_SOCKET
+        self._group = options.socket_group
+        self._remote = split_target(options.api_addr) if options.api_addr else None
         self._open: tuple[socket.socket, Keeper] | None = None
-        self._pid_path = run_dir / "engineapi.pid"
+        self._pid_path = options.run_dir / "engineapi.pid"
+        engines = SOCKETS if options.engine is None else (options.engine,)
         self._command = [
-            *(sys.executable, "-P", "-m", "swarmctl.engineapi", "--daemon", str(daemon)),
+            *(sys.executable, "-P", "-m", "swarmctl.engineapi"),
+            *("--daemon", str(options.run_dir / DAEMON_SOCKET)),
             *(word for path in engines for word in ("--engine", str(path))),
-            *(word for name in names for word in ("--name", name)),
-            *("--log-level", log_level),
+            *(word for name in options.api_name for word in ("--name", name)),
+            *("--log-level", options.log_level),
         ]
 
     def open(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -64,16 +65,8 @@ class ManagerProxy(grpc.GenericRpcHandler):
         if not method.startswith(PREFIXES):
             return None
         if method in STREAMS:
-
-            async def stream(request: bytes, context: Context) -> None:
-                await self._stream(method, request, context)
-
-            return grpc.unary_stream_rpc_method_handler(stream)
-
-        async def call(request: bytes, context: Context) -> bytes:
-            return await self._call(method, request, context)
-
-        return grpc.unary_unary_rpc_method_handler(call)
+            return grpc.unary_stream_rpc_method_handler(partial(self._stream, method))
+        return grpc.unary_unary_rpc_method_handler(partial(self._call, method))
 
     async def close(self) -> None:
         if self._channel is not None:

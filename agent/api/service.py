@@ -3,9 +3,11 @@
 
 from __future__ import annotations
 
+import random
 import signal
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Final
 
 from agent.api import convert, streams
@@ -18,6 +20,7 @@ from agent.member.member import Member
 from agent.member.settings import AddressOptions
 from agent.networks import Attachment
 from agent.runtime import messages
+from agent.runtime.naming import generate_name
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import State
 from swarm.api import codec
@@ -45,7 +48,7 @@ class LocalService:
         response = local_pb2.InfoResponse(
             version=version(),
             hostname=member.settings.hostname,
-            lifecycle=convert.LIFECYCLES[member.lifecycle],
+            lifecycle=local_pb2.NodeLifecycle.Value(f"NODE_LIFECYCLE_{member.lifecycle.name}"),
             error=member.error,
             problem=member.problem,
             engine=str(find_engine(member.settings.engine) or ""),
@@ -132,14 +135,12 @@ class LocalService:
     async def CreateContainer(
         self, request: local_pb2.CreateContainerRequest, _: Context
     ) -> local_pb2.CreateContainerResponse:
-        spec = convert.workload_spec(request, self._containers.new_name())
+        names = {container.spec.name for container in self._runtime.list()}
+        spec = convert.workload_spec(request, generate_name(random.SystemRandom(), names))
+        dns, publish = tuple(request.dns), tuple(request.publish)
         networks = [
-            convert.attach_request(
-                each,
-                container_id=spec.id,
-                container_name=spec.name,
-                upstreams=request.dns,
-                publish=request.publish,
+            replace(
+                convert.attach_request(each, spec.id, spec.name), upstreams=dns, publish=publish
             )
             for each in request.networks
         ]
@@ -237,7 +238,7 @@ class LocalService:
         await self._member.wait_for_restore()
         spec = self._runtime.get(request.container).spec
         attachment = await self._containers.connect(
-            convert.attach_request(request.network, container_id=spec.id, container_name=spec.name)
+            convert.attach_request(request.network, spec.id, spec.name)
         )
         return local_pb2.ConnectNetworkResponse(endpoint=self._endpoint(attachment))
 
@@ -254,15 +255,9 @@ class LocalService:
         await self._member.wait_for_restore()
         netns = convert.netns_path(request)
         container_id, name = await self._containers.identify(netns)
+        wanted = convert.attach_request(request.network, container_id, request.name or name)
         attachment = await self._member.networks().attach(
-            convert.attach_request(
-                request.network,
-                container_id=container_id,
-                container_name=request.name or name,
-                netns=netns,
-                interface=request.interface,
-                foreign=True,
-            )
+            replace(wanted, netns=netns, interface=request.interface, foreign=True, outbound=False)
         )
         return local_pb2.AttachNamespaceResponse(endpoint=self._endpoint(attachment))
 
@@ -331,7 +326,5 @@ class LocalService:
 
     def _network_names(self) -> dict[str, str]:
         """Return the names of the networks in use here by id."""
-        running = self._member.running
-        if running is None or running.networks is None:
-            return {}
-        return {network.id: network.name for network in running.networks.in_use()}
+        networks = self._member.current_networks
+        return {} if networks is None else {each.id: each.name for each in networks.in_use()}

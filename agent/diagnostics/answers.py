@@ -9,7 +9,6 @@ import shutil
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from datetime import UTC
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -20,7 +19,7 @@ from agent.dns.names import fold
 from agent.flows import FlowRecorder
 from agent.gossip import MemberState
 from agent.gossip.records import EndpointRecord
-from agent.member.certificate import load_credentials
+from agent.member.certificate import expiry
 from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
 from agent.networks.members import explain
@@ -43,7 +42,6 @@ from swarm.facts import (
     Question,
     StatusFacts,
 )
-from swarm.identity.certs import certificates_untrusted
 from swarm.ip import IPAddress
 from swarm.release import version
 
@@ -207,7 +205,7 @@ class Answers:
             facts,
             advertise_addr=addresses.advertise,
             data_path_addr=addresses.data_path,
-            certificate_expiry=await self._certificate_expiry(),
+            certificate_expiry=int(expiry(running.credentials).timestamp()) * 1_000_000_000,
         )
         if running.dataplane is not None:
             findings = await running.dataplane.preflight()
@@ -243,15 +241,6 @@ class Answers:
             containers=tuple(ContainerFacts(id=key, name=name) for key, name in names.items()),
             peers=await self._dataplane().peers(),
         )
-
-    async def _certificate_expiry(self) -> int | None:
-        """Return when this node's certificate expires, in nanoseconds since the epoch."""
-        try:
-            credentials = await load_credentials(self._member.settings)
-            expiry = certificates_untrusted(credentials.cert_pem or b"")[0].not_valid_after_utc
-        except SwarmError:
-            return None
-        return int(expiry.astimezone(UTC).timestamp()) * 1_000_000_000
 
 
 def _limited(items: tuple[T, ...]) -> tuple[T, ...]:

@@ -24,37 +24,32 @@ ANSWER_TIMEOUT: Final = 10.0
 log = structlog.get_logger(component="diagnostics")
 
 
-class QuestionListener:
-    """Listens while there is a session with a manager."""
+async def listen(answers: Answers, session: Session) -> None:
+    """Answer questions while there is a session with a manager, until cancelled."""
+    free = asyncio.Semaphore(MAX_QUESTIONS)
 
-    def __init__(self, session: Session, answers: Answers) -> None:
-        self._session = session
-        self._answers = answers
-        self._free = asyncio.Semaphore(MAX_QUESTIONS)
-        self._group = asyncio.TaskGroup()
-
-    async def run(self) -> None:
-        async with self._group:
-            await self._session.follow(self._listen)
-
-    async def _listen(self, channel: grpc.aio.Channel) -> None:
+    async def read_questions(channel: grpc.aio.Channel) -> None:
         async for message in DiagnosticsStub(channel).Listen(pb.ListenRequest()):
-            await self._free.acquire()
-            task = self._group.create_task(self._answer(message))
-            task.add_done_callback(lambda _: self._free.release())
+            await free.acquire()
+            task = group.create_task(_answer(answers, session, message))
+            task.add_done_callback(lambda _: free.release())
 
-    async def _answer(self, message: pb.ListenResponse) -> None:
-        answer = pb.AnswerRequest(id=message.id)
-        try:
-            facts = await self._answers.answer(codec.decode(Question, message.question))
-            answer.facts.CopyFrom(codec.encode(facts))
-        except (SwarmError, OSError) as error:
-            answer.error = str(error) or type(error).__name__
-        except Exception as error:  # a bug in an answer must not end the daemon
-            log.exception("question.failed")
-            answer.error = f"internal error: {type(error).__name__}"
-        try:
-            with self._session.channel() as channel:
-                await DiagnosticsStub(channel).Answer(answer, timeout=ANSWER_TIMEOUT)
-        except SwarmError as error:
-            log.debug("answer.lost", reason=str(error))
+    async with asyncio.TaskGroup() as group:
+        await session.follow(read_questions)
+
+
+async def _answer(answers: Answers, session: Session, message: pb.ListenResponse) -> None:
+    answer = pb.AnswerRequest(id=message.id)
+    try:
+        facts = await answers.answer(codec.decode(Question, message.question))
+        answer.facts.CopyFrom(codec.encode(facts))
+    except (SwarmError, OSError) as error:
+        answer.error = str(error) or type(error).__name__
+    except Exception as error:  # a bug in an answer must not end the daemon
+        log.exception("question.failed")
+        answer.error = f"internal error: {type(error).__name__}"
+    try:
+        with session.channel() as channel:
+            await DiagnosticsStub(channel).Answer(answer, timeout=ANSWER_TIMEOUT)
+    except SwarmError as error:
+        log.debug("answer.lost", reason=str(error))

@@ -23,41 +23,32 @@ def listeners(netns: str) -> tuple[ListenerFacts, ...]:
     Raises:
         SwarmError: the namespace cannot be entered.
     """
-    found: dict[str, ListenerFacts] = {}
     with in_netns(netns):
         namespace = Path("/proc/thread-self/ns/net").stat()
-        for each in sockets.listeners():
-            address = str(each.ip)
-            if address != NAME_SERVER and len(found) < MAX_LISTENERS:
-                found[each.inode] = ListenerFacts(
-                    protocol=each.protocol, address=address, port=each.port
-                )
-    owners = dict(_owners(namespace, found)) if found else {}
+        found = [each for each in sockets.listeners() if str(each.ip) != NAME_SERVER][
+            :MAX_LISTENERS
+        ]
+    owners = dict(_owners(namespace)) if found else {}
     return tuple(
         ListenerFacts(
-            protocol=facts.protocol,
-            address=facts.address,
-            port=facts.port,
-            process=owners.get(inode, ""),
+            protocol=each.protocol,
+            address=str(each.ip),
+            port=each.port,
+            process=owners.get(each.inode, ""),
         )
-        for inode, facts in found.items()
+        for each in found
     )
 
 
-def _owners(
-    namespace: os.stat_result, inodes: dict[str, ListenerFacts]
-) -> Iterator[tuple[str, str]]:
+def _owners(namespace: os.stat_result) -> Iterator[tuple[str, str]]:
     """Yield inode and process name of sockets in a namespace."""
-    for process in Path("/proc").iterdir():
-        if not process.name.isdigit():
-            continue
+    for process in Path("/proc").glob("[0-9]*"):
         try:
             if not os.path.samestat((process / "ns/net").stat(), namespace):
                 continue
             name = (process / "comm").read_text().strip()
             for descriptor in (process / "fd").iterdir():
-                match = _INODE.fullmatch(str(descriptor.readlink()))
-                if match is not None and match[1] in inodes:
+                if match := _INODE.fullmatch(str(descriptor.readlink())):
                     yield match[1], name
         except OSError:
             continue  # it has ended

@@ -139,8 +139,8 @@ class Podman(Adapter):
     def ping_interval(self, *, has_tasks: bool) -> float:
         return PODMAN_PING if has_tasks else IDLE_PODMAN_PING
 
-    def events(self, since: float) -> AsyncIterator[Event]:  # noqa: ARG002
-        return _no_events()
+    async def events(self, since: float) -> AsyncIterator[Event]:  # noqa: ARG002
+        yield await asyncio.get_running_loop().create_future()
 
     async def next_change(
         self, container_id: str, events: asyncio.Queue[Event], health_interval: float
@@ -152,7 +152,3 @@ class Podman(Adapter):
     async def describe(self) -> NodeDescription:
         """Podman has no labels or generic resources, and accepts drivers that it does not list."""
         return NodeDescription()
-
-
-async def _no_events() -> AsyncIterator[Event]:
-    yield await asyncio.get_running_loop().create_future()

@@ -58,7 +58,7 @@ class Container:
 
     id: str
     name: str
-    aliases: Mapping[str, tuple[str, ...]]
+    aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -80,13 +80,8 @@ class EngineNetwork:
 class Docker(Adapter):
     """A Docker engine, or whatever :meth:`identify` finds behind the socket."""
 
-    def __init__(self, api: Engine, plain: Engine) -> None:
-        super().__init__(api, plain, EngineVersion(api=()))
-        self._labels: dict[str, Mapping[str, str]] = {}
-
-    @classmethod
-    def at(cls, path: Path) -> Docker:
-        return cls(Engine(path), Engine(path, chunked=False))
+    def __init__(self, path: Path) -> None:
+        super().__init__(Engine(path), Engine(path, chunked=False), EngineVersion(api=()))
 
     async def close(self) -> None:
         await self.api.close()
@@ -148,12 +143,12 @@ class Docker(Adapter):
 
     # -- containers ----------------------------------------------------------------------------
 
-    async def joining(self, network_id: str, endpoint_id: str) -> tuple[str, str]:
-        """Return id and name of the container that dockerd is connecting; empty if it does not tell in time.
+    async def joining(self, network_id: str, endpoint_id: str) -> Container | None:
+        """Return the container that dockerd is connecting, without aliases; None if it does not tell in time.
 
         It must not be asked for the container itself until the call that connects it is answered.
         """
-        try:
+        with contextlib.suppress(TimeoutError, UnavailableError, EngineError):
             async with asyncio.timeout(JOIN_SECONDS):
                 names = await self._get(
                     f"/networks/{network_id}",
@@ -163,20 +158,13 @@ class Docker(Adapter):
                         if each["EndpointID"] == endpoint_id
                     ],
                 )
-                if not names:
-                    return "", ""
-                self._labels = await self._get(
-                    "/containers/json",
-                    lambda found: {str(each["Id"]): dict(each["Labels"] or {}) for each in found},
-                    filters={"name": [f"^/{re.escape(names[0])}$"]},
-                )
-                return next(iter(self._labels), ""), names[0]
-        except (TimeoutError, UnavailableError, EngineError):
-            return "", ""
-
-    def labels(self, container_id: str) -> Mapping[str, str] | None:
-        """Return the labels of the container that :meth:`joining` has just returned; None for any other."""
-        return self._labels.get(container_id)
+                if names:
+                    return await self._get(
+                        "/containers/json",
+                        lambda found: _read_listed(found[0], names[0]),
+                        filters={"name": [f"^/{re.escape(names[0])}$"]},
+                    )
+        return None
 
     async def endpoints(self, network_id: str) -> dict[str, str]:
         """Return the ids of the containers on one of Docker's networks, by the id of their endpoint.
@@ -341,6 +329,10 @@ def _read_network(found: Any) -> EngineNetwork:
         swarm_id=str((ipam.get("Options") or {}).get(NETWORK_OPTION, "")),
         subnets=frozenset(ipaddress.ip_network(subnet, strict=False) for subnet in subnets),
     )
+
+
+def _read_listed(found: Any, name: str) -> Container:
+    return Container(id=str(found["Id"]), name=name, labels=dict(found["Labels"] or {}))
 
 
 def _read_container(found: Any) -> Container:

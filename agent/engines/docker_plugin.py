@@ -55,11 +55,7 @@ class DockerPlugin:
         self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks")
         self._group = asyncio.TaskGroup()
         self._driver = Driver(
-            gate,
-            joining=self._docker.joining,
-            labels=self._docker.labels,
-            settled=self._settled,
-            group=self._group,
+            gate, joining=docker.joining, settled=self._settled, group=self._group
         )
         self._server: asyncio.Task[None] | None = None
         self._inode = 0  # of the driver's socket

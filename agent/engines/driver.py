@@ -15,6 +15,7 @@ import ipaddress
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.detect import TASK_OPTION
-from agent.engines.docker import SHORT_ID
+from agent.engines.docker import SHORT_ID, Container
 from agent.engines.plugin import NAME, Call
 from agent.linux.rtnetlink import RouteSocket
 from agent.networks import AttachRequest, Networks, NetworksGate
@@ -107,9 +108,8 @@ class Driver:
 
     Args:
         gate: provides this node's networks while they are running. Only new addresses need them.
-        joining: returns id and name of a container that is being connected, given the ids of Docker's network
-            and endpoint; empty if they are not known yet.
-        labels: returns the labels of the container that ``joining`` has just returned, or None.
+        joining: returns a container that is being connected, given the ids of Docker's network and endpoint; None if it
+            is not known yet.
         settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
         group: owns the tasks that wait for interfaces.
 
@@ -122,17 +122,15 @@ class Driver:
         self,
         gate: NetworksGate,
         *,
-        joining: Callable[[str, str], Awaitable[tuple[str, str]]],
+        joining: Callable[[str, str], Awaitable[Container | None]],
         settled: Callable[[str, str], Awaitable[None]],
         group: asyncio.TaskGroup,
-        labels: Callable[[str], Mapping[str, str] | None] = lambda _: None,
     ) -> None:
         self.root = Path("/")
         self.turned_away = asyncio.Event()
         self._gate = gate
         self._left: deque[str] = deque(maxlen=MAX_LEFT)
         self._joining = joining
-        self._labels = labels
         self._settled = settled
         self._group = group
         self._leases: list[_Lease] = []
@@ -142,7 +140,7 @@ class Driver:
     def calls(self) -> Mapping[str, Call]:
         """All calls by name."""
         return {
-            **{name: _answering(answer) for name, answer in _CONSTANT.items()},
+            **{name: partial(_answer, answer) for name, answer in _CONSTANT.items()},
             "IpamDriver.RequestPool": self._request_pool,
             "IpamDriver.RequestAddress": self._request_address,
             "IpamDriver.ReleaseAddress": self._release_address,
@@ -314,12 +312,10 @@ class Driver:
         network = lease.networks.leases[lease.id].networks[0].network
         is_open = policy.mode_of(network.spec.annotations.labels) is policy.Mode.OPEN
         for _ in range(1 if is_open else POLICY_ATTEMPTS):
-            container_id, name = await self._joining(docker_network, endpoint_id)
-            if container_id:
-                break
-        if (labels := self._labels(container_id)) is not None:
-            check_docker_labels(labels)
-        return container_id or hashlib.sha256(netns.encode()).hexdigest(), name, labels
+            if (container := await self._joining(docker_network, endpoint_id)) is not None:
+                check_docker_labels(container.labels)
+                return container.id, container.name, container.labels
+        return hashlib.sha256(netns.encode()).hexdigest(), "", None
 
     async def _leave(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         endpoint_id = _text(request, "EndpointID")
@@ -398,11 +394,8 @@ def _find_interface(attachment: Attachment) -> str:
     return next((link.name for link in links if link.mac == attachment.mac and link.up), "")
 
 
-def _answering(answer: Mapping[str, Any]) -> Call:
-    async def call(_: Mapping[str, Any]) -> Mapping[str, Any]:
-        return answer
-
-    return call
+async def _answer(constant: Mapping[str, Any], _: object) -> Mapping[str, Any]:
+    return constant
 
 
 def _pool(request: Mapping[str, Any]) -> tuple[str, ipaddress.IPv4Network | ipaddress.IPv6Network]:

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
@@ -114,11 +114,15 @@ class HostEngine:
             raise UnavailableError(self.state.value.problem or NO_ENGINE)
         return self.last
 
+    async def call(self, method: str, path: str, body: object = None, **options: Any) -> Any:
+        """Make a call of the Engine API; raise as :meth:`require`, or EngineError."""
+        return await (await self.require()).api.call(method, path, body, **options)
+
     async def docker(self, path: Path) -> Docker:
         """Return the client of a socket without waiting for an answer: dockerd calls our driver before it gives one."""
         if path not in self._dockers:
             module = await asyncio.to_thread(importlib.import_module, "agent.engines.docker")
-            self._dockers[path] = self._dockers.get(path) or module.Docker.at(path)
+            self._dockers[path] = self._dockers.get(path) or module.Docker(path)
         return self._dockers[path]
 
     @contextlib.contextmanager

@@ -17,8 +17,9 @@ import grpc.aio
 import structlog
 
 from agent.engines import plugin
+from agent.engines.cni.files import SOCKET
 from agent.engines.cni.server import CniServer
-from agent.engines.cni.service import SOCKET, CniService
+from agent.engines.cni.service import CniService
 from agent.engines.detect import DOCKER, PODMAN, find_engine
 from agent.engines.host import HostEngine
 from agent.networks import Networks, NetworksGate
@@ -63,8 +64,7 @@ class Plugins:
         self._state_dir = state_dir
         self.engine = engine
         self._gate = NetworksGate(problem)
-        self._docker: DockerPlugin | None = None
-        self._docker_found = asyncio.Event()
+        self._docker: Watched[DockerPlugin | None] = Watched(None)
         self._attachable: Watched[tuple[Network, ...] | None] = Watched(None)
         self._cni: CniService | None = None
         self._session: Session | None = None
@@ -96,11 +96,9 @@ class Plugins:
             await asyncio.sleep(ENGINE_PAUSE)
         service = await asyncio.to_thread(importlib.import_module, "agent.engines.docker_plugin")
         docker = await self.engine.docker(path or self.engine.chosen or DOCKER)
-        self._docker = service.DockerPlugin(
-            self.engine, docker, self._gate, self._state_dir, inherited
-        )
-        self._docker_found.set()
-        await self._docker.run()
+        driver = service.DockerPlugin(self.engine, docker, self._gate, self._state_dir, inherited)
+        self._docker.set(driver)
+        await driver.run()
 
     async def connect(self, networks: Networks, session: Session) -> None:
         """Offer a node's networks to the engines until cancelled."""
@@ -128,19 +126,15 @@ class Plugins:
         if isinstance(reason, UnimplementedError):  # Docker's managers do not list networks
             self._attachable.set(())
 
-    async def _wait_for_docker(self) -> DockerPlugin:
-        await self._docker_found.wait()
-        assert self._docker is not None  # noqa: S101  # for mypy
-        return self._docker
+    async def _wait_for_docker(self, seconds: float | None = None) -> DockerPlugin:
+        await self._docker.until(lambda: self._docker.value, seconds)
+        if self._docker.value is None:
+            raise UnavailableError("Docker's socket has disappeared")
+        return self._docker.value
 
     async def provide_docker(self, assigned: NetworkAttachment) -> str:
         """Create a task's network in Docker if necessary, and return its name there."""
-        try:
-            async with asyncio.timeout(20 * ENGINE_PAUSE):
-                docker = await self._wait_for_docker()
-        except TimeoutError as error:
-            raise UnavailableError("Docker's socket has disappeared") from error
-        return await docker.networks.provide(assigned)
+        return await (await self._wait_for_docker(20 * ENGINE_PAUSE)).networks.provide(assigned)
 
     async def provide_cni(self, networks: Sequence[Network]) -> None:
         """Tell Podman about the networks of all tasks on this node, besides the attachable ones."""
@@ -149,14 +143,14 @@ class Plugins:
 
     def tasks_changed(self) -> None:
         """Remove the networks from Docker that no task needs any more."""
-        if self._docker is not None:
-            self._docker.networks.changed.set()
+        if self._docker.value is not None:
+            self._docker.value.networks.changed.set()
 
     async def withdraw(self) -> None:
         """Remove our networks from Docker, because this node leaves the swarm."""
         self._cni_server.refused.clear()
         try:
-            if self._docker is not None:
-                await self._docker.networks.withdraw()
+            if self._docker.value is not None:
+                await self._docker.value.networks.withdraw()
         except SwarmError as error:
             log.warning("engine.networks.left", reason=str(error))

@@ -10,5 +10,5 @@
 - ``address``, ``follow``, ``nat``: choosing addresses, following the host's, and detecting NAT.
 - ``name_servers``: passes changes of the host's name servers on to running containers.
 - ``describe``, ``engine``: what the node reports about itself and its container engine.
-- ``settings``, ``state``, ``backup``: options, files, and the encryption of backups.
+- ``settings``, ``state``, ``backup``: the options of init and join, files, and the encryption of backups.
 """

@@ -8,6 +8,7 @@ import dataclasses
 
 import structlog
 
+from agent.linux.addresses import AddressMonitor
 from agent.member import follow
 from agent.member.address import Addresses, host_addresses, resolve, source_address
 from agent.member.member import NOT_IN_SWARM, RECONNECT_TIMEOUT, Member
@@ -15,6 +16,7 @@ from agent.member.settings import AddressOptions
 from agent.member.state import MemberInfo
 from agent.watched import wait_for
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.ip import IPAddress
 from swarm.net.sockets import split_target
 
 log = structlog.get_logger(component="member")
@@ -49,14 +51,19 @@ async def with_addresses(member: Member, info: MemberInfo, options: AddressOptio
 
 async def follow_host(member: Member) -> None:
     """Start to take part in the cluster, if any, and keep this node's addresses in step with its host."""
-    with contextlib.closing(follow.AddressMonitor(member.check_addresses.set)) as monitor:
+
+    def is_ours(ip: IPAddress) -> bool:
+        return member.info is not None and str(ip) in follow.local(member.info.addresses).values()
+
+    monitor = AddressMonitor(member.check_addresses.set, follow.SETTLE_SECONDS, is_ours)
+    with contextlib.closing(monitor):
         while True:
             member.check_addresses.clear()
             is_settled = True
             async with member.changing:
                 try:
                     if member.info is not None:
-                        is_settled = await _follow_once(member, member.info, monitor)
+                        is_settled = await _follow_once(member, member.info)
                 except HostError as error:
                     is_settled = False
                     log.warning("addresses.unchecked", reason=str(error))
@@ -64,9 +71,8 @@ async def follow_host(member: Member) -> None:
             await wait_for(member.check_addresses, None if is_settled else follow.POLL_SECONDS)
 
 
-async def _follow_once(member: Member, info: MemberInfo, monitor: follow.AddressMonitor) -> bool:
+async def _follow_once(member: Member, info: MemberInfo) -> bool:
     """Adopt the addresses that the host has now; return whether there is nothing left to wait for."""
-    monitor.watch(info.addresses)
     host = await asyncio.to_thread(follow.look, member.other_managers())
     addresses = await asyncio.to_thread(follow.follow, info.addresses, host)
     if addresses != info.addresses:

@@ -16,7 +16,7 @@ from agent.member import backup
 from agent.member import join as joining
 from agent.member.address import Addresses
 from agent.member.addressing import choose_addresses, move, with_addresses
-from agent.member.certificate import load_credentials
+from agent.member.certificate import is_manager, load_credentials
 from agent.member.manager import init_config, join_config, restore_config
 from agent.member.member import MANAGER_TIMEOUT, Member
 from agent.member.settings import AddressOptions, InitOptions, JoinOptions, RestoreOptions
@@ -130,19 +130,20 @@ async def join(member: Member, options: JoinOptions) -> MemberInfo:
         managers = joining.manager_addresses(options.remote_addrs)
         addresses = await choose_addresses(options, managers[0])
         async with _all_or_nothing(member):
-            if options.credentials is not None:
-                joined = joining.continue_as_worker(options.credentials, managers[0])
+            credentials, manager = options.credentials, managers[0]
+            if credentials is not None:
+                joining.check_worker(credentials)
             else:
-                joined = await joining.join(
+                credentials, manager = await joining.join(
                     managers,
                     options.token,
                     directory=member.settings.run_dir / "join",
                     availability=options.availability,
                 )
-            await member.save_credentials(joined.credentials)
-            if joined.identity.role is Role.MANAGER:
-                member.state_dir.save_manager_config(join_config(addresses, [joined.manager]))
-            return await _enter(member, joined.credentials, addresses, joined.manager)
+            await member.save_credentials(credentials)
+            if is_manager(credentials):
+                member.state_dir.save_manager_config(join_config(addresses, [manager]))
+            return await _enter(member, credentials, addresses, manager)
 
 
 async def _enter(

@@ -14,8 +14,8 @@ from typing import Final
 import grpc
 import grpc.aio
 
+from agent.config import Options
 from agent.member.manager_client import ManagerClient
-from agent.member.settings import MemberSettings
 from agent.member.state import StateDirectory
 from agent.session.service import manager_error
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc, types_pb2
@@ -38,7 +38,7 @@ _POLL_INTERVAL: Final = 0.2
 _ISSUED: Final = frozenset({IssuanceState.ISSUED, IssuanceState.ROTATE})
 
 
-async def load_credentials(settings: MemberSettings, unlock_key: bytes = b"") -> Credentials:
+async def load_credentials(settings: Options, unlock_key: bytes = b"") -> Credentials:
     """Read the certificate from disk; raise SwarmError if it is lost, damaged or locked."""
     store = KeyStore(StateDirectory(settings.state_dir).certificates)
     try:
@@ -54,10 +54,13 @@ async def load_credentials(settings: MemberSettings, unlock_key: bytes = b"") ->
     return credentials
 
 
+def expiry(credentials: Credentials) -> datetime:
+    return certificates_untrusted(credentials.cert_pem or b"")[0].not_valid_after_utc
+
+
 def expiry_problem(credentials: Credentials, now: datetime) -> str:
     """Say what to do if the certificate has expired; empty if it has not."""
-    end = certificates_untrusted(credentials.cert_pem or b"")[0].not_valid_after_utc
-    if now <= end:
+    if now <= (end := expiry(credentials)):
         return ""
     return (
         f"this node's certificate expired on {end:%Y-%m-%d at %H:%M} UTC: correct the host's clock if it is "

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from agent.linux import addresses as linux
 from agent.member.address import (
     Addresses,
     HostAddress,
@@ -216,7 +215,7 @@ def _chosen(given: str, current: str) -> str:
 
 def missing(addresses: Addresses, host: HostView) -> str:
     """Say which address the host lacks, and what to do; empty if it has all."""
-    for what, address in _local(addresses).items():
+    for what, address in local(addresses).items():
         if not host.has(address):
             return (
                 f"the {what} address {address} is no longer an address of this host: restore it, or run "
@@ -237,22 +236,11 @@ def in_use(addresses: Addresses) -> tuple[str, ...]:
     return (addresses.listen, *public, addresses.local_advertise, addresses.local_data_path)
 
 
-def _local(addresses: Addresses) -> dict[str, str]:
+def local(addresses: Addresses) -> dict[str, str]:
+    """Return the addresses that the host must have, by their purpose."""
     found = {
         "listen": addresses.listen_host,
         "advertise": addresses.local_advertise,
         "data path": addresses.local_data_path,
     }
     return {what: address for what, address in found.items() if address}
-
-
-class AddressMonitor(linux.AddressMonitor):
-    """Calls ``changed`` a moment after the kernel has added or removed a watched address, until it is closed."""
-
-    def __init__(self, changed: Callable[[], None]) -> None:
-        self._watched: set[IPAddress] = set()
-        super().__init__(changed, SETTLE_SECONDS, lambda ip: ip in self._watched)
-
-    def watch(self, addresses: Addresses) -> None:
-        """Notice changes of these addresses from now on, and none of containers."""
-        self._watched = set(map(ipaddress.ip_address, _local(addresses).values()))

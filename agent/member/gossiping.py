@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import structlog
 
+from agent.config import Options
 from agent.dataplane import Dataplane
-from agent.gossip import Gossip, GossipConfig, GossipKey, MemberState, random_name
+from agent.gossip import LAN, LOCAL, Gossip, GossipConfig, GossipKey, MemberState, random_name
 from agent.member.manager_client import ManagerClient
-from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, RunDirectory
 from agent.networks import Networks
 from agent.session.events import (
@@ -58,7 +58,7 @@ class Gossiping:
         error: why it has failed; empty while it runs.
     """
 
-    def __init__(self, settings: MemberSettings, info: MemberInfo, session: Session) -> None:
+    def __init__(self, settings: Options, info: MemberInfo, session: Session) -> None:
         self.gossip: Gossip | None = None
         self.error = ""
         self._settings = settings
@@ -110,7 +110,7 @@ class Gossiping:
                 node_name=self._run_dir.gossip_name(random_name(random.SystemRandom())),
                 # Higher than any of an earlier run, which grew by far less than one a second.
                 incarnation=int(time.time()) & 0xFFFFFFFF,
-                timing=self._settings.timing,
+                timing=LOCAL if self._settings.gossip_timing == "local" else LAN,
             ),
             keys=self.keys(),
             rng=random.SystemRandom(),

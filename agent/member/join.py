@@ -10,9 +10,7 @@ Source: SwarmKit ``ca/certificates.go``, ``node/node.go``.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -21,6 +19,7 @@ import structlog
 
 from agent.member.address import split_host_port
 from agent.member.certificate import fetch_root, request_certificate
+from agent.supervision import cancel
 from swarm.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -29,7 +28,7 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
-from swarm.identity.certs import ROOT_NAME, Credentials, Identity, Role, verify_chain
+from swarm.identity.certs import ROOT_NAME, Credentials, Role, verify_chain
 from swarm.identity.token import JoinToken, matches_root
 from swarm.model import NodeAvailability
 from swarm.net.dialer import DialError, TlsDialer
@@ -43,14 +42,6 @@ _PAUSE: Final = 1.0
 log = structlog.get_logger(component="join")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JoinResult:
-    credentials: Credentials
-    identity: Identity
-    manager: str
-    """``host:port`` of the manager that accepted this node."""
-
-
 def manager_addresses(remotes: Sequence[str]) -> list[str]:
     """Return the managers to try as ``host:port``; raise InvalidArgumentError for bad addresses."""
     if not remotes:
@@ -60,12 +51,11 @@ def manager_addresses(remotes: Sequence[str]) -> list[str]:
     return [join_address(*split_host_port(remote)) for remote in remotes]
 
 
-def continue_as_worker(credentials: Credentials, manager: str) -> JoinResult:
+def check_worker(credentials: Credentials) -> None:
     """Check the certificate of a node that is a worker of the cluster already; raise SwarmError if it is not valid."""
     identity = verify_chain(credentials.cert_pem or b"", credentials.root_pem, datetime.now(UTC))
     if identity.role is not Role.WORKER:
         raise InvalidArgumentError("only a worker can join with its certificate: use a join token")
-    return JoinResult(credentials=credentials, identity=identity, manager=manager)
 
 
 async def join(
@@ -74,8 +64,8 @@ async def join(
     *,
     directory: Path,
     availability: NodeAvailability = NodeAvailability.ACTIVE,
-) -> JoinResult:
-    """Get a certificate from the first manager that answers.
+) -> tuple[Credentials, str]:
+    """Get a certificate from the first manager that answers; return it with that manager's ``host:port``.
 
     Args:
         remotes: ``host[:port]`` of each manager.
@@ -89,12 +79,15 @@ async def join(
     token = JoinToken.parse(token_text)
     errors: list[SwarmError] = []
     for target in manager_addresses(remotes):
+        dialer = TlsDialer(directory=directory)
+        dialing = asyncio.create_task(dialer.run())
         try:
-            async with _running(TlsDialer(directory=directory)) as dialer:
-                return await _join(dialer, target, token, availability)
+            return await _join(dialer, target, token, availability), target
         except (UnavailableError, DeadlineError, StaleError) as error:
             log.warning("join.manager.failed", manager=target, reason=str(error))
             errors.append(error)
+        finally:
+            await cancel(dialing)
     if len(errors) == 1:
         raise errors[0]
     raise UnavailableError("; ".join(str(error) for error in errors))
@@ -102,12 +95,9 @@ async def join(
 
 async def _join(
     dialer: TlsDialer, target: str, token: JoinToken, availability: NodeAvailability
-) -> JoinResult:
-    channel = dialer.unverified_channel(target)
-    try:
+) -> Credentials:
+    async with dialer.unverified_channel(target) as channel:
         root = await fetch_root(channel, dialer, target)
-    finally:
-        await channel.close()
     if not matches_root(token, root):
         raise PermissionDeniedError(
             f"the join token does not belong to the cluster at {target} "
@@ -115,14 +105,9 @@ async def _join(
         )
     dialer.reload(Credentials(root_pem=root))
     node_id, cert_pem, key_pem = await _request(dialer, target, token, availability)
-    identity = verify_chain(cert_pem, root, datetime.now(UTC))
-    if identity.node_id != node_id:
+    if verify_chain(cert_pem, root, datetime.now(UTC)).node_id != node_id:
         raise PermissionDeniedError(f"{target} issued a certificate for another node")
-    return JoinResult(
-        credentials=Credentials(root_pem=root, cert_pem=cert_pem, key_pem=key_pem),
-        identity=identity,
-        manager=target,
-    )
+    return Credentials(root_pem=root, cert_pem=cert_pem, key_pem=key_pem)
 
 
 async def _request(
@@ -130,27 +115,14 @@ async def _request(
 ) -> tuple[str, bytes, bytes]:
     """Request the certificate; while the cluster has no leader, try again."""
     for attempt in range(1, _ATTEMPTS + 1):
-        channel = dialer.channel(target, server_name=ROOT_NAME)
         try:
-            return await request_certificate(
-                channel, dialer, target, token=str(token), availability=availability
-            )
+            async with dialer.channel(target, server_name=ROOT_NAME) as channel:
+                return await request_certificate(
+                    channel, dialer, target, token=str(token), availability=availability
+                )
         except (UnavailableError, StaleError) as error:
             if isinstance(error, DialError) or attempt == _ATTEMPTS:
                 raise
             log.info("join.manager.busy", manager=target, reason=str(error))
-        finally:
-            await channel.close()
         await asyncio.sleep(_PAUSE)
     raise AssertionError  # pragma: no cover  # the last attempt raises
-
-
-@contextlib.asynccontextmanager
-async def _running(dialer: TlsDialer) -> AsyncIterator[TlsDialer]:
-    """Run a dialer for the length of a block; an error leaves the block without an exception group."""
-    task = asyncio.create_task(dialer.run())
-    try:
-        yield dialer
-    finally:
-        task.cancel()
-        await asyncio.wait({task})

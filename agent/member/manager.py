@@ -104,7 +104,6 @@ class ManagerProcess:
         status: what the manager last reported, or how it ended.
         locked: the manager needs its unlock key and is not restarted before :meth:`unlock`.
         removed: it has ended because it is no longer a member of the Raft group.
-        starts: number of processes started, not counting one that was already running.
     """
 
     def __init__(
@@ -134,7 +133,6 @@ class ManagerProcess:
         self.pid: int | None = None
         self.status = ""
         self.locked = False
-        self.starts = 0
 
     @property
     def problem(self) -> str:
@@ -243,7 +241,7 @@ class ManagerProcess:
         self._is_outdated = False
         try:
             self._configure()
-            process = processes.start(
+            return processes.start(
                 [*self._command, "--unlock"] if key else self._command,
                 self._pid_path,
                 env={**os.environ, "NOTIFY_SOCKET": str(self._notify_path)},
@@ -253,8 +251,6 @@ class ManagerProcess:
             self.status = str(error)
             self._settled.set()
             return None
-        self.starts += 1
-        return process
 
     async def _watch(self, process: processes.Process) -> None:
         """Wait for the process to end; stop it when cancelled."""

@@ -18,6 +18,7 @@ from swarm.api.docker.swarmkit import (
     control_pb2_grpc,
     membership_pb2,
     membership_pb2_grpc,
+    objects_pb2,
     specs_pb2,
     types_pb2,
 )
@@ -106,11 +107,13 @@ class ManagerClient:
 
     async def node_addresses(self) -> tuple[str, ...]:
         """Return the IP addresses of the cluster's nodes."""
+        return tuple(node.status.addr for node in await self._nodes() if node.status.addr)
+
+    async def _nodes(self, seconds: float = LIST_TIMEOUT) -> Sequence[objects_pb2.Node]:
         async with self._channel() as channel:
-            answer = await control_pb2_grpc.ControlStub(channel).ListNodes(
-                control_pb2.ListNodesRequest(), timeout=LIST_TIMEOUT
-            )
-        return tuple(node.status.addr for node in answer.nodes if node.status.addr)
+            stub = control_pb2_grpc.ControlStub(channel)
+            answer = await stub.ListNodes(control_pb2.ListNodesRequest(), timeout=seconds)
+        return list(answer.nodes)
 
     async def check_leave(self, node_id: str, *, majority: bool) -> None:
         """Raise PreconditionError if the other managers may not be able to go on when this one leaves.
@@ -118,26 +121,22 @@ class ManagerClient:
         With ``majority``, more than half of them must be reachable, otherwise one.
         """
         try:
-            async with self._channel() as channel:
-                answer = await control_pb2_grpc.ControlStub(channel).ListNodes(
-                    control_pb2.ListNodesRequest(), timeout=LIST_TIMEOUT
-                )
+            others = _reachable_managers(await self._nodes())
         except SwarmError as error:
             raise PreconditionError(LEAVING + UNKNOWN + RECOVERY) from error
-        managers = {
-            node.id: node.manager_status for node in answer.nodes if node.HasField("manager_status")
-        }
-        if managers.pop(node_id, None) is None:
+        if others.pop(node_id, None) is None:
             return  # already demoted
-        reachable = types_pb2.RAFT_MEMBER_REACHABILITY_REACHABLE
-        found = [status.reachability == reachable for status in managers.values()]
-        _check_quorum(found, len(found) // 2 + 1 if majority else 1)
+        if not others:
+            raise PreconditionError(LEAVING + LAST_MANAGER)
+        if sum(others.values()) < (len(others) // 2 + 1 if majority else 1):
+            counts = NO_QUORUM.format(left=sum(others.values()), all=len(others))
+            raise PreconditionError(LEAVING + counts + RECOVERY)
 
     async def status(self) -> ClusterStatus:
         """Return how many nodes, managers and tasks there are, and how many should be."""
+        nodes = await self._nodes(STATUS_TIMEOUT)
         async with self._channel() as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            nodes = await stub.ListNodes(control_pb2.ListNodesRequest(), timeout=STATUS_TIMEOUT)
             services = await stub.ListServices(
                 control_pb2.ListServicesRequest(), timeout=STATUS_TIMEOUT
             )
@@ -145,21 +144,15 @@ class ManagerClient:
             tasks = await stub.ListServiceStatuses(
                 control_pb2.ListServiceStatusesRequest(services=names), timeout=STATUS_TIMEOUT
             )
-        reachable = types_pb2.RAFT_MEMBER_REACHABILITY_REACHABLE
+        ready: dict[str, bool] = {}
+        for (
+            node
+        ) in nodes:  # a host that has joined again is listed twice; the entry that is ready counts
+            name = node.description.hostname or node.id
+            ready[name] = ready.get(name) or node.status.state == types_pb2.NODE_STATE_READY
         return ClusterStatus(
-            ready={
-                each.description.hostname or each.id: each.status.state
-                == types_pb2.NODE_STATE_READY
-                # A host that has joined again is listed twice; the entry that is ready counts.
-                for each in sorted(
-                    nodes.nodes, key=lambda node: node.status.state == types_pb2.NODE_STATE_READY
-                )
-            },
-            managers=tuple(
-                each.manager_status.reachability == reachable
-                for each in nodes.nodes
-                if each.HasField("manager_status")
-            ),
+            ready=ready,
+            managers=tuple(_reachable_managers(nodes).values()),
             services={
                 names[each.service_id]: (each.running_tasks, each.desired_tasks)
                 for each in tasks.statuses
@@ -202,10 +195,10 @@ def merge_settings(
     return spec
 
 
-def _check_quorum(reachable: Sequence[bool], needed: int) -> None:
-    """Check the managers that would remain; ``reachable`` has one entry for each."""
-    if not reachable:
-        raise PreconditionError(LEAVING + LAST_MANAGER)
-    if sum(reachable) < needed:
-        counts = NO_QUORUM.format(left=sum(reachable), all=len(reachable))
-        raise PreconditionError(LEAVING + counts + RECOVERY)
+def _reachable_managers(nodes: Sequence[objects_pb2.Node]) -> dict[str, bool]:
+    """Return whether each manager is reachable, by id."""
+    return {
+        node.id: node.manager_status.reachability == types_pb2.RAFT_MEMBER_REACHABILITY_REACHABLE
+        for node in nodes
+        if node.HasField("manager_status")
+    }

@@ -11,8 +11,9 @@ from typing import Final
 
 import structlog
 
+from agent.config import Options
 from agent.dns.service import DnsService
-from agent.engines.cni.service import runtime_files
+from agent.engines.cni.files import RuntimeFiles
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.member import backup
@@ -24,12 +25,11 @@ from agent.member.manager import ManagerProcess, current_config, join_config
 from agent.member.manager_client import ClusterStatus, ManagerClient
 from agent.member.name_servers import follow_name_servers
 from agent.member.running import Companion, RunningMember
-from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, RunDirectory, StateDirectory
 from agent.networks import Networks
 from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
-from agent.supervision import supervise
+from agent.supervision import cancel, supervise
 from agent.watched import Changes
 from swarm.backoff import Backoff
 from swarm.errors import (
@@ -113,7 +113,7 @@ class Member:
         changes: of the membership, and of what runs.
     """
 
-    def __init__(self, settings: MemberSettings, *, dns: DnsService, runtime: Runtime) -> None:
+    def __init__(self, settings: Options, *, dns: DnsService, runtime: Runtime) -> None:
         self.settings = settings
         self.info: MemberInfo | None = None
         self.manager: ManagerProcess | None = None
@@ -166,7 +166,7 @@ class Member:
         async with self._group as group:
             group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
-            group.create_task(follow_name_servers(lambda: self._networks))
+            group.create_task(follow_name_servers(lambda: self.current_networks))
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:
@@ -201,8 +201,8 @@ class Member:
         found = [self.damage, self._failure, self.problem]
         if self.running is not None:
             found.append(self.running.session_error)
-            if self.running.networks is not None:
-                found.append(self.running.networks.error)
+        if self.current_networks is not None:
+            found.append(self.current_networks.error)
         found += (self.manager_problem, self.engine.state.value.problem if self.info else "")
         return "; ".join(text for text in found if text)
 
@@ -235,16 +235,16 @@ class Member:
         return info
 
     @property
-    def _networks(self) -> Networks | None:
+    def current_networks(self) -> Networks | None:
         return self.running.networks if self.running else None
 
     def networks(self) -> Networks:
         """Return the networks of this node; raise PreconditionError while there are none."""
         self._require_member()
-        if self._networks is None:
+        if self.current_networks is None:
             detail = self.error or "it is still starting"
             raise PreconditionError(f"this node's networks are not ready: {detail}")
-        return self._networks
+        return self.current_networks
 
     def _why_no_networks(self) -> str:
         if self.lifecycle is Lifecycle.INACTIVE:
@@ -266,15 +266,15 @@ class Member:
     async def _wait_for_networks(self) -> None:
         starting = {Lifecycle.PENDING, Lifecycle.ACTIVE}
         await self.changes.until(
-            lambda: self.info is None or self.lifecycle not in starting or self._networks,
+            lambda: self.info is None or self.lifecycle not in starting or self.current_networks,
             NETWORKS_TIMEOUT,
         )
 
     async def container_gone(self, container_id: str) -> None:
         """Detach a container that ended; if this node's networks are starting, wait for them."""
-        await self.changes.until(lambda: self.info is None or self._networks)
-        if self._networks is not None:
-            await self._networks.detach_container(container_id)
+        await self.changes.until(lambda: self.info is None or self.current_networks)
+        if self.current_networks is not None:
+            await self.current_networks.detach_container(container_id)
 
     # -- the cluster, and leaving ------------------------------------------------------------
 
@@ -320,7 +320,7 @@ class Member:
                     await self._leave_managers(forced if force else LEAVE_TIMEOUT, force=force)
                 except SwarmError as error:
                     if not force:
-                        await _cancel(self._running_task)
+                        await cancel(self._running_task)
                         self.start_running()  # stay in the cluster, with new networks
                         raise
                     log.warning("member.leave.forced", reason=str(error))
@@ -344,7 +344,7 @@ class Member:
         async with self.changing:
             if self.running is not None:
                 await self.running.leave()
-            await asyncio.to_thread(runtime_files(self.settings.run_dir).remove)
+            await asyncio.to_thread(RuntimeFiles(self.settings.run_dir).remove)
 
     async def reset(self) -> None:
         """Stop everything and delete its files and kernel objects, even if the caller gives up meanwhile."""
@@ -368,7 +368,7 @@ class Member:
         self.changes.notify()
         self._failure = self.damage = self.address_problem = ""
         self._unlock_key, self._credentials = b"", None
-        await asyncio.to_thread(runtime_files(self.settings.run_dir).remove)
+        await asyncio.to_thread(RuntimeFiles(self.settings.run_dir).remove)
         await asyncio.to_thread(self.state_dir.wipe)
         await asyncio.to_thread(self.run_dir.wipe)
 
@@ -477,7 +477,7 @@ class Member:
         self.state_dir.save_manager_config(join_config(addresses, managers))
 
     async def _stop_manager(self) -> None:
-        await _cancel(self._manager_task)
+        await cancel(self._manager_task)
         self._manager_task = self.manager = None
 
     async def _install(self, credentials: Credentials) -> None:
@@ -531,7 +531,7 @@ class Member:
         if self.running is not None:
             self._credentials = self.running.credentials
         task, self._running_task = self._running_task, None
-        await _cancel(task)
+        await cancel(task)
 
     def resume_running(self) -> None:
         """Take part in the cluster, if there is one and this node does not do so already."""
@@ -565,12 +565,6 @@ class Member:
 
     async def stop(self) -> None:
         """Stop everything; files and kernel objects stay."""
-        await _cancel(self._running_task)
+        await cancel(self._running_task)
         self._running_task = None
         await self._stop_manager()
-
-
-async def _cancel(task: asyncio.Task[None] | None) -> None:
-    if task is not None:
-        task.cancel()
-        await asyncio.wait({task})

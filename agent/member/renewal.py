@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
+import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import Final
@@ -23,7 +24,6 @@ from agent.watched import wait_for
 from swarm.backoff import Backoff
 from swarm.errors import DeadlineError, PermissionDeniedError, SwarmError, UnavailableError
 from swarm.identity.certs import (
-    MANAGER_NAME,
     CertFault,
     CertificateError,
     Credentials,
@@ -117,7 +117,7 @@ class CertificateRenewer:
             self._schedule.role = None  # a demotion may have been undone
             self._fast_checks = FAST_FILE_CHECKS
         else:
-            self._schedule.demanded(role, _now())
+            self._schedule.demanded(role, time.time())
         self._wake.set()
 
     def offer_root(self, root_pem: bytes) -> None:
@@ -136,7 +136,7 @@ class CertificateRenewer:
                 delay = FAST_FILE_CHECK if self._fast_checks else FILE_CHECK
                 self._fast_checks = max(self._fast_checks - 1, 0)
             else:
-                delay = max(self._schedule.at - _now(), 0.0)
+                delay = max(self._schedule.at - time.time(), 0.0)
             await wait_for(self._wake, delay)
             if self._wake.is_set():
                 self._wake.clear()
@@ -163,7 +163,7 @@ class CertificateRenewer:
         try:
             await self.renew(self._schedule.role)
         except SwarmError as error:
-            self._schedule.failed(_now())
+            self._schedule.failed(time.time())
             log.warning("certificate.renewal.failed", reason=str(error))
             return
         assert self.credentials.cert_pem is not None  # noqa: S101  # just issued
@@ -171,12 +171,9 @@ class CertificateRenewer:
         log.info("certificate.renewed", next=datetime.fromtimestamp(self._schedule.at, UTC))
 
     async def _request(self, target: str, role: Role | None) -> Credentials:
-        channel = self._dialer.channel(target, server_name=MANAGER_NAME)
-        try:
+        async with self._dialer.channel(target) as channel:
             node_id, cert_pem, key_pem = await request_certificate(channel, self._dialer, target)
             root = await self._root_of(channel, target, cert_pem)
-        finally:
-            await channel.close()
         identity = verify_chain(cert_pem, root, datetime.now(UTC))
         current = self.credentials.identity
         if current is None or (identity.node_id, identity.cluster_id) != (
@@ -231,7 +228,3 @@ class CertificateRenewer:
         await self._install(credentials)
         self.credentials = credentials
         self._changed()
-
-
-def _now() -> float:
-    return datetime.now(UTC).timestamp()

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 
 import structlog
 
+from agent.config import Options
 from agent.dataplane import Dataplane, DataplaneSettings, IpsecKey
 from agent.dataplane.drivers.host_routes import routes_label
 from agent.dns.service import DnsService
@@ -25,7 +26,6 @@ from agent.member.engine import EngineWatcher
 from agent.member.gossiping import Gossiping
 from agent.member.nat import NatCheck
 from agent.member.renewal import CertificateRenewer
-from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
 from agent.networks import Networks
 from agent.runtime.runtime import Runtime
@@ -45,7 +45,8 @@ from agent.session.events import (
 )
 from agent.session.service import Session
 from agent.supervision import supervise
-from agent.tasks import Images, TaskRunner
+from agent.tasks.host import ImageHost
+from agent.tasks.runner import TaskRunner
 from agent.watched import Changes
 from swarm.backoff import Backoff
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
@@ -96,7 +97,7 @@ class RunningMember:
 
     def __init__(
         self,
-        settings: MemberSettings,
+        settings: Options,
         info: MemberInfo,
         credentials: Credentials,
         *,
@@ -353,19 +354,15 @@ class RunningMember:
         if self._node is not None:
             networks.node_changed(self._node)
         group.create_task(self._plugins.connect(networks, self.session))
-        images = Images(
-            run_dir=run_dir,
-            state_dir=self._settings.state_dir,
+        host = ImageHost(
+            settings=self._settings,
             node_id=self._info.node_id,
-            hostname=self._settings.hostname,
             session=self.session,
             networks=networks,
             plugins=self._plugins,
             engine=self._plugins.engine,
         )
-        self._tasks = TaskRunner(
-            session=self.session, networks=networks, runtime=self._runtime, images=images
-        )
+        self._tasks = TaskRunner(host, self._runtime)
         group.create_task(self._tasks.run())
         if self.session.has_all_tasks:
             networks.assignments_complete()

@@ -1,40 +1,16 @@
-"""Settings of the daemon, and the options of ``swarm init`` and ``swarm join``."""
+"""The options of ``swarm init`` and ``swarm join``."""
 
 from __future__ import annotations
 
 import ipaddress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final
 
-from agent.gossip import LAN, Timing
 from swarm.errors import InvalidArgumentError
 from swarm.identity.certs import Credentials
 from swarm.model import NodeAvailability
 
 _HOUR_NS: Final = 3600 * 1_000_000_000
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberSettings:
-    """Command line options of the daemon that concern this node.
-
-    Attributes:
-        engine: socket of the container engine; None to look for one (:func:`agent.engines.detect.find_engine`).
-        outbound_pool: addresses of the containers' outbound interfaces; None to choose them automatically.
-        outbound_pool6: the same for IPv6.
-        fast_path: whether established connections may take the fast path.
-    """
-
-    state_dir: Path
-    run_dir: Path
-    hostname: str
-    log_level: str = "info"
-    timing: Timing = LAN
-    engine: Path | None = None
-    outbound_pool: ipaddress.IPv4Network | None = None
-    outbound_pool6: ipaddress.IPv6Network | None = None
-    fast_path: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

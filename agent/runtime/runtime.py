@@ -69,7 +69,8 @@ class Runtime:
     """The containers of this node.
 
     Everything is kept under ``run_dir/containers/ID``, so another Runtime on the same directory finds
-    it. ``run()`` must be running for ``on_exit`` to be called and ``auto_remove`` to work.
+    it. ``run()`` must be running for ``on_exit`` to be called and ``auto_remove`` to work. Methods that take a
+    ``reference`` raise NotFoundError if there is no such container.
 
     Args:
         run_dir: the daemon's runtime directory.
@@ -207,11 +208,7 @@ class Runtime:
             loopback_up()
 
     async def set_addresses(self, reference: str, addresses: Iterable[str]) -> None:
-        """Put the container's own addresses into its hosts file.
-
-        Raises:
-            NotFoundError: there is no such container.
-        """
+        """Put the container's own addresses into its hosts file."""
         container = self._find(reference)
         container.bundle.set_addresses(container.current.spec, addresses)
 
@@ -219,7 +216,6 @@ class Runtime:
         """Run the command.
 
         Raises:
-            NotFoundError: there is no such container.
             PreconditionError: it was started before.
             CommandError: the command cannot be executed. The container is EXITED then.
         """
@@ -250,11 +246,7 @@ class Runtime:
         return container.current
 
     async def wait(self, reference: str) -> int:
-        """Wait for the command's end and return its exit code.
-
-        Raises:
-            NotFoundError: there is no such container.
-        """
+        """Wait for the command's end and return its exit code."""
         return await self._ended(self._find(reference))
 
     async def stop(
@@ -265,7 +257,6 @@ class Runtime:
         A container that was not started stays as it is, with exit code 0.
 
         Raises:
-            NotFoundError: there is no such container.
             DeadlineError: it does not end even when killed.
         """
         container = self._find(reference)
@@ -286,7 +277,6 @@ class Runtime:
         """Send a signal to the command.
 
         Raises:
-            NotFoundError: there is no such container.
             PreconditionError: it is not running.
             InvalidArgumentError: there is no such signal.
         """
@@ -308,7 +298,6 @@ class Runtime:
             force: kill it if it runs.
 
         Raises:
-            NotFoundError: there is no such container.
             PreconditionError: it is running, and ``force`` is not set.
         """
         container = self._find(reference)
@@ -329,7 +318,6 @@ class Runtime:
         """Attach to a container's command, which may be running or not started yet.
 
         Raises:
-            NotFoundError: there is no such container.
             UnavailableError: its monitor cannot be reached.
         """
         container = self._find(reference)
@@ -369,7 +357,6 @@ class Runtime:
             size: rows and columns of the terminal.
 
         Raises:
-            NotFoundError: there is no such container.
             PreconditionError: it is not running, or runs too many commands.
             CommandError: the command cannot be executed.
         """
@@ -405,9 +392,6 @@ class Runtime:
             reference: the container.
             follow: continue until the command ends.
             tail: how many of the lines that it has written so far; None for all.
-
-        Raises:
-            NotFoundError: there is no such container.
         """
         container = self._find(reference)
         reader = LogReader(container.path / "log")

@@ -9,7 +9,7 @@ each, which runs the task's command or image as a container on the task's networ
 - ``runner``: one ``ServiceTask`` for each assigned task.
 - ``task``: the task lifecycle. ``ServiceTask.run`` reads from top to bottom.
 - ``container``: what a task needs of its container. ``process`` provides it for commands (:mod:`agent.runtime`), and
-  ``images`` and ``image`` for images, with the host's container engine (``host``).
+  ``image`` for images, with the host's container engine (``host``).
 - ``outage``: when a task is lost because that engine does not answer.
 - ``image_spec``: what the engine is asked to create. ``wiring`` and ``podman_wiring`` have it connect the container,
   ``secrets`` writes its files.
@@ -22,9 +22,3 @@ Containers are labelled with the id of their task, so a restarted agent finds ru
 
 More: ``docs/services.md``.
 """
-
-from agent.tasks.images import Images
-from agent.tasks.runner import TaskRunner
-from agent.tasks.task import TaskTiming
-
-__all__ = ["Images", "TaskRunner", "TaskTiming"]

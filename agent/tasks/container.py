@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from agent.runtime.logs import LogLine
 from agent.runtime.spec import State
-from swarm.model import PortConfig, Task
+from swarm.model import PortConfig
 
 
 class ContainerLostError(Exception):
@@ -106,13 +106,3 @@ class TaskContainer(Protocol):
 
     async def remove(self) -> None:
         """Remove the container, if there is one, and everything that belongs to it."""
-
-
-class TaskRuntime(Protocol):
-    """Runs the containers of tasks."""
-
-    def container(self, task: Task) -> TaskContainer:
-        """Return the container of a task, which may not exist yet."""
-
-    async def task_ids(self) -> Collection[str]:
-        """Return the tasks that have a container or leftovers of one."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 
+from agent.config import Options
+from agent.engines.detect import TASK_LABEL
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.networks import Networks
 from agent.session.service import Session
+from agent.tasks.spec import NODE_LABEL
 
 
 @dataclass(kw_only=True)
@@ -20,11 +22,16 @@ class ImageHost:
         plugins: connect the engine to the networks.
     """
 
-    run_dir: Path
-    state_dir: Path
+    settings: Options
     node_id: str
-    hostname: str
     session: Session
     networks: Networks
     plugins: Plugins
     engine: HostEngine
+
+    async def task_ids(self) -> set[str]:
+        """Return the tasks that have a container."""
+        if not self.engine.can_run:
+            return set()
+        found = await (await self.engine.require()).containers(f"{NODE_LABEL}={self.node_id}")
+        return {container["Labels"].get(TASK_LABEL, "") for container in found}

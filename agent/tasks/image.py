@@ -66,7 +66,7 @@ class ImageContainer:
         self._key = workload_id(task.id)
         self._id = ""  # of the container in the engine
         self._pause_id = ""
-        self._secrets = TaskFiles(host.run_dir, self._key, self._read_file)
+        self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
         self._engine = host.engine
         self._guard = OutageGuard(host, task)
         self._health_interval = 0.0  # without a check
@@ -75,9 +75,9 @@ class ImageContainer:
     @cached_property
     def _spec(self) -> specs_pb2.ContainerSpec:
         host = self._host
-        spec = image_spec.container_spec(self._task, host.hostname)
+        spec = image_spec.container_spec(self._task, host.settings.hostname)
         engines = [str(path) for path in (*SOCKETS, host.engine.chosen) if path]
-        image_spec.redirect_sockets(spec, engines, host.run_dir / DOCKER_SOCKET)
+        image_spec.redirect_sockets(spec, engines, host.settings.run_dir / DOCKER_SOCKET)
         return spec
 
     @cached_property
@@ -96,7 +96,7 @@ class ImageContainer:
             file.templating,
             spec=specs.container_of(self._task.spec),
             task=self._task,
-            node=image_spec.node_description(self._host.hostname),
+            node=image_spec.node_description(self._host.settings.hostname),
             read=lambda *key: included.data if (included := session.file(*key)) else None,
         )
 
@@ -240,9 +240,7 @@ class ImageContainer:
                         await asyncio.sleep(START_POLL)
                     else:
                         await engine.next_change(self._id, events, self._health_interval)
-                except (
-                    SwarmError
-                ):  # the next look tells whether the container or the engine is gone
+                except SwarmError:  # the next look tells what is gone
                     await asyncio.sleep(RETRY_SECONDS)
         if self._finished_at and observed is not None and observed.exit_code is not None:
             finished_at, engine = datetime.fromisoformat(self._finished_at), await self._engine.up()
@@ -277,7 +275,7 @@ class ImageContainer:
             return
         path = f"/containers/{self._pause_id}/kill"  # Podman does not remove it before the other
         with contextlib.suppress(EngineError):  # it has ended already
-            await (await self._engine.require()).api.call("POST", path)
+            await self._engine.call("POST", path)
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         if not self._id:
@@ -304,7 +302,7 @@ class ImageContainer:
                 await self._find()
         for container_id in filter(None, (self._id, self._pause_id)):
             try:
-                await (await self._engine.require()).api.call(
+                await self._engine.call(
                     "DELETE",
                     f"/containers/{container_id}",
                     query={"force": "1", "v": "1"},
@@ -316,13 +314,12 @@ class ImageContainer:
         self._id = self._pause_id = ""
         self.observed = None
         await asyncio.to_thread(self._secrets.remove)
-        name_files = self._host.state_dir / "tasks" / self._key  # of release 0.1.0
+        name_files = self._host.settings.state_dir / "tasks" / self._key  # of release 0.1.0
         await asyncio.to_thread(shutil.rmtree, name_files, ignore_errors=True)
         await self._wiring.remove()
 
     async def _call(self, method: str, action: str, **options: Any) -> Any:
-        path = f"/containers/{self._id}/{action}"
-        return await (await self._engine.require()).api.call(method, path, **options)
+        return await self._engine.call(method, f"/containers/{self._id}/{action}", **options)
 
 
 def _observed(found: Mapping[str, Any], health: Health) -> Observed:

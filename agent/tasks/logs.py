@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
 import grpc.aio
 import structlog
@@ -15,7 +15,7 @@ import structlog
 from agent.runtime.logs import LogLine
 from agent.session.service import Session
 from agent.tasks.container import LogOptions, TaskContainer
-from agent.watched import wait_for
+from agent.watched import Changes
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.api.docker.swarmkit.logbroker_pb2_grpc import LogBrokerStub
 from swarm.errors import SwarmError
@@ -37,114 +37,88 @@ _STREAMS: Final = {"stdout": pb.LOG_STREAM_STDOUT, "stderr": pb.LOG_STREAM_STDER
 log = structlog.get_logger(component="tasks")
 
 
-class LogPublisher:
-    """Listens while there is a session.
+Containers: TypeAlias = Callable[[], Iterable[tuple[Task, TaskContainer]]]
+"""Returns the tasks that have a container, each with its container."""
 
-    Args:
-        session: the session with a manager.
-        containers: returns the tasks that have a container, each with its container.
-    """
 
-    def __init__(
-        self,
-        session: Session,
-        containers: Callable[[], Iterable[tuple[Task, TaskContainer]]],
-    ) -> None:
-        self._session = session
-        self._containers = containers
-        self._running: dict[str, asyncio.Task[None]] = {}
-        self._free = asyncio.Semaphore(MAX_SUBSCRIPTIONS)
-        self._group = asyncio.TaskGroup()
+async def publish_logs(session: Session, containers: Containers) -> None:
+    """Serve subscriptions while there is a session, until cancelled."""
+    running: dict[str, asyncio.Task[None]] = {}
+    free = asyncio.Semaphore(MAX_SUBSCRIPTIONS)
 
-    async def run(self) -> None:
-        async with self._group:
-            await self._session.follow(self._listen)
-
-    async def _listen(self, channel: grpc.aio.Channel) -> None:
+    async def read_subscriptions(channel: grpc.aio.Channel) -> None:
         stub = LogBrokerStub(channel)
         async for message in stub.ListenSubscriptions(pb.ListenSubscriptionsRequest()):
-            running = self._running.get(message.id)
-            if message.close:
-                if running is not None:
-                    running.cancel()
-            elif running is None:
-                self._running[message.id] = self._group.create_task(self._serve(message))
+            if message.close and message.id in running:
+                running[message.id].cancel()
+            elif not message.close and message.id not in running:
+                running[message.id] = group.create_task(serve(message))
 
-    async def _serve(self, message: pb.SubscriptionMessage) -> None:
+    async def serve(message: pb.SubscriptionMessage) -> None:
         try:
-            async with self._free:
-                with self._session.channel() as channel:
-                    await LogBrokerStub(channel).PublishLogs(self._messages(message))
+            async with free:
+                with session.channel() as channel:
+                    await LogBrokerStub(channel).PublishLogs(_messages(message, containers))
         except SwarmError as error:
             log.debug("logs.unsent", reason=str(error))
         finally:
-            del self._running[message.id]
+            del running[message.id]
 
-    async def _messages(
-        self, message: pb.SubscriptionMessage
-    ) -> AsyncIterator[pb.PublishLogsMessage]:
-        """Yield the log of all tasks that a subscription names; with ``follow`` also of new ones."""
-        batches = _Batches(message.id)
-        readers: dict[str, asyncio.Task[None]] = {}
-        follow = message.options.follow
-        try:
-            while True:
-                for task, container in self._containers():
-                    if task.id not in readers and _matches(task, message.selector):
-                        reading = _read(task, container, message.options, batches)
-                        readers[task.id] = asyncio.create_task(reading)
-                        readers[task.id].add_done_callback(lambda _: batches.changed.set())
-                if not all(reader.done() for reader in readers.values()):
-                    await batches.gather()
-                if (batch := batches.take()) is not None:
-                    yield batch
-                    continue
-                if not follow and all(reader.done() for reader in readers.values()):
-                    break
-                batches.changed.clear()
-                await wait_for(batches.changed, NEW_TASKS_INTERVAL)
-        finally:
-            for reader in readers.values():
-                reader.cancel()
-        yield pb.PublishLogsMessage(subscription_id=message.id, close=True)
+    async with asyncio.TaskGroup() as group:
+        await session.follow(read_subscriptions)
 
 
-class _Batches:
+async def _messages(
+    message: pb.SubscriptionMessage, containers: Containers
+) -> AsyncIterator[pb.PublishLogsMessage]:
+    """Yield the log of all tasks that a subscription names; with ``follow`` also of new ones."""
+    batches = _Batches(message.id)
+    readers: dict[str, asyncio.Task[None]] = {}
+    try:
+        while True:
+            for task, container in containers():
+                if task.id not in readers and _matches(task, message.selector):
+                    reading = _read(task, container, message.options, batches)
+                    readers[task.id] = asyncio.create_task(reading)
+                    readers[task.id].add_done_callback(lambda _: batches.notify())
+            if batches.size and not all(reader.done() for reader in readers.values()):
+                await batches.until(lambda: batches.size >= BATCH_BYTES, GATHER_SECONDS)
+            if batches.size:
+                yield batches.take()
+            elif message.options.follow or not all(reader.done() for reader in readers.values()):
+                await batches.changed(NEW_TASKS_INTERVAL)
+            else:
+                break
+    finally:
+        for reader in readers.values():
+            reader.cancel()
+    yield pb.PublishLogsMessage(subscription_id=message.id, close=True)
+
+
+class _Batches(Changes):
     """Collects the lines that arrive while the previous message is being sent. Readers wait if it is full."""
 
     def __init__(self, subscription_id: str) -> None:
-        self.changed = asyncio.Event()
-        self._full = asyncio.Event()
-        self._taken = asyncio.Event()
+        super().__init__()
+        self.size = 0  # in bytes
         self._subscription_id = subscription_id
         self._lines: list[bytes] = []
-        self._bytes = 0
 
     async def add(self, lines: Iterable[bytes]) -> None:
         """Add lines from :func:`_encode`."""
         for line in lines:
-            while self._bytes >= BATCH_BYTES:
-                self.changed.set()
-                self._full.set()
-                self._taken.clear()
-                await self._taken.wait()
+            if self.size >= BATCH_BYTES:
+                self.notify()
+                await self.until(lambda: self.size < BATCH_BYTES)
             self._lines.append(line)
-            self._bytes += len(line)
-        self.changed.set()
+            self.size += len(line)
+        self.notify()
 
-    async def gather(self) -> None:
-        """Give a batch that has begun a moment to fill."""
-        if self._lines:
-            await wait_for(self._full, GATHER_SECONDS)
-
-    def take(self) -> pb.PublishLogsMessage | None:
-        if not self._lines:
-            return None
+    def take(self) -> pb.PublishLogsMessage:
         batch = pb.PublishLogsMessage.FromString(b"".join(self._lines))
         batch.subscription_id = self._subscription_id
-        self._lines, self._bytes = [], 0
-        self._full.clear()
-        self._taken.set()
+        self._lines, self.size = [], 0
+        self.notify()
         return batch
 
 

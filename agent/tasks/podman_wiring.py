@@ -67,7 +67,7 @@ class PodmanWiring(Wiring):
 
     async def _has_plugin(self, name: str) -> bool:
         try:
-            found = await self._call("GET", f"/networks/{quote(name, safe='')}")
+            found = await self._host.engine.call("GET", f"/networks/{quote(name, safe='')}")
         except EngineError:
             return False
         return bool(found["Driver"] == NAME)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Sequence
 
 from agent.engines.detect import TASK_LABEL
 from agent.networks import Networks
@@ -17,21 +17,11 @@ from swarm.errors import HostError, NotFoundError
 from swarm.model import Task
 
 
-class Processes:
-    """The tasks of kind ``process``. The runtime has to know the containers of an earlier agent already."""
-
-    def __init__(self, runtime: Runtime, networks: Networks) -> None:
-        self._runtime = runtime
-        self._networks = networks
-
-    def container(self, task: Task) -> ProcessContainer:
-        return ProcessContainer(self._runtime, self._networks, task)
-
-    async def task_ids(self) -> Collection[str]:
-        found = (each.spec for each in self._runtime.list())
-        labelled = {each.labels.get(TASK_LABEL, ""): each.id for each in found}
-        # A user can set the label, but not the id.
-        return {task_id for task_id, key in labelled.items() if key == spec.workload_id(task_id)}
+def task_ids(runtime: Runtime) -> set[str]:
+    """Return the tasks that have a container."""
+    labelled = {each.spec.labels.get(TASK_LABEL, ""): each.spec.id for each in runtime.list()}
+    # A user can set the label, but not the id.
+    return {task_id for task_id, key in labelled.items() if key == spec.workload_id(task_id)}
 
 
 class ProcessContainer:

@@ -8,14 +8,12 @@ from typing import Final
 
 import structlog
 
-from agent.networks import Networks
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import State
-from agent.session.service import Session
-from agent.tasks.container import TaskContainer, TaskRuntime
-from agent.tasks.images import Images
-from agent.tasks.logs import LogPublisher
-from agent.tasks.process import Processes
+from agent.tasks.container import TaskContainer
+from agent.tasks.host import ImageHost
+from agent.tasks.logs import publish_logs
+from agent.tasks.process import ProcessContainer, task_ids
 from agent.tasks.task import ServiceTask, TaskTiming
 from swarm.errors import SwarmError
 from swarm.model import Task
@@ -31,26 +29,15 @@ class TaskRunner:
     """Runs service tasks.
 
     Args:
-        session: the session with a manager.
-        networks: this node's networks.
+        host: this node.
         runtime: runs commands. It must already have recovered the containers of an earlier agent.
-        images: runs images.
         timing: timeouts of the task lifecycle.
     """
 
-    def __init__(
-        self,
-        *,
-        session: Session,
-        networks: Networks,
-        runtime: Runtime,
-        images: Images,
-        timing: TaskTiming | None = None,
-    ) -> None:
-        self._session = session
-        self._networks = networks
-        self._processes = Processes(runtime, networks)
-        self._images = images
+    def __init__(self, host: ImageHost, runtime: Runtime, timing: TaskTiming | None = None) -> None:
+        self._host = host
+        self._session = host.session
+        self._runtime = runtime
         self._timing = timing or TaskTiming()
         self._tasks: dict[str, ServiceTask] = {}
         self._runs: set[asyncio.Task[None]] = set()
@@ -63,10 +50,10 @@ class TaskRunner:
             InvariantError: a bug was found.
         """
         async with self._group as group:
-            for task_id in await self._processes.task_ids():
+            for task_id in task_ids(self._runtime):
                 # Managers may have missed the end of a command.
-                self._service_task(Task(id=task_id), self._processes).report_container()
-            group.create_task(LogPublisher(self._session, self._containers).run())
+                self._service_task(Task(id=task_id), has_image=False).report_container()
+            group.create_task(publish_logs(self._session, self._containers))
             group.create_task(self._delete_orphans())
             async for tasks in self._session.changes.values(self._session.tasks):
                 for task_id, known in self._tasks.items():
@@ -82,8 +69,7 @@ class TaskRunner:
         await self._delete_unless(lambda _: False)
 
     def _start(self, task: Task) -> None:
-        runtime = self._processes if task.spec.container is None else self._images
-        self._tasks[task.id] = self._service_task(task, runtime)
+        self._tasks[task.id] = self._service_task(task, has_image=task.spec.container is not None)
         run = self._group.create_task(self._run(task.id))
         self._runs.add(run)
         run.add_done_callback(self._runs.discard)
@@ -91,9 +77,7 @@ class TaskRunner:
     async def _run(self, task_id: str) -> None:
         await self._tasks[task_id].run()
         del self._tasks[task_id]
-        if (
-            task := self._session.task(task_id)
-        ) is not None:  # it has been assigned again meanwhile
+        if task := self._session.task(task_id):  # it has been assigned again meanwhile
             self._start(task)
 
     def _containers(self) -> list[tuple[Task, TaskContainer]]:
@@ -106,7 +90,7 @@ class TaskRunner:
 
     async def _delete_orphans(self) -> None:
         """Delete the containers of tasks that no longer exist, now and whenever the engine may show others."""
-        session, engine = self._session, self._images.engine.state
+        session, engine = self._session, self._host.engine.state
         await session.changes.until(lambda: session.has_all_tasks)
         while True:
             seen = engine.value
@@ -115,23 +99,27 @@ class TaskRunner:
                 await engine.changed(CLEANUP_SECONDS)
 
     async def _delete_unless(self, is_needed: Callable[[str], object]) -> None:
-        for runtime in (self._processes, self._images):
-            try:
-                task_ids = await runtime.task_ids()
-            except SwarmError as error:
-                log.warning("tasks.unknown", reason=str(error))
-                continue
-            for task_id in task_ids:
-                if not is_needed(task_id):
-                    log.info("task.deleting", task=task_id)
-                    await self._service_task(Task(id=task_id), runtime).delete()
+        found = dict.fromkeys(task_ids(self._runtime), False)
+        try:
+            found |= dict.fromkeys(await self._host.task_ids(), True)
+        except SwarmError as error:
+            log.warning("tasks.unknown", reason=str(error))
+        for task_id, has_image in found.items():
+            if not is_needed(task_id):
+                log.info("task.deleting", task=task_id)
+                await self._service_task(Task(id=task_id), has_image=has_image).delete()
 
-    def _service_task(self, task: Task, runtime: TaskRuntime) -> ServiceTask:
+    def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
+        container: TaskContainer = ProcessContainer(self._runtime, self._host.networks, task)
+        if has_image:
+            from agent.tasks.image import ImageContainer  # other hosts never load the HTTP library
+
+            container = ImageContainer(self._host, task)
         return ServiceTask(
             task,
             session=self._session,
-            networks=self._networks,
-            container=runtime.container(task),
+            networks=self._host.networks,
+            container=container,
             timing=self._timing,
             others=self._tasks.values,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -136,15 +136,13 @@ class ServiceTask:
         """Have the task replaced like one of a Down node: whatever its exit code, and without using up an attempt."""
         log.warning("task.lost", task=self.task.id, reason=reason)
         self.is_stray.set(True)
-        try:
+        with self._cleaning_up():
             await self._networks.detach_container(self._id)  # its addresses go to other tasks
-        except SwarmError as error:
-            log.warning("task.leftover", task=self.task.id, reason=str(error))
         self._report(TaskState.SHUTDOWN, reason)
 
     async def _stop_stray(self) -> None:
         """Make sure that the command has ended, as soon as its runtime answers."""
-        try:
+        with self._cleaning_up():
             observed = await self.container.observe(patient=True)
             if observed is not None and observed.state is State.CREATED:
                 await self._delete_container()
@@ -152,26 +150,28 @@ class ServiceTask:
                 if not observed.state.over:
                     await self.container.stop(self._grace)
                 await self._disconnect()
-        except SwarmError as error:
-            log.warning("task.leftover", task=self.task.id, reason=str(error))
         self.is_stray.set(False)
 
     async def _abandon(self, reason: str) -> None:
         """End the command after a failure that is not its own. Report that last, because managers then start a replacement."""
-        try:
+        with self._cleaning_up():
             await self.container.stop(self._grace)
             await self._disconnect()
-        except SwarmError as error:
-            log.warning("task.leftover", task=self.task.id, reason=str(error))
         self._report(TaskState.FAILED, reason)
 
     async def delete(self) -> None:
         """Delete the task's container and endpoints, and stop reporting it."""
-        try:
+        with self._cleaning_up():
             await self._delete_container()
-        except SwarmError as error:
-            log.warning("task.removal.failed", task=self.task.id, reason=str(error))
         self._session.forget(self.task.id)
+
+    @contextlib.contextmanager
+    def _cleaning_up(self) -> Iterator[None]:
+        """A failure to clean up must not keep the task from its next state."""
+        try:
+            yield
+        except SwarmError as error:
+            log.warning("task.leftover", task=self.task.id, reason=str(error))
 
     # -- start ---------------------------------------------------------------------------------
 
@@ -212,9 +212,7 @@ class ServiceTask:
             await self._disconnect()
             self._report(TaskState.FAILED, str(error))
             return False
-        self._message = _MESSAGES[
-            TaskState.RUNNING
-        ]  # also if it ends before it is reported as running
+        self._message = _MESSAGES[TaskState.RUNNING]  # also if it ends before that is reported
         return True
 
     async def _find_container(self) -> Observed | None:

@@ -42,7 +42,7 @@ class Wiring:
         self._networks = host.networks
         self._task = task
         self._key = spec.workload_id(task.id)
-        self._namespaces = NetnsDirectory(host.run_dir / "task-netns")
+        self._namespaces = NetnsDirectory(host.settings.run_dir / "task-netns")
 
     @property
     def _bypassed(self) -> NetworkAttachment | None:
@@ -108,7 +108,7 @@ class Wiring:
         for name, endpoint in list(settings.endpoints.items())[1:]:
             request = {"Container": container_id, "EndpointConfig": endpoint}
             path = f"/networks/{quote(name, safe='')}/connect"
-            await self._call("POST", path, request)
+            await self._host.engine.call("POST", path, request)
 
     @contextlib.asynccontextmanager
     async def starting(
@@ -144,9 +144,6 @@ class Wiring:
             interface=INGRESS_INTERFACE if endpoint.assigned is self._bypassed else "",
         )
         return replace(endpoint, request=request)
-
-    async def _call(self, method: str, path: str, body: object = None) -> Any:
-        return await (await self._host.engine.require()).api.call(method, path, body)
 
     async def _settled(self, container_id: str) -> None:
         def is_settled() -> bool:

@@ -20,6 +20,7 @@ from agent.balancer import hostports
 from agent.diagnostics import answers
 from agent.engines import driver
 from agent.engines.cni import requests, server
+from agent.engines.docker import Container
 from agent.networks import Networks, NetworksGate
 from agent.runtime.spec import decode_spec, encode_spec, validate
 from fuzz.source import JSON_TEXTS, Source
@@ -151,8 +152,8 @@ def docker_plugin(data: bytes) -> None:
     """Calls of dockerd to its network driver, one after another."""
 
     async def use(networks: Networks) -> None:
-        async def joining(_: str, __: str) -> tuple[str, str]:
-            return CONTAINER, "web"
+        async def joining(_: str, __: str) -> Container:
+            return Container(id=CONTAINER, name="web")
 
         async def settled(_: str, __: str) -> None:
             """Dockerd knows."""
@@ -236,13 +237,7 @@ def container(data: bytes) -> None:
         validate(spec)
         assert decode_spec(encode_spec(spec)) == replace(spec, hostname=spec.effective_hostname)
         for each in request.networks:
-            convert.attach_request(
-                each,
-                container_id=spec.id,
-                container_name=spec.name,
-                upstreams=request.dns,
-                publish=request.publish,
-            )
+            convert.attach_request(each, spec.id, spec.name)
 
 
 def membership(data: bytes) -> None:

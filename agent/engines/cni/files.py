@@ -27,6 +27,8 @@ from swarm.files import replace_file
 from swarm.model import Network
 
 ROOT: Final = Path("/")
+SOCKET: Final = "cni.sock"
+"""In the run directory."""
 
 TYPE: Final = "overswarm"
 """Name of the plugin, which is also its file's name."""
@@ -73,14 +75,10 @@ class RuntimeFiles:
 
     A daemon with a run directory of its own, such as that of a lab, keeps these files there, in the directory
     ``runtimes``: other daemons may use the host's.
-
-    Args:
-        run_dir: the daemon's run directory.
-        socket: the socket on which the daemon serves the plugin.
     """
 
-    def __init__(self, run_dir: Path, socket: Path) -> None:
-        self._socket = socket
+    def __init__(self, run_dir: Path) -> None:
+        self._socket = run_dir / SOCKET
         self._shared = run_dir == Path(RUN_DIR)
         self._root = ROOT if self._shared else run_dir / "runtimes"
 

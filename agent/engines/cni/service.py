@@ -14,9 +14,6 @@ from agent.watched import Watched
 from swarm.errors import HostError
 from swarm.model import Network
 
-SOCKET: Final = "cni.sock"
-"""In the run directory."""
-
 CHECK_INTERVAL: Final = 60.0
 """Seconds until a runtime that has just been installed knows our networks."""
 
@@ -24,15 +21,11 @@ CHECK_INTERVAL: Final = 60.0
 log = structlog.get_logger(component="cni")
 
 
-def runtime_files(run_dir: Path) -> RuntimeFiles:
-    return RuntimeFiles(run_dir, run_dir / SOCKET)
-
-
 class CniService:
     """Keeps the runtimes' configuration files up to date, for all attachable networks and those that tasks use."""
 
     def __init__(self, run_dir: Path, attachable: Watched[tuple[Network, ...] | None]) -> None:
-        self._files = runtime_files(run_dir)
+        self._files = RuntimeFiles(run_dir)
         self._attachable = attachable
         self._provided: tuple[Network, ...] = ()
         self._writing = asyncio.Lock()

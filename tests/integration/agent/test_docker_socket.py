@@ -17,6 +17,7 @@ from pathlib import Path
 
 from agent.api.docker import DockerSocket
 from agent.api.redirect import Redirect
+from agent.config import Options
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.processes import start_time, wait_until
 
@@ -24,8 +25,9 @@ REQUEST = b"GET /v9.9/info HTTP/1.1\r\nHost: x\r\n\r\n"
 DAEMON = """
 import asyncio, pathlib, sys
 from agent.api.docker import DockerSocket
+from agent.config import Options
 folder = pathlib.Path(sys.argv[1])
-api = DockerSocket(folder, folder / "swarm.sock", [], log_level="error")
+api = DockerSocket(Options(run_dir=folder, engine=folder / "no.sock", log_level="error"))
 api.open()
 print(flush=True)
 asyncio.run(api.run())
@@ -54,7 +56,9 @@ async def status_line(path: Path) -> bytes:
 async def test_the_first_client_starts_the_process(tmp_path: Path) -> None:
     path = tmp_path / DOCKER_SOCKET
     path.mkdir()  # as Docker does for a container that mounts it too early
-    async with running(DockerSocket(tmp_path, tmp_path / "swarm.sock", [], log_level="info")):
+    async with running(
+        DockerSocket(Options(run_dir=tmp_path, engine=tmp_path / "no.sock", log_level="info"))
+    ):
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
         assert not (tmp_path / "engineapi.pid").exists()
         assert (await status_line(path)).startswith(b"HTTP/1.1 400")
@@ -64,7 +68,7 @@ async def test_the_first_client_starts_the_process(tmp_path: Path) -> None:
 
 async def test_the_daemon_goes_on_without_a_socket(tmp_path: Path) -> None:
     folder = tmp_path / ("x" * 100)
-    api = DockerSocket(folder, folder / "swarm.sock", [], log_level="info")
+    api = DockerSocket(Options(run_dir=folder, engine=folder / "no.sock", log_level="info"))
     assert not api.open()
     await api.run()
 
@@ -103,7 +107,9 @@ async def test_the_socket_outlives_daemons_and_keepers(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as early:
         early.connect(str(mounted))
         early.sendall(REQUEST)
-        async with running(DockerSocket(tmp_path, tmp_path / "swarm.sock", [], log_level="info")):
+        async with running(
+            DockerSocket(Options(run_dir=tmp_path, engine=tmp_path / "no.sock", log_level="info"))
+        ):
             assert (await asyncio.to_thread(early.recv, 12)) == b"HTTP/1.1 400"
             assert (await status_line(mounted)).startswith(b"HTTP/1.1 400")
             wait_until(lambda: not start_time(keeper), seconds=30, what="the old keeper stays")
@@ -150,7 +156,14 @@ async def test_the_group_of_the_daemons_socket_may_use_it_too() -> None:
         folder = Path(name)
         os.chmod(folder, 0o711)  # noqa: PTH101  # in memory
         group = grp.getgrgid(1)
-        api = DockerSocket(folder, folder / "swarm.sock", [], log_level="info", group=group.gr_name)
+        api = DockerSocket(
+            Options(
+                run_dir=folder,
+                engine=folder / "no.sock",
+                log_level="info",
+                socket_group=group.gr_name,
+            )
+        )
         async with running(api):
             for gid, code in ((group.gr_gid, 0), (2, 1)):
                 process = await asyncio.create_subprocess_exec(

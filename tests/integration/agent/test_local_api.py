@@ -20,12 +20,12 @@ from agent.api.containers import Containers
 from agent.api.proxy import ManagerProxy
 from agent.api.server import ApiServer
 from agent.api.service import LocalService
+from agent.config import Options
 from agent.daemon import _locked
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.member.addressing import follow_host
 from agent.member.member import Member
-from agent.member.settings import MemberSettings
 from agent.runtime.runtime import Runtime
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.api.overswarm.v1 import local_pb2, local_pb2_grpc
@@ -49,11 +49,11 @@ async def _serving(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
     runtime = Runtime(tmp_path / "run")
     (tmp_path / "run").mkdir()
     member = Member(
-        MemberSettings(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
+        Options(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
         dns=dns,
         runtime=runtime,
     )
-    containers = Containers(runtime, member, random.Random(1))
+    containers = Containers(runtime, member)
     path = tmp_path / "s.sock"
     api = ApiServer(
         path,

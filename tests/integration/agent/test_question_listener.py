@@ -12,7 +12,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from agent.diagnostics.listener import QuestionListener
+from agent.diagnostics.listener import listen
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1 import diagnostics_pb2_grpc
 from swarm.errors import NotFoundError
@@ -64,7 +64,7 @@ async def manager(tmp_path: Path) -> AsyncIterator[Any]:
 
         session: Any = SimpleNamespace(channel=channel, follow=lambda read: read(connection))
         answers: Any = Answers()
-        task = asyncio.create_task(QuestionListener(session, answers).run())
+        task = asyncio.create_task(listen(answers, session))
         yield manager
         task.cancel()
         await asyncio.wait({task})

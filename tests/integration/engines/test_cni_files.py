@@ -32,7 +32,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def runtime_files(host: Path) -> RuntimeFiles:
-    return RuntimeFiles(Path(files.RUN_DIR), Path("/run/swarm/cni.sock"))
+    return RuntimeFiles(Path(files.RUN_DIR))
 
 
 def named(name: str) -> Network:
@@ -118,7 +118,7 @@ def test_nothing_is_written_twice(host: Path, runtime_files: RuntimeFiles) -> No
 def test_other_daemons_of_a_host_keep_their_files_to_themselves(host: Path, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     run_dir.mkdir()
-    private = RuntimeFiles(run_dir, run_dir / "cni.sock")
+    private = RuntimeFiles(run_dir)
     private.write([network(1)])
     assert (run_dir / "runtimes" / NET_D / "zz-overswarm-backend1.conflist").exists()
     assert not any((host / NET_D).iterdir())
@@ -147,7 +147,7 @@ def test_the_plugin_answers_for_itself(host: Path, runtime_files: RuntimeFiles) 
 
 
 def test_status_without_a_daemon_is_not_available(tmp_path: Path) -> None:
-    RuntimeFiles(tmp_path, tmp_path / "cni.sock").write([])
+    RuntimeFiles(tmp_path).write([])
     result = subprocess.run(
         [tmp_path / "runtimes" / BIN / "overswarm"],
         env={"CNI_COMMAND": "STATUS"},

@@ -135,11 +135,10 @@ async def test_join_returns_a_certificate_for_this_cluster(
     authority: Authority, tmp_path: Path
 ) -> None:
     async with _serving(authority, tmp_path) as target:
-        joined = await join([target], str(authority.token), directory=tmp_path / "dial")
+        joined, manager = await join([target], str(authority.token), directory=tmp_path / "dial")
     assert joined.identity.cluster_id == CLUSTER
     assert joined.identity.role is Role.WORKER
-    assert joined.credentials.identity == joined.identity
-    assert joined.manager == target
+    assert manager == target
 
 
 async def test_token_of_another_cluster_is_rejected_before_a_request(
@@ -198,7 +197,7 @@ async def test_next_manager_is_tried(authority: Authority, tmp_path: Path) -> No
         joined = await join(
             [_unused_address(), target], str(authority.token), directory=tmp_path / "dial"
         )
-    assert joined.manager == target
+    assert joined[1] == target
 
 
 async def test_join_waits_for_a_leader(
@@ -215,7 +214,7 @@ async def test_the_certificate_decides_the_role(authority: Authority, tmp_path: 
     authority.role = Role.MANAGER
     async with _serving(authority, tmp_path) as target:
         joined = await join([target], str(authority.token), directory=tmp_path / "dial")
-    assert joined.identity.role is Role.MANAGER
+    assert joined[0].identity.role is Role.MANAGER
 
 
 async def test_failed_issuance_reports_the_managers_reason(

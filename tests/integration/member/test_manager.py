@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from support.waiting import until
 
 from agent import processes
 from agent.member import manager as module
@@ -82,10 +83,8 @@ async def test_killed_process_is_restarted(tmp_path: Path, monkeypatch: pytest.M
         first = manager.pid
         assert first is not None
         os.kill(first, signal.SIGKILL)
-        while manager.starts < 2:  # noqa: ASYNC110  # nothing announces a start
-            await asyncio.sleep(0.01)
+        await until(lambda: manager.pid not in {None, first})
         await manager.ready(10)
-        assert manager.pid not in {None, first}
 
 
 async def test_process_that_ignores_sigterm_is_killed(
@@ -108,7 +107,7 @@ async def test_manager_of_an_earlier_agent_is_adopted(tmp_path: Path) -> None:
     manager = ManagerProcess(state_dir=tmp_path, run_dir=tmp_path, command=argv)
     async with _running(manager):
         await manager.ready(10)
-        assert (manager.pid, manager.starts) == (orphan.pid, 0)
+        assert manager.pid == orphan.pid
     assert await processes.wait(orphan, tmp_path / "manager.pid") == -signal.SIGTERM
 
 
@@ -118,8 +117,7 @@ async def test_other_process_with_the_same_pid_is_not_adopted(tmp_path: Path) ->
     manager = _make(tmp_path, "say('READY=1')\ntime.sleep(60)\n")
     async with _running(manager):
         await manager.ready(10)
-        assert manager.pid != os.getpid()
-        assert manager.starts == 1
+        assert manager.pid not in {None, os.getpid()}
 
 
 async def test_locked_manager_is_restarted_only_with_its_key(tmp_path: Path) -> None:
@@ -133,7 +131,5 @@ async def test_locked_manager_is_restarted_only_with_its_key(tmp_path: Path) -> 
             await manager.ready(10)
         assert manager.locked
         manager.unlock("SWMKEY-1-x")
-        while manager.starts < 2:  # noqa: ASYNC110  # nothing announces a start
-            await asyncio.sleep(0.01)
         await manager.ready(10)
         assert manager.status == "SWMKEY-1-x"

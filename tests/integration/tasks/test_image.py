@@ -17,12 +17,14 @@ from aiohttp import web
 from support.networks import World
 from support.waiting import until
 
+from agent.config import Options
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.tasks.container import ContainerLostError, TaskContainer
-from agent.tasks.images import Images
+from agent.tasks.host import ImageHost
+from agent.tasks.image import ImageContainer
 from agent.tasks.outage import OutageGuard
 from agent.tasks.task import ServiceTask, TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
@@ -160,18 +162,16 @@ async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
 
 
 @pytest.fixture
-async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Images]:
+async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ImageHost]:
     for name in ("engines.host.RETRY", "engines.host.CHECK_INTERVAL", "tasks.outage.POLL"):
         monkeypatch.setattr(f"agent.{name}", 0.01)
     monkeypatch.setattr("agent.tasks.image.RETRY_SECONDS", 0.01)
     engine = HostEngine(tmp_path / "docker.sock")
     following = asyncio.create_task(engine.run())
     async with World(tmp_path).start() as networks:
-        yield Images(
-            run_dir=tmp_path,
-            state_dir=tmp_path,
+        yield ImageHost(
+            settings=Options(run_dir=tmp_path, state_dir=tmp_path, hostname="w1"),
             node_id="n1",
-            hostname="w1",
             session=SimpleNamespace(heartbeat_period=5.0, phase=SessionPhase.ACTIVE),
             networks=networks,
             plugins=Plugins(tmp_path, tmp_path, engine, str),
@@ -188,8 +188,8 @@ async def started(container: TaskContainer) -> TaskContainer:
     return container
 
 
-async def test_a_task_from_pull_to_removal(engine: FakeEngine, images: Images) -> None:
-    container = images.container(task())
+async def test_a_task_from_pull_to_removal(engine: FakeEngine, images: ImageHost) -> None:
+    container = ImageContainer(images, task())
     assert await container.observe() is None
     await started(container)
     assert engine.pulled == [("nginx:latest", "secret")]
@@ -206,16 +206,18 @@ async def test_a_task_from_pull_to_removal(engine: FakeEngine, images: Images) -
     assert engine.container == {}
 
 
-async def test_tasks_that_start_together_share_a_pull(engine: FakeEngine, images: Images) -> None:
-    await asyncio.gather(*(images.container(task()).fetch() for _ in range(5)))
+async def test_tasks_that_start_together_share_a_pull(
+    engine: FakeEngine, images: ImageHost
+) -> None:
+    await asyncio.gather(*(ImageContainer(images, task()).fetch() for _ in range(5)))
     assert len(engine.pulled) == 1
-    await images.container(task()).fetch()
+    await ImageContainer(images, task()).fetch()
     assert len(engine.pulled) == 2, "a later task gets the tag's newest image"
 
 
-async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: Images) -> None:
-    await started(images.container(task()))
-    again = images.container(Task(id="t1"))
+async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: ImageHost) -> None:
+    await started(ImageContainer(images, task()))
+    again = ImageContainer(images, Task(id="t1"))
     observed = await again.observe()
     assert observed is not None
     assert observed.state is State.RUNNING
@@ -225,10 +227,10 @@ async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: Im
 
 
 async def test_a_container_is_healthy_after_its_first_check(
-    engine: FakeEngine, images: Images
+    engine: FakeEngine, images: ImageHost
 ) -> None:
     check = specs_pb2.HealthConfig(test=["CMD", "true"])
-    container = await started(images.container(task(healthcheck=check)))
+    container = await started(ImageContainer(images, task(healthcheck=check)))
     for health, failures, healthy, unhealthy in (
         ("starting", 0, False, False),
         ("healthy", 2, True, False),
@@ -242,10 +244,10 @@ async def test_a_container_is_healthy_after_its_first_check(
 
 
 async def test_an_unhealthy_container_is_noticed_before_its_next_check(
-    engine: FakeEngine, images: Images
+    engine: FakeEngine, images: ImageHost
 ) -> None:
     check = specs_pb2.HealthConfig(test=["CMD", "true"], interval={"seconds": 3600})
-    container = await started(images.container(task(healthcheck=check)))
+    container = await started(ImageContainer(images, task(healthcheck=check)))
     engine.report_health("healthy", 0)
     async with asyncio.timeout(30), asyncio.TaskGroup() as group:
         group.create_task(container.wait())
@@ -257,24 +259,24 @@ async def test_an_unhealthy_container_is_noticed_before_its_next_check(
 
 
 async def test_an_older_image_is_used_if_the_registry_fails(
-    engine: FakeEngine, images: Images
+    engine: FakeEngine, images: ImageHost
 ) -> None:
     engine.pull_error = "registry is down"
-    await images.container(task()).fetch()
+    await ImageContainer(images, task()).fetch()
     with pytest.raises(PreconditionError, match="cannot pull the image other:1: registry is down"):
-        await images.container(task("other:1")).fetch()
+        await ImageContainer(images, task("other:1")).fetch()
     engine.images.add("sha256:abc")
     engine.pulled.clear()
-    await images.container(task("sha256:abc")).fetch()
+    await ImageContainer(images, task("sha256:abc")).fetch()
     assert engine.pulled == []
 
 
-async def test_failures_of_the_command_and_of_users(engine: FakeEngine, images: Images) -> None:
+async def test_failures_of_the_command_and_of_users(engine: FakeEngine, images: ImageHost) -> None:
     engine.start_error = "exec: no such file"
     with pytest.raises(CommandError, match="starting container failed: exec: no such file"):
-        await started(images.container(task()))
+        await started(ImageContainer(images, task()))
     engine.start_error = ""
-    container = await started(images.container(task()))
+    container = await started(ImageContainer(images, task()))
     await container.observe()
     engine.container = {}  # docker rm -f
     await container.wait()
@@ -285,29 +287,31 @@ async def test_failures_of_the_command_and_of_users(engine: FakeEngine, images: 
     )
 
 
-async def test_stopping_a_container_that_never_started(engine: FakeEngine, images: Images) -> None:
-    container = images.container(task())
+async def test_stopping_a_container_that_never_started(
+    engine: FakeEngine, images: ImageHost
+) -> None:
+    container = ImageContainer(images, task())
     await container.create()
     async with asyncio.timeout(5):
         await container.stop(1.0)
     assert engine.container["State"]["Status"] == "created"
 
 
-async def test_without_an_engine(images: Images) -> None:
-    assert await images.task_ids() == ()
+async def test_without_an_engine(images: ImageHost) -> None:
+    assert await images.task_ids() == set()
     with pytest.raises(UnavailableError, match="Install Docker or Podman"):
-        await images.container(task()).fetch()
+        await ImageContainer(images, task()).fetch()
 
 
 @contextlib.asynccontextmanager
-async def running(images: Images) -> AsyncIterator[list[TaskStatus]]:
+async def running(images: ImageHost) -> AsyncIterator[list[TaskStatus]]:
     """Run a task, and provide what it reports after it has started."""
     reports: list[TaskStatus] = []
     service_task = ServiceTask(
         replace(task(), desired_state=TaskState.RUNNING),
         session=SimpleNamespace(report=lambda _, status: reports.append(status)),
         networks=images.networks,
-        container=images.container(task()),
+        container=ImageContainer(images, task()),
         timing=TaskTiming(),
     )
     async with asyncio.TaskGroup() as group:
@@ -318,7 +322,7 @@ async def running(images: Images) -> AsyncIterator[list[TaskStatus]]:
         run.cancel()
 
 
-async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: Images) -> None:
+async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: ImageHost) -> None:
     async with running(images) as reports:
         engine.is_stopped = True
         await until(lambda: not images.engine.can_run)
@@ -332,7 +336,7 @@ async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: Images
 
 
 async def test_a_task_is_given_up_if_its_engine_hangs_and_stopped_when_that_returns(
-    engine: FakeEngine, images: Images, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(images) as reports:
         with monkeypatch.context() as patch:
@@ -353,7 +357,7 @@ async def test_a_task_is_given_up_if_its_engine_hangs_and_stopped_when_that_retu
 
 
 async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
-    engine: FakeEngine, images: Images, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = OutageGuard(images, replace(task(), job_iteration=Version(index=1)))
     service = OutageGuard(images, task())
@@ -374,7 +378,7 @@ async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
 
 @pytest.mark.parametrize("ended_with", ["engine", "host"])
 async def test_an_exit_code_of_zero_is_no_success_after_a_restart(
-    engine: FakeEngine, images: Images, ended_with: str
+    engine: FakeEngine, images: ImageHost, ended_with: str
 ) -> None:
     async with running(images) as reports:
         engine.end(0)

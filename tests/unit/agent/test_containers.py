@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import random
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -91,9 +90,9 @@ async def test_networks_are_attached_as_requested_when_the_container_starts() ->
     member = SimpleNamespace(
         networks=lambda: networks,
         started_networks=started,
-        running=SimpleNamespace(networks=networks),
+        current_networks=networks,
     )
-    containers = Containers(runtime, member, random.Random(1))  # type: ignore[arg-type]
+    containers = Containers(runtime, member)  # type: ignore[arg-type]
     request = AttachRequest(
         target="blue",
         container_id="c" * 64,

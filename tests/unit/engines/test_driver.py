@@ -15,6 +15,7 @@ from support.waiting import until
 
 from agent.engines import driver as module
 from agent.engines.detect import TASK_OPTION
+from agent.engines.docker import Container
 from agent.engines.driver import Driver
 from agent.networks import Networks, NetworksGate
 from agent.tasks.endpoints import task_endpoints
@@ -90,8 +91,8 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
 async def engine(world: World) -> AsyncIterator[Dockerd]:
     started: list[str] = []
 
-    async def joining(_: str, __: str) -> tuple[str, str]:
-        return CONTAINER, "web"
+    async def joining(_: str, __: str) -> Container:
+        return Container(id=CONTAINER, name="web")
 
     async def settled(_: str, endpoint_id: str) -> None:
         started.append(endpoint_id)

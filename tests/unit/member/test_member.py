@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import pytest
 from support.waiting import until
 
+from agent.config import Options
 from agent.dataplane.dataplane import Dataplane
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.reconciler import missing_address
@@ -25,7 +26,6 @@ from agent.member.address import Addresses, HostAddress
 from agent.member.addressing import follow_host
 from agent.member.member import Lifecycle, Member
 from agent.member.running import RunningMember
-from agent.member.settings import MemberSettings
 from agent.member.state import MemberInfo, StateDirectory
 from agent.session.events import SessionPhase
 from agent.watched import Changes, Watched
@@ -112,7 +112,7 @@ async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> Asyn
         (state.path / "raft").mkdir()
     if role is not None:
         KeyStore(state.certificates).save(credentials(role))
-    settings = MemberSettings(
+    settings = Options(
         state_dir=state.path, run_dir=tmp_path / "run", hostname="h1", engine=tmp_path / "no.sock"
     )
     member = Member(settings, dns=None, runtime=None)  # type: ignore[arg-type]  # only passed on
@@ -259,7 +259,7 @@ async def test_only_the_member_reports_a_lost_address(
     monkeypatch.setattr("agent.member.running.routes_label", str)
     reason = ""
     running = RunningMember(
-        MemberSettings(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
+        Options(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
         INFO,
         credentials(Role.WORKER),
         dns=None,

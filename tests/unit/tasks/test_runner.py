@@ -13,15 +13,18 @@ import pytest
 from google.protobuf.any_pb2 import Any as Packed
 from support.waiting import until
 
+from agent.config import Options
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
-from agent.tasks import Images, TaskRunner, TaskTiming
 from agent.tasks import task as module
 from agent.tasks.container import Observed
+from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
+from agent.tasks.runner import TaskRunner
 from agent.tasks.spec import workload_id
+from agent.tasks.task import TaskTiming
 from agent.watched import Changes
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.errors import ConflictError, HostError, NotFoundError
@@ -210,11 +213,9 @@ class World:
         nowhere = Path("/nowhere")
         engine = HostEngine(nowhere)
         engine.state.set(EngineState(phase=Phase.ABSENT, since=float("inf")))
-        self.images = Images(
-            run_dir=nowhere,
-            state_dir=nowhere,
+        self.host = ImageHost(
+            settings=Options(run_dir=nowhere, state_dir=nowhere, hostname="w1"),
             node_id="n1",
-            hostname="w1",
             session=self.session,
             networks=self.networks,
             plugins=Plugins(nowhere, nowhere, engine, str),
@@ -224,10 +225,8 @@ class World:
     @contextlib.asynccontextmanager
     async def start(self) -> AsyncIterator[TaskRunner]:
         runner = TaskRunner(
-            session=self.session,
-            networks=self.networks,
-            runtime=self.runtime,  # type: ignore[arg-type]
-            images=self.images,
+            self.host,
+            self.runtime,  # type: ignore[arg-type]
             # Connections that are going to end get all the time they need, also on a busy machine.
             timing=replace(FAST, drain=60) if 0 < self.networks.busy < 10 else FAST,
         )
