@@ -63,12 +63,16 @@ def main(options: Namespace, front: Front) -> int:
             code = ManagerExit.LOCKED
         elif isinstance(error, RemovedError):
             code = ManagerExit.REMOVED
+    except OSError as error:  # such as a full disk
+        log.exception("manager.failed")
+        about = f"{error.filename}: " if error.filename else ""
+        text, code = f"{about}{error.strerror or error}", ManagerExit.FAILED
     except Exception as error:  # reported to the supervisor like any other failure
         log.exception("manager.failed")
         text, code = f"internal error: {type(error).__name__}: {error}", ManagerExit.FAILED
     else:
         return 0
-    notifier.status(text)
+    notifier.failed(text)
     with contextlib.suppress(OSError):
         print(" ".join(text.split()), file=sys.stderr)  # noqa: T201  # for the supervisor
     return code

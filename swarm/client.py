@@ -32,6 +32,7 @@ from swarm.contract import EXIT_CODE_KEY
 from swarm.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.model import Cluster, ClusterSpec, Network, Node, Service, Task
 from swarm.net import grpc_options
+from swarm.net.grpc_errors import explain
 
 CALL_TIMEOUT: Final = 30.0
 """Default timeout of unary calls, in seconds."""
@@ -154,7 +155,7 @@ class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):
 
 def translate_error(error: Any, path: str) -> errors.SwarmError:
     """Return the error for a failed call to the daemon at ``path``."""
-    code, details = error.code(), error.details() or ""
+    code, details = error.code(), explain(error, "the daemon")
     if code is grpc.StatusCode.UNAVAILABLE and not _is_listening(path):
         return DaemonUnreachableError.at(path)
     exit_code = dict(error.trailing_metadata() or ()).get(EXIT_CODE_KEY)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import sys
 from typing import Final, TextIO
@@ -36,9 +37,22 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelName(level.upper())),
-        logger_factory=structlog.WriteLoggerFactory(file=out),
+        logger_factory=lambda *_: _Writer(out),
         cache_logger_on_first_use=True,
     )
+
+
+class _Writer:
+    """Writes log lines, and drops them if it cannot: a full disk must not end what was being logged."""
+
+    def __init__(self, out: TextIO) -> None:
+        self._logger = structlog.WriteLogger(out)
+
+    def msg(self, message: str) -> None:
+        with contextlib.suppress(OSError):
+            self._logger.msg(message)
+
+    debug = info = warning = error = critical = exception = msg
 
 
 def _tracebacks(out: TextIO) -> list[structlog.types.Processor]:

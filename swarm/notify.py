@@ -6,6 +6,7 @@ The agent reports to systemd, and a manager process to the agent's supervisor. S
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 from collections.abc import Mapping
@@ -33,6 +34,10 @@ class Notifier:
 
     def status(self, text: str) -> None:
         self._send(f"STATUS={_one_line(text)}")
+
+    def failed(self, text: str) -> None:
+        """Say why this process no longer works, before it has ended."""
+        self._send(f"STATUS={_one_line(text)}\nERRNO={errno.EIO}")
 
     def stopping(self) -> None:
         self._send("STOPPING=1")

@@ -11,8 +11,10 @@ import grpc
 import grpc.aio
 
 from agent.api.errors import Context
-from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET
+from agent.member.manager_client import explain_outage
+from swarm.contract import MANAGER_SOCKET
 from swarm.net import grpc_options
+from swarm.net.grpc_errors import explain
 
 PREFIXES: Final = (
     "/docker.swarmkit.v1.Control/",
@@ -79,9 +81,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
             async for message in call:
                 await context.write(message)
         except grpc.aio.AioRpcError as error:
-            await context.abort(
-                error.code(), error.details() or "", tuple(error.trailing_metadata() or ())
-            )
+            await self._fail(error, context)
         finally:
             call.cancel()
 
@@ -94,18 +94,17 @@ class ManagerProxy(grpc.GenericRpcHandler):
                 metadata=context.invocation_metadata(),
             )
         except grpc.aio.AioRpcError as error:
-            code, text = error.code(), error.details() or ""
-            metadata = tuple(error.trailing_metadata() or ())
-            if code in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED} and not any(
-                key == FROM_MANAGER_KEY for key, _ in metadata
-            ):
-                # The connection failed, or the manager is stopping and cancelled the call.
-                code = grpc.StatusCode.UNAVAILABLE
-                problem = self._problem() or "it is starting or stopping"
-                text = f"the manager of this node is not answering: {problem}"
-            await context.abort(code, text, metadata)
+            await self._fail(error, context)
             raise
         return response
+
+    async def _fail(self, error: grpc.aio.AioRpcError, context: Context) -> None:
+        """End a call as the manager did, or with the reason why it did not."""
+        code, text = error.code(), explain(error, "the manager of this node")
+        metadata = tuple(error.trailing_metadata() or ())
+        if outage := explain_outage(error, self._problem()):
+            code, text = grpc.StatusCode.UNAVAILABLE, outage
+        await context.abort(code, text, metadata)
 
     async def _connect(self) -> grpc.aio.Channel:
         """Return the channel. One that has failed is replaced: until its next attempt, it would refuse calls."""

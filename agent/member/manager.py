@@ -4,7 +4,7 @@ The manager is a separate process so that a busy data plane never delays a Raft 
 the other: a restarted agent finds the running manager through its pid file and watches it again.
 
 As a systemd service would (sd_notify(3)), the manager reports through ``NOTIFY_SOCKET`` that it is ready
-(``READY=1``) or what it is doing (``STATUS=``).
+(``READY=1``), what it is doing (``STATUS=``), or that it has failed (``ERRNO=``).
 """
 
 from __future__ import annotations
@@ -126,6 +126,7 @@ class ManagerProcess:
             *("--log-level", log_level),
         ]
         self._serving = False
+        self._failure = ""  # why the last process has ended, until another one serves
         self._settled = asyncio.Event()  # the manager serves, or has ended
         self._unlock_key = ""
         self._unlocked = asyncio.Event()
@@ -137,7 +138,7 @@ class ManagerProcess:
     @property
     def problem(self) -> str:
         """Why the manager does not serve, in its own words; empty if it serves or says nothing."""
-        return "" if self._serving else self.status
+        return "" if self._serving else self.status or self._failure
 
     async def ready(self, within: float) -> None:
         """Wait until the manager serves; raise HostError if it ends, DeadlineError after ``within`` seconds."""
@@ -155,6 +156,7 @@ class ManagerProcess:
     def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""
         self._unlock_key = key
+        self.status = self._failure = ""
         self.locked = False
         self._settled.clear()
         self._unlocked.set()
@@ -229,9 +231,12 @@ class ManagerProcess:
                         self.status = value
                     elif (key, value) == ("READY", "1"):
                         self._set_serving()
+                    elif key == "ERRNO":
+                        self._serving = False
 
     def _set_serving(self) -> None:
         self._serving = True
+        self._failure = ""
         self._settled.set()
 
     def _start(self) -> processes.Process | None:
@@ -248,7 +253,7 @@ class ManagerProcess:
                 message=f"{key}\n".encode() if key else b"",
             )
         except HostError as error:
-            self.status = str(error)
+            self.status = self._failure = str(error)
             self._settled.set()
             return None
 
@@ -270,5 +275,6 @@ class ManagerProcess:
                 how = f"with status {code}" if code > 0 else f"by signal {-code}"
                 self.status = f"the manager was terminated {how}"
             self._serving = False
+            self._failure = self.status if code else ""
             self._settled.set()
             log.info("manager.ended", pid=process.pid, code=code, status=self.status)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -71,9 +71,10 @@ class ClusterStatus:
 
 
 class ManagerClient:
-    """Raises the manager's errors, and UnavailableError if it is not running."""
+    """Raises the manager's errors, and UnavailableError if it is not running; ``problem`` returns why."""
 
-    def __init__(self, run_dir: Path) -> None:
+    def __init__(self, run_dir: Path, problem: Callable[[], str] = str) -> None:
+        self._problem = problem
         self._target = f"unix:{run_dir / MANAGER_SOCKET}"
 
     async def unlock_key(self) -> bytes:
@@ -172,10 +173,21 @@ class ManagerClient:
             try:
                 yield channel
             except grpc.aio.AioRpcError as error:
-                own = any(key == FROM_MANAGER_KEY for key, _ in error.trailing_metadata() or ())
-                if error.code() is grpc.StatusCode.UNAVAILABLE and not own:
-                    raise UnavailableError("the manager of this node is not running") from error
+                if outage := explain_outage(error, self._problem()):
+                    raise UnavailableError(outage) from error
                 raise manager_error(error, "of this node") from error
+
+
+def explain_outage(error: grpc.aio.AioRpcError, problem: str) -> str:
+    """Return why this node's manager did not answer a call; empty if it has answered.
+
+    ``problem`` is what the manager has reported. One that is failing still ends its calls, but without the cause.
+    """
+    if error.code() not in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}:
+        return ""
+    if not problem and any(key == FROM_MANAGER_KEY for key, _ in error.trailing_metadata() or ()):
+        return ""
+    return f"the manager of this node is not answering: {problem or 'it is starting or stopping'}"
 
 
 def merge_settings(

@@ -132,7 +132,7 @@ class Member:
         )
         self.state_dir = StateDirectory(settings.state_dir)
         self.run_dir = RunDirectory(settings.run_dir)
-        self.manager_client = ManagerClient(settings.run_dir)
+        self.manager_client = ManagerClient(settings.run_dir, lambda: self.manager_problem)
         self.changing = asyncio.Lock()
         self._group = asyncio.TaskGroup()
         self._manager_task: asyncio.Task[None] | None = None

@@ -51,6 +51,7 @@ from swarm.model import (
 )
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
+from swarm.net.grpc_errors import explain
 
 HEARTBEAT_TIMEOUT: Final = 5.0
 STATUS_TIMEOUT: Final = 20.0
@@ -69,9 +70,9 @@ log = structlog.get_logger(component="session")
 
 def manager_error(error: grpc.aio.AioRpcError, manager: str) -> SwarmError:
     """Return the SwarmError for a failed call to a manager, with the manager's text."""
-    text = error.details() or error.code().name.lower().replace("_", " ")
+    text = explain(error, f"manager {manager}")
     if error.code() in _UNREACHABLE:
-        return UnavailableError(f"manager {manager}: {text}")
+        return UnavailableError(f"manager {manager}: {explain(error, 'it')}")
     return error_of(error.code().name, text)
 
 
@@ -380,7 +381,7 @@ class Session:
             await call(connection)
         except grpc.aio.AioRpcError as error:
             retry_after = wire.retry_after_untrusted(error.trailing_metadata() or ())
-            reason = f"manager {manager}: {error.details() or error.code().name.lower()}"
+            reason = f"manager {manager}: {explain(error, 'it')}"
             if error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
                 reason = str(self._dialer.last_error(manager) or reason)
         except WireError as error:

@@ -43,6 +43,7 @@ from swarm.errors import (
 )
 from swarm.identity.certs import Credentials, Identity
 from swarm.net.dialer import TlsDialer
+from swarm.net.grpc_errors import explain
 from swarm.net.listener import ListenerFactory, Server, server_socket
 from swarm.net.sockets import split_target
 from swarm.release import version
@@ -264,7 +265,7 @@ async def _connection(dialer: TlsDialer, target: str) -> AsyncIterator[grpc.aio.
     try:
         yield channel
     except grpc.aio.AioRpcError as error:
-        code, text = error.code(), error.details() or error.code().name
+        code, text = error.code(), explain(error, "it")
         if code in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
             failure = dialer.last_error(target) or UnavailableError(f"manager {target}: {text}")
             raise failure from error

@@ -56,13 +56,14 @@ from manager.scheduler import Scheduler
 from manager.store import Change, Store
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
 from swarm.contract import BACKUP, CERTIFICATES, MANAGER_SOCKET, RAFT
-from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
+from swarm.errors import HostError, InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.files import private_directory
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Identity, PeerIdentity, Role
 from swarm.identity.keystore import CERT_FILE, KeyStore
 from swarm.model import Cluster, ManagerStatus, Node, NodeRole, Reachability
 from swarm.net.dialer import TlsDialer
+from swarm.net.grpc_errors import explain
 from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener, server_socket
 from swarm.net.sockets import check_unix_path, listen_tcp
 from swarm.notify import Notifier
@@ -134,7 +135,7 @@ class Manager:
         replication = self._replication = opened.log
         replication.on_status(self._leader.update)
         tasks = [
-            group.create_task(replication.run()),
+            group.create_task(self._replicate(replication)),
             group.create_task(self.store.run(replication)),
         ]
         await self._await_log(replication)
@@ -144,6 +145,14 @@ class Manager:
         finally:
             for task in reversed(tasks):
                 task.cancel()
+
+    async def _replicate(self, replication: Log) -> None:
+        """Run the log. Calls fail as soon as it does, so the agent must know the cause before this process has ended."""
+        try:
+            await replication.run()
+        except HostError as error:
+            self._notifier.failed(str(error))
+            raise
 
     def _check_versions(self, replication: Log) -> None:
         """Check that this release works with those that the managers, and this one before, have run last."""
@@ -411,7 +420,7 @@ class Manager:
                     timeout=ISSUE_SECONDS,
                 )
             except grpc.aio.AioRpcError as error:
-                raise UnavailableError(error.details() or error.code().name) from error
+                raise UnavailableError(explain(error, "this manager")) from error
         if status.certificate.csr != csr:
             raise UnavailableError("another certificate was requested meanwhile")
         return status.certificate.certificate

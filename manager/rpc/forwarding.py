@@ -25,6 +25,7 @@ from swarm.contract import FROM_MANAGER_KEY, REQUEST_ID_KEY
 from swarm.errors import StaleError, SwarmError
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
+from swarm.net.grpc_errors import explain
 
 MAX_WAIT: Final = 8.0
 """Longest time a call waits for a leader, in seconds."""
@@ -150,13 +151,15 @@ class Forwarder:
         except grpc.aio.AioRpcError as error:
             if _is_leader_change(error):
                 dialed = self._dialer.last_error(leader.addr)
-                reason = str(dialed) if dialed else error.details() or error.code().name
+                reason = str(dialed) if dialed else explain(error, "it")
                 raise LeaderLostError(
                     f"the leader at {leader.addr} is not responding: {reason}", started=copy.started
                 ) from error
-            # End the call exactly as the leader did.
+            # End the call as the leader did.
             trailing = tuple(error.trailing_metadata() or ())
-            await context.abort(error.code(), error.details() or "", trailing)
+            await context.abort(
+                error.code(), explain(error, f"the leader at {leader.addr}"), trailing
+            )
         finally:
             call.cancel()
         return response

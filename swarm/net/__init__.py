@@ -3,6 +3,7 @@
 - ``listener`` is the server side and ``dialer`` the client side. Both use ``relay`` to copy bytes between TLS and the
   unix socket that gRPC uses.
 - ``tls`` has the TLS settings, and ``sockets`` opens TCP and unix sockets.
+- ``grpc_errors`` puts gRPC's own failures into plain words.
 - ``grpc_options`` has the options of all gRPC channels and servers.
 - ``limiter`` and ``pacer`` keep a flood of connections from starving other clients.
 

@@ -29,6 +29,7 @@ from swarm.identity.certs import Credentials
 from swarm.model import Network, Node, Service, ServiceSpec, TaskState, Version
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
+from swarm.net.grpc_errors import explain
 from swarm.scheduler.codec import (
     decode_create_tasks,
     decode_result,
@@ -351,4 +352,4 @@ def load_managers(directory: Path) -> tuple[str, ...]:
 
 
 def _translated(error: grpc.aio.AioRpcError) -> errors.SwarmError:
-    return errors.error_of(error.code().name, error.details() or "")
+    return errors.error_of(error.code().name, explain(error, "the manager"))

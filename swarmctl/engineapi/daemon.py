@@ -20,6 +20,7 @@ from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.lookup import lookup
 from swarm.net import grpc_options
+from swarm.net.grpc_errors import explain
 from swarmctl.engineapi.errors import (
     manager_refusal,
     not_found,
@@ -55,7 +56,7 @@ class Daemon:
         try:
             return await getattr(self._local, method)(request, timeout=limit)
         except grpc.aio.AioRpcError as error:
-            raise refusal(error.code().name, error.details() or "") from error
+            raise refusal(error.code().name, explain(error, "the daemon")) from error
 
     async def manager(self, method: str, request: Any) -> Any:
         """Call a manager: a method of ``Control``, ``CA`` or ``ClientCertificates``."""
@@ -64,7 +65,7 @@ class Daemon:
         try:
             return await getattr(stub, method)(request, timeout=CALL_TIMEOUT)
         except grpc.aio.AioRpcError as error:
-            text = error.details() or ""
+            text = explain(error, "the daemon")
             raise manager_refusal(error.code().name, text, await self.info()) from error
 
     def events(self, request: Any, *, limit: float | None) -> AsyncIterator[Any]:
@@ -80,7 +81,7 @@ class Daemon:
             async for message in call:
                 yield message
         except grpc.aio.AioRpcError as error:
-            text = error.details() or ""
+            text = explain(error, "the daemon")
             raise manager_refusal(error.code().name, text, await self.info()) from error
         finally:
             call.cancel()

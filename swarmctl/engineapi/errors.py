@@ -22,6 +22,10 @@ _STATUSES: Final = {
     "UNAVAILABLE": 503,
 }
 _DEFAULT_CODES: Final = {http: name for name, http in reversed(_STATUSES.items())}
+_OUTAGES: Final = frozenset(
+    {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "RESOURCE_EXHAUSTED", "INTERNAL"}
+)
+"""Their texts are ours alone. Other errors keep dockerd's prefix ``rpc error:``, which programs match."""
 _OUT_OF_SEQUENCE: Final = ("UNKNOWN", "update out of sequence")
 """How SwarmKit's API reports an outdated version; it has no status of its own."""
 
@@ -82,6 +86,8 @@ def manager_refusal(status: str, text: str, info: local_pb2.InfoResponse) -> Ref
     reason = _no_manager(info)
     if reason:
         return RefusedError(503, reason, text)
+    if status in _OUTAGES:
+        return refusal(status, text, text)
     name = "".join(word.title() for word in status.split("_"))
     return refusal(status, f"rpc error: code = {name} desc = {text}", text)
 

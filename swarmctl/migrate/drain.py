@@ -19,6 +19,7 @@ from swarm.files import read_texts
 from swarm.identity.certs import Credentials, key_pem_of, load_key, verify_chain
 from swarm.identity.keystore import CERT_FILE, KEY_FILE, ROOT_FILE
 from swarm.net.dialer import TlsDialer
+from swarm.net.grpc_errors import explain
 from swarmctl.migrate.host import Host
 
 CALL_TIMEOUT: Final = 15.0
@@ -79,7 +80,7 @@ async def _call(managers: Sequence[str], credentials: Credentials, name: str, re
                     try:
                         return await method(request, timeout=CALL_TIMEOUT)
                     except grpc.aio.AioRpcError as error:
-                        refusal = error_of(error.code().name, error.details() or "")
+                        refusal = error_of(error.code().name, explain(error, f"manager {manager}"))
                         failure = dialer.last_error(manager) or refusal
                 if not failure.retryable:
                     break

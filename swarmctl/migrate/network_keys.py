@@ -13,6 +13,7 @@ from swarm.api.overswarm.v1 import backup_pb2, migration_pb2, migration_pb2_grpc
 from swarm.contract import KEYS_PER_SUBSYSTEM, MANAGER_SOCKET
 from swarm.errors import error_of
 from swarm.net import grpc_options
+from swarm.net.grpc_errors import explain
 from swarmctl.migrate.host import Host
 
 CALL_TIMEOUT: Final = 15.0
@@ -38,6 +39,6 @@ def rewind_keys(host: Host, state: bytes) -> None:
                 if not stub.RewindKeys(request, timeout=CALL_TIMEOUT).changed:
                     return
             except grpc.RpcError as error:
-                raise error_of(error.code().name, error.details() or "") from error
+                raise error_of(error.code().name, explain(error, "the manager")) from error
             host.progress.step("Undoing a rotation of the network keys")
             time.sleep(STEP_SECONDS)

@@ -57,3 +57,11 @@ def test_names_of_other_nodes_cannot_change_the_terminal() -> None:
     configure(stream=out)
     structlog.get_logger().info("member.joined", name="w1\x1b[2J\nfake")
     assert "w1?[2J?fake" in out.getvalue()
+
+
+def test_a_full_disk_loses_only_the_line() -> None:
+    with io.TextIOWrapper(io.FileIO("/dev/full", "w"), write_through=True) as out:
+        with pytest.raises(OSError, match="No space left"):
+            out.write("x")
+        configure(stream=out)
+        structlog.get_logger().warning("node.down")

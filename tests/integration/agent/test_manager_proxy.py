@@ -37,3 +37,20 @@ async def test_a_manager_that_has_just_started_is_reached_at_once(tmp_path):
         await proxy.close()
         await agent.stop(None)
         await manager.stop(None)
+
+
+async def test_calls_and_streams_name_the_problem_of_the_manager(tmp_path):
+    proxy = ManagerProxy(tmp_path, lambda: None, lambda: "the disk is full")
+    agent = grpc.aio.server(handlers=[proxy])
+    agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
+    await agent.start()
+    try:
+        async with grpc.aio.insecure_channel(f"unix:{tmp_path}/agent.sock") as channel:
+            stream = channel.unary_stream("/docker.swarmkit.v1.Logs/SubscribeLogs")(b"")
+            for call in (stream.read(), channel.unary_unary(f"/{SERVICE}/{METHOD}")(b"")):
+                with pytest.raises(grpc.aio.AioRpcError) as caught:
+                    await call
+                assert caught.value.details().endswith("is not answering: the disk is full")
+    finally:
+        await proxy.close()
+        await agent.stop(None)

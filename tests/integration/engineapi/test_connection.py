@@ -87,8 +87,8 @@ async def test_the_engine_is_asked_in_its_own_version_and_for_one_answer(stand: 
         ("GET /v1.99/info HTTP/1.1", 400, "client version 1.99 is too new. Maximum supported"),
         ("GET /v1.2/images/json HTTP/1.1", 400, "client version 1.2 is too old. Minimum"),
         ("GET /services/x/y HTTP/1.1", 404, "page not found"),
-        ("GET /info HTTP/1.1", 503, "failed to connect"),  # to the swarm's daemon
-        ("DELETE /v1.41/%73ervices/x HTTP/1.1", 503, "failed to connect"),
+        ("GET /info HTTP/1.1", 503, "the daemon cannot be reached"),  # to the swarm's daemon
+        ("DELETE /v1.41/%73ervices/x HTTP/1.1", 503, "the daemon cannot be reached"),
         (f"GET /{'x' * 70_000} HTTP/1.1", 431, "too large"),
         ("GET /containers/json", 400, "malformed request line"),
         ("GET", 400, "malformed request line"),

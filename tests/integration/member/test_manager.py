@@ -18,6 +18,7 @@ from agent import processes
 from agent.member import manager as module
 from agent.member.manager import ManagerProcess
 from swarm.errors import DeadlineError, HostError
+from swarm.notify import Notifier
 
 NOTIFY = (
     "import os, socket, sys, time\n"
@@ -133,3 +134,26 @@ async def test_locked_manager_is_restarted_only_with_its_key(tmp_path: Path) -> 
         manager.unlock("SWMKEY-1-x")
         await manager.ready(10)
         assert manager.status == "SWMKEY-1-x"
+
+
+async def test_the_cause_of_a_failure_is_known_until_a_manager_serves_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "BACKOFF_BASE", 0.01)
+    body = (
+        f"if not os.path.exists({str(tmp_path / 'failed')!r}):\n"
+        "    say('READY=1\\nSTATUS=serving')\n"
+        "    say('STATUS=the disk is full\\nERRNO=5')\n"
+        "time.sleep(60)\n"
+    )
+    manager = _make(tmp_path, body)
+    async with _running(manager):
+        await until(lambda: manager.problem == "the disk is full")
+        (tmp_path / "failed").touch()
+        first = await until(lambda: manager.pid)
+        os.kill(first, signal.SIGKILL)
+        await until(lambda: manager.pid not in {None, first})
+        assert manager.problem == "the disk is full"
+        Notifier(str(tmp_path / "manager.notify")).ready()
+        await manager.ready(10)
+        assert manager.problem == ""

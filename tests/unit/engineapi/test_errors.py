@@ -32,3 +32,8 @@ def test_the_http_status_gives_the_default():
         "message": "service web not found",
         "code": "NOT_FOUND",
     }
+
+
+def test_an_outage_is_told_in_plain_words():
+    error = manager_refusal("UNAVAILABLE", "the disk is full", local_pb2.InfoResponse(**MANAGER))
+    assert (error.code, error.body["message"]) == (503, "the disk is full")

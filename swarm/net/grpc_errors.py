@@ -1,0 +1,53 @@
+"""Plain words for the failures that gRPC reports itself, whose texts describe its internals."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import grpc
+
+from swarm.contract import FROM_MANAGER_KEY
+
+_TOO_LARGE: Final = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
+_LOST: Final = re.compile(
+    r"socket closed|stream removed|(recv|send)msg:|goaway received|received rst_stream"
+    r"|cancelling all calls|ping timeout|keepalive (watchdog )?timeout|transport (is )?clos"
+    r"|end of tcp stream|server shutdown|^cancelled$",
+    re.IGNORECASE,
+)
+_CONNECTION_CODES: Final = frozenset(
+    {
+        grpc.StatusCode.UNAVAILABLE,
+        grpc.StatusCode.CANCELLED,
+        grpc.StatusCode.UNKNOWN,
+        grpc.StatusCode.INTERNAL,
+    }
+)
+
+
+def _transport_failure(error: Any, peer: str) -> str:
+    """Return why a call failed on its way to ``peer``, such as "the daemon"; empty if the peer has refused it."""
+    code, text = error.code(), error.details() or ""
+    if any(key == FROM_MANAGER_KEY for key, _ in error.trailing_metadata() or ()):
+        return ""
+    if code is grpc.StatusCode.DEADLINE_EXCEEDED and (
+        not text or "deadline exceeded" in text.lower()
+    ):
+        return f"{peer} did not answer in time"
+    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and (sizes := _TOO_LARGE.search(text)):
+        return f"a message of {sizes[1]} bytes to or from {peer} exceeds the limit of {sizes[2]}"
+    if code is grpc.StatusCode.UNIMPLEMENTED and text.startswith("Method not found"):
+        return f"{peer} does not support this request: it may run another release"
+    if code in _CONNECTION_CODES:
+        if text.startswith(("failed to connect to all addresses", "connections to all backends")):
+            return f"{peer} cannot be reached"
+        if _LOST.search(text) or (not text and code is not grpc.StatusCode.UNKNOWN):
+            return f"the connection to {peer} was lost"
+    return ""
+
+
+def explain(error: Any, peer: str) -> str:
+    """Return the text of a failed call for users: the words of ``peer``, or why there are none."""
+    details: str = error.details() or error.code().name.lower().replace("_", " ")
+    return _transport_failure(error, peer) or details
