@@ -49,7 +49,6 @@ from swarm.model import (
     Task,
     TaskStatus,
 )
-from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
 
@@ -60,7 +59,6 @@ ATTACH_TIMEOUT: Final = 20.0
 STREAM_PAUSE: Final = 1.0
 """Seconds until a stream that has failed is opened again in the same session."""
 
-_CHANNEL_OPTIONS: Final = grpc_options.message_limits(wire.MAX_MESSAGE, grpc_options.UNLIMITED)
 _UNREACHABLE: Final = frozenset(
     {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.CANCELLED}
 )
@@ -350,9 +348,7 @@ class Session:
 
     def _connect(self, output: Connect, group: asyncio.TaskGroup) -> None:
         try:
-            channel = self._dialer.channel(
-                output.peer.addr, server_name=MANAGER_NAME, options=_CHANNEL_OPTIONS
-            )
+            channel = self._dialer.channel(output.peer.addr, server_name=MANAGER_NAME)
         except SwarmError as error:
             self._inputs.put_nowait(partial(self._core.on_lost, output.epoch, str(error)))
             return

@@ -26,9 +26,7 @@ MAX_ID: Final = 128
 MAX_ADDRESS: Final = 280
 MAX_CHANGES: Final = 65_536
 MAX_ATTACHMENTS: Final = 4096
-MAX_NETWORKS: Final = 4096
-MAX_MESSAGE: Final = 64 << 20
-"""Largest message of a manager, in bytes; a task takes about one kilobyte."""
+MAX_NETWORKS: Final = 1 << 20
 
 _SECONDS: Final = re.compile(r"[0-9]{1,6}(\.[0-9]{1,6})?", re.ASCII)
 
