@@ -103,6 +103,9 @@ ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
 CLONE_PREFIX: Final = "a clone with the same node id is refused at "
 """Begins the status message of a node whose identity other hosts use too. Their addresses and the remedy follow."""
 
+CLONE_REFUSAL: Final = "this host is a clone of node "
+"""Begins the error with which managers refuse the session of such a host."""
+
 AGENT_VERSION_LABEL: Final = "overswarm.version"
 """Engine label that distinguishes our agent from a Docker engine.
 

@@ -55,6 +55,9 @@ BACKOFF_BASE, BACKOFF_MAX = 0.1, 8.0
 URGENT_BACKOFF = 0.5
 """Longest pause while a user waits for the session."""
 
+SLOW_ATTEMPT = 1.0
+"""Seconds. After waiting so long for a host in vain, the next attempt follows at once, to notice the end of a partition."""
+
 MAX_RETRY_AFTER = 60.0
 """Longest pause that a busy manager may ask for."""
 
@@ -251,17 +254,31 @@ class SessionCore:
         self._sending = ()
         self._send_statuses()
 
+    def on_clone(self, epoch: int, now: float) -> None:
+        """Give up all tasks, because another host has this node's session and runs them."""
+        nothing = AssignmentsUpdate(complete=True, applies_to="", results_in="")
+        self.on_assignments(epoch, nothing, now)
+
     def on_lost(
-        self, epoch: int, reason: str, now: float, retry_after: float | None = None
+        self,
+        epoch: int,
+        reason: str,
+        now: float,
+        retry_after: float | None = None,
+        *,
+        is_cut_off: bool = False,
     ) -> None:
         """Handle the end of any call: the whole session ends, and starts again after a pause.
 
-        A manager that is only busy says when to try again, in seconds.
+        A manager that is only busy says when to try again, in seconds. ``is_cut_off``: no packet reached the manager.
         """
         if self._is_stale(epoch) or self.phase not in _CONNECTED:
             return
         if self.peer is not None and retry_after is None:
             self.managers.observe(self.peer, FAILURE)
+        waited = now + REGISTER_TIMEOUT - (self._deadline or now + REGISTER_TIMEOUT)
+        if is_cut_off and waited >= SLOW_ATTEMPT:
+            self._backoff = 0.0  # it was a pause in itself, and no load for the manager
         self._pause(reason, now, retry_after)
 
     # -- transitions -------------------------------------------------------------------------

@@ -39,6 +39,7 @@ from swarm.api.docker.swarmkit import (
     resource_pb2,
     resource_pb2_grpc,
 )
+from swarm.contract import CLONE_REFUSAL
 from swarm.errors import SwarmError, UnavailableError, UnimplementedError, WireError, error_of
 from swarm.identity.certs import MANAGER_NAME, CertificateError
 from swarm.model import (
@@ -51,6 +52,7 @@ from swarm.model import (
 )
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
+from swarm.net.tls import TlsFault
 
 HEARTBEAT_TIMEOUT: Final = 5.0
 STATUS_TIMEOUT: Final = 20.0
@@ -59,6 +61,7 @@ ATTACH_TIMEOUT: Final = 20.0
 STREAM_PAUSE: Final = 1.0
 """Seconds until a stream that has failed is opened again in the same session."""
 
+_CUT_OFF: Final = frozenset({TlsFault.TIMEOUT, TlsFault.UNREACHABLE})
 _UNREACHABLE: Final = frozenset(
     {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.CANCELLED}
 )
@@ -373,19 +376,26 @@ class Session:
         """Make a call; if it fails, the session is lost."""
         manager = connection.peer.addr
         retry_after: float | None = None
+        is_cut_off = False
         try:
             await call(connection)
         except grpc.aio.AioRpcError as error:
+            if (error.details() or "").startswith(CLONE_REFUSAL):
+                self._inputs.put_nowait(partial(self._core.on_clone, connection.epoch))
             retry_after = wire.retry_after_untrusted(error.trailing_metadata() or ())
             reason = f"manager {manager}: {explain(error, 'it')}"
             if error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
-                reason = str(self._dialer.last_error(manager) or reason)
+                dial_error = self._dialer.last_error(manager)
+                reason = str(dial_error or reason)
+                is_cut_off = dial_error is not None and dial_error.fault in _CUT_OFF
         except WireError as error:
             reason = str(error)
         else:
             return
         self._inputs.put_nowait(
-            lambda now: self._core.on_lost(connection.epoch, reason, now, retry_after)
+            lambda now: self._core.on_lost(
+                connection.epoch, reason, now, retry_after, is_cut_off=is_cut_off
+            )
         )
 
     # -- calls of a connection ---------------------------------------------------------------

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from manager.dispatcher.sessions import SECOND
-from swarm.contract import CLONE_PREFIX
+from swarm.contract import CLONE_PREFIX, CLONE_REFUSAL
 from swarm.errors import BusyError, ConflictError
 
 PROOF_HEARTBEATS: Final = 2
@@ -93,7 +93,7 @@ class Clones:
             rival.is_clone = True
             self.changed.add(node_id)
         raise ConflictError(
-            f"this host is a clone of node {node_id}, which runs at {holder.address}: run"
+            f"{CLONE_REFUSAL}{node_id}, which runs at {holder.address}: run"
             " 'swarm leave --force' here, and join the swarm again"
         )
 

@@ -46,9 +46,10 @@ MAX_ROUTES: Final = 256
 MAX_CONNECTIONS: Final = 64
 """TLS connections to one manager; gRPC makes one per channel."""
 
-CONNECT_TIMEOUTS: Final = (1.0, 1.0, 1.0, 2.0)
+CONNECT_TIMEOUTS: Final = (1.0, 1.0, 2.0)
 """Seconds for each attempt to connect to an address that is silent. A new attempt sends its SYN at once, whereas the
-kernel would double its pauses, and so be late to notice the end of a partition."""
+kernel would double its pauses, and so be late to notice the end of a partition. Together they are shorter than
+the 5 seconds that callers wait, so that these learn the reason."""
 
 HANDSHAKE_TIMEOUT: Final = 10.0
 

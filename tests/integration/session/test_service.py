@@ -32,6 +32,7 @@ from swarm.api.docker.swarmkit import (
     types_pb2,
 )
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
+from swarm.contract import CLONE_REFUSAL
 from swarm.errors import NotFoundError, UnavailableError
 from swarm.model import NodeDescription, NodeRole, Peer, TaskState, TaskStatus
 
@@ -42,6 +43,7 @@ class Manager:
 
     beats: int = 0
     period: int = 5
+    refusal: str = ""
     sessions: list[dispatcher_pb2.SessionRequest] = field(default_factory=list)
     statuses: list[tuple[str, int]] = field(default_factory=list)
     end: asyncio.Event = field(default_factory=asyncio.Event)
@@ -50,6 +52,8 @@ class Manager:
 
     async def Session(self, request: dispatcher_pb2.SessionRequest, context: Any) -> None:  # noqa: N802
         self.sessions.append(request)
+        if self.refusal:
+            await context.abort(grpc.StatusCode.ALREADY_EXISTS, self.refusal)
         message = dispatcher_pb2.SessionMessage(session_id=f"s{len(self.sessions)}")
         message.node.id = "n1"
         message.managers.add(peer=types_pb2.Peer(node_id="m", addr="m:1"), weight=10)
@@ -234,3 +238,14 @@ async def test_a_problem_that_only_the_registration_saw_is_withdrawn(world: Worl
     world.session.update_description()
     await until(lambda: len(world.manager.sessions) == 3)
     assert [each.problem for each in world.manager.sessions] == ["", "eth0 is down", ""]
+
+
+async def test_only_a_host_that_is_refused_as_a_clone_gives_up_its_tasks(world: World) -> None:
+    await until(lambda: world.session.task("t1"))
+    world.manager.refusal = "an address is in use"
+    world.manager.end.set()
+    await until(lambda: "in use" in world.session.last_error)
+    assert world.session.task("t1") is not None
+    world.manager.refusal = f"{CLONE_REFUSAL}n1"
+    await until(lambda: "clone" in world.session.last_error)
+    assert world.session.task("t1") is None

@@ -554,3 +554,20 @@ def test_key_list_that_docker_engines_reject_is_rejected(
 ) -> None:
     assert problem in (find_key_problem(wrong) or "")
     assert find_key_problem(keys()) is None
+
+
+@pytest.mark.parametrize(
+    ("is_cut_off", "seconds", "is_prompt"), [(True, 4, True), (True, 0, False), (False, 4, False)]
+)
+def test_waiting_for_a_silent_host_replaces_the_backoff(
+    is_cut_off: bool, seconds: int, is_prompt: bool
+) -> None:
+    core, now = make(), 0.0
+    core.start(now)
+    for _ in range(10):
+        core.on_lost(core.epoch, "no answer", now + seconds, is_cut_off=is_cut_off)
+        lost = core.take_outputs()[-1]
+        now = core.deadline() or 0
+        core.tick(now)
+    assert isinstance(lost, SessionLost)
+    assert (lost.retry_within < 1) is is_prompt
