@@ -12,7 +12,7 @@ from swarm.contract import FROM_MANAGER_KEY
 _TOO_LARGE: Final = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
 _LOST: Final = re.compile(
     r"socket closed|stream removed|(recv|send)msg:|goaway received|received rst_stream"
-    r"|cancelling all calls|ping timeout|keepalive (watchdog )?timeout|transport (is )?clos"
+    r"|cancelling all calls|ping timeout|keepalive (watchdog )?timeout|transport (closed|is closing)"
     r"|end of tcp stream|server shutdown|^cancelled$",
     re.IGNORECASE,
 )
