@@ -26,7 +26,7 @@ VIP, BACKEND, PORT, IPERF = "10.0.1.200", "10.0.1.12", 8000, 5201
 
 
 def run() -> Sequence[Row]:
-    """Measure both, in turns with their floors."""
+    """Measure both, alternately with their floors."""
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
         world = dataplane_world.World(Path(folder))
         try:

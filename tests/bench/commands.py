@@ -1,6 +1,6 @@
 """Commands that ask the managers, as whole processes.
 
-They run in turns with ``docker node ls`` against a real engine in swarm mode. All have a real-time priority, so that other
+They run alternately with ``docker node ls`` against a real engine in swarm mode. All have a real-time priority, so that other
 programs disturb only the processes that answer.
 """
 

@@ -1,6 +1,6 @@
 """Docker's API: lists of many objects, and calls that the host's engine answers.
 
-The same requests go in turns to our socket and to a stock engine's. Both managers have simulated nodes and services
+The same requests go alternately to our socket and to a stock engine's. Both managers have simulated nodes and services
 without tasks.
 """
 

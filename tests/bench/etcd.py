@@ -1,4 +1,4 @@
-"""The managers' log in etcd against embedded Raft: three managers, three members of etcd, in turns.
+"""The managers' log in etcd against embedded Raft: three managers, three members of etcd, alternately.
 
 Every write is ``network create`` through the leader's local socket. All processes share this machine's processors
 and its one disk, and both kinds sync every write.

@@ -42,7 +42,7 @@ Stream = Callable[[], float]
 
 
 def run() -> Sequence[Row]:
-    """Measure ours, then theirs where there is one, and then the traffic of all in turns."""
+    """Measure ours, then theirs where there is one, and then the traffic of all alternately."""
     lab = Lab(f"bsys{os.getpid() % 10_000_000}")
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder, ExitStack() as stack:
         stack.callback(lab.down)

@@ -1,6 +1,6 @@
 """Throughput and latency of an overlay against a bare VXLAN that is made by hand.
 
-Both join two namespaces over the same underlay (a veth), in turns. The hand-made one is what a person with
+Both join two namespaces over the same underlay (a veth), alternately. The hand-made one is what a person with
 ``ip`` would make: a VXLAN device in each namespace, its remote fixed, no router, no rules.
 """
 
@@ -29,7 +29,7 @@ PORT = 4795
 
 
 def run() -> Sequence[Row]:
-    """Measure TCP, UDP and round trips, in turns."""
+    """Measure TCP, UDP and round trips, alternately."""
     require_tools()
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
         world = World(Path(folder))
@@ -126,7 +126,7 @@ def bridged(
 def compare(
     kind: str, ours: tuple[Any, Any, str], floors: Mapping[str, tuple[Any, Any, str]]
 ) -> list[Row]:
-    """Measure all in turns and return the rows."""
+    """Measure all alternately and return the rows."""
     rows: list[Row] = []
     measures: tuple[tuple[str, str, Callable[..., float], bool], ...] = (
         ("TCP, one stream", "Gbit/s", tcp, True),
