@@ -213,7 +213,9 @@ async def test_a_listen_port_in_use_is_reported_before_the_swarm_is_created(
 async def test_an_invalid_configuration_is_reported_in_one_line(process: Process) -> None:
     process.configure(colour="blue")
     await process.start()
-    assert await process.said() == "STATUS=unknown key in the manager configuration: colour"
+    assert (
+        await process.said() == "STATUS=unknown key in the manager configuration: colour\nERRNO=5"
+    )
     assert (await process.ended())[0] == 1
 
 
