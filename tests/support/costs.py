@@ -48,15 +48,16 @@ class Costs:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self):
         report = yield
-        now = cpu_seconds(os.getpid())
-        report.cpu = max(0, now - self.previous)  # an orphan takes its time with it
-        self.previous = now
+        if report.when == "teardown":  # once for each test, because reading /proc is slow
+            now = cpu_seconds(os.getpid())
+            report.cpu = max(0, now - self.previous)  # an orphan takes its time with it
+            self.previous = now
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         path = report.nodeid.partition("::")[0]
         self.wall[path] += report.duration
-        self.cpu[path] += getattr(report, "cpu", 0)  # the report of a crashed worker has none
+        self.cpu[path] += getattr(report, "cpu", 0)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section("seconds of wall time and CPU time")

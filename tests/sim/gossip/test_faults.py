@@ -185,6 +185,7 @@ def test_host_that_hears_nobody_or_is_heard_by_nobody_is_dead(seed: int, deaf: b
     sim.converge(30.0)
 
 
+@pytest.mark.long
 def test_partition_and_restart_with_ipv6(seed: int) -> None:
     sim = Simulation(seed)
     hosts = [sim.start(f"fd00:6::{index + 1:x}", seeds=["fd00:6::1"]) for index in range(5)]
@@ -286,6 +287,7 @@ def test_quickly_leaving_and_joining_a_network_leaves_no_old_entries(seed: int) 
     assert all(len(host.published["net"]) == 1 for host in hosts)
 
 
+@pytest.mark.long
 def test_random_faults(seed: int) -> None:
     sim = Simulation(seed, loss=0.1)
     sim.start_hosts(7, *NETS)

@@ -315,6 +315,7 @@ def _signed(leaf: bytes, root: bytes) -> bool:
     return is_issued_by(leaf, root)
 
 
+@pytest.mark.long
 @given(events=EVENTS)
 @hypothesis_settings(max_examples=30, deadline=None)
 def test_every_node_can_always_connect_and_rotations_finish(

@@ -89,6 +89,7 @@ def test_unreadable_specs_are_refused(text: str) -> None:
         decode_spec(text)
 
 
+@pytest.mark.long
 @given(
     st.recursive(
         st.none() | st.integers() | st.text(), lambda x: st.lists(x) | st.dictionaries(st.text(), x)

@@ -76,12 +76,13 @@ def test_a_crash_within_the_delay_counts_only_for_the_last_task(world, replicas,
     ("settings", "state", "left"),
     [
         ({}, "paused", 2),
-        # These replace failed tasks for the whole minute.
+        ({"action": "rollback"}, "rollback_completed", 3),
         pytest.param({"ratio": 0.4}, "paused", 1, marks=pytest.mark.long),
         pytest.param({"action": "continue"}, "completed", 0, marks=pytest.mark.long),
-        ({"action": "rollback"}, "rollback_completed", 3),
-        ({"action": "rollback", "ratio": 0.4}, "rollback_completed", 3),
-        ({"start_first": True}, "paused", 3),
+        pytest.param(
+            {"action": "rollback", "ratio": 0.4}, "rollback_completed", 3, marks=pytest.mark.long
+        ),
+        pytest.param({"start_first": True}, "paused", 3, marks=pytest.mark.long),
     ],
 )
 def test_a_broken_update_reaches_a_final_state(world, mode, settings, state, left):
