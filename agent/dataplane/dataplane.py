@@ -18,7 +18,6 @@ from agent.dataplane.model import (
     IpsecKey,
     LocalEndpoint,
     OverlayNetwork,
-    PreflightFinding,
     ReconcileFailure,
     ReconcileReport,
     RemoteEndpoint,
@@ -113,7 +112,6 @@ class Dataplane:
         return next(shared, self._worker.reconciler.mesh_problem)
 
     default_mtu = _in_worker(Reconciler.default_mtu)
-    encryption = _in_worker(Reconciler.encryption_status)
     counters = _in_worker(Reconciler.counters)
     outbound_addresses = _in_worker(Reconciler.outbound_addresses)
     settle = _in_worker(Reconciler.settle)
@@ -165,17 +163,17 @@ class Dataplane:
 
     # --- questions ---------------------------------------------------------------------------
 
-    async def preflight(self) -> tuple[PreflightFinding, ...]:
-        """Check what the host supports, and raise limits that are too low.
+    async def preflight(self) -> tuple[str, ...]:
+        """Check what the host supports, raise limits that are too low, and return warnings for the operator.
 
         Raises:
             HostError: something that every network needs is missing; the text says what helps.
         """
-        findings = await self._call(Reconciler.preflight)
+        warnings = await self._call(Reconciler.preflight)
         if self._settings.raise_limits:
             limits = {path: str(minimum) for path, minimum in preflight.LIMITS}
             self.keep_sysctls(limits, are_minimums=True)
-        return findings
+        return warnings
 
     def stats(self) -> DataplaneStats:
         own = DataplaneStats(

@@ -349,21 +349,6 @@ class VxlanCounters:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PreflightFinding:
-    """A result of the preflight check.
-
-    Attributes:
-        name: the feature or limit.
-        level: ``raised``: a limit was too low and has been raised; ``warning``: the operator must act.
-        text: one sentence, including the command that fixes it.
-    """
-
-    name: str
-    level: Literal["ok", "raised", "warning"]
-    text: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DataplaneStats:
     """Counters of a data plane since its start.
 
@@ -388,24 +373,3 @@ class DataplaneStats:
     attach_seconds: float = 0.0
     path_mtu: int = 0
     software_checksums: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EncryptionStatus:
-    """The state of encryption on a node.
-
-    Attributes:
-        keys: number of known keys; None before the managers have sent any.
-        vnis: VNIs of the encrypted networks.
-        peers: tunnel addresses of the nodes that encrypted packets can be sent to.
-        associations: number of IPsec associations.
-        dropped_in: packets of encrypted networks that arrived outside IPsec.
-        dropped_out: packets that would have left outside IPsec; above 0, somebody has changed the IPsec policies.
-    """
-
-    keys: int | None = None
-    vnis: frozenset[int] = frozenset()
-    peers: frozenset[IPAddress] = frozenset()
-    associations: int = 0
-    dropped_in: int = 0
-    dropped_out: int = 0

@@ -24,11 +24,9 @@ from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import (
     DataplaneSettings,
     DataplaneStats,
-    EncryptionStatus,
     IpsecKey,
     LocalEndpoint,
     OverlayNetwork,
-    PreflightFinding,
     ReconcileFailure,
     ReconcileReport,
     RemoteEndpoint,
@@ -108,7 +106,7 @@ class Reconciler:
 
     # --- questions ---------------------------------------------------------------------------
 
-    def preflight(self) -> tuple[PreflightFinding, ...]:
+    def preflight(self) -> tuple[str, ...]:
         return preflight.run(self._settings, self._kernel)
 
     def problem(self) -> str:
@@ -200,9 +198,6 @@ class Reconciler:
     def outbound_addresses(self, endpoint_id: str) -> tuple[IPAddress, ...]:
         """Return the addresses of a container's outbound interface, IPv4 first; none without one."""
         return self._outbound.addresses(endpoint_id)
-
-    def encryption_status(self) -> EncryptionStatus:
-        return self._encryption.status()
 
     def examine_path(self, endpoint_id: str, ip: IPAddress) -> PathFacts:
         """Return how packets from a local endpoint to an address of its network are sent, and what is wrong.

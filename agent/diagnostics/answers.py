@@ -208,11 +208,11 @@ class Answers:
             certificate_expiry=int(expiry(running.credentials).timestamp()) * 1_000_000_000,
         )
         if running.dataplane is not None:
-            findings = await running.dataplane.preflight()
+            warnings = await running.dataplane.preflight()
             stats = running.dataplane.stats()
             facts = replace(
                 facts,
-                warnings=tuple(each.text for each in findings if each.level == "warning"),
+                warnings=warnings,
                 path_mtu=stats.path_mtu,
                 software_checksums=stats.software_checksums,
                 drift=stats.drift,

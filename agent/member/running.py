@@ -328,9 +328,8 @@ class RunningMember:
         self._dns.dataplane = dataplane
         group.create_task(dataplane.run())
         await dataplane.ready()
-        for finding in await dataplane.preflight():
-            if finding.level == "warning":
-                log.warning("host.finding", name=finding.name, text=finding.text)
+        for warning in await dataplane.preflight():
+            log.warning("host.finding", text=warning)
         self.dataplane = dataplane
         self._changes.notify()
         # First of all: the IPsec associations that an earlier agent left belong to these keys.

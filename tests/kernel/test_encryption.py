@@ -88,7 +88,7 @@ def test_only_esp_is_on_the_wire(world: Any, network: Any, v6: bool, port: int, 
     assert wire.spis(frames, two) == {spi(two, one, tag)}
     for node in (site.one, site.two):
         assert node.plane("check").drift == 0
-        shown = node.plane("encryption")
+        shown = node.call("encryption")
         assert shown.vnis == {SECRET}
         assert shown.associations == (4 if v6 else 7)
         assert shown.dropped_in == shown.dropped_out == 0
@@ -123,7 +123,7 @@ def test_keys_rotate_under_traffic_without_loss(
         record_property("IPsec errors", errors)
     assert site.one.plane("check").drift == 0
     # Inbound: three live and three withdrawn keys, two forms of the SPI each. Outbound: the current and three former ones.
-    assert site.one.plane("encryption").associations == 16
+    assert site.one.call("encryption").associations == 16
 
 
 def test_without_common_keys_nothing_passes(world: Any, network: Any) -> None:
@@ -227,7 +227,7 @@ def test_unencrypted_packets_of_a_third_member_are_dropped(
         assert len(plain) == count, f"{stage}: a plain network accepts the frames of all members"
         assert site.b.call("finish", "count") == [], stage
         assert site.two.plane("counters", site.secret.id).rx_packets == before, stage
-        assert site.two.plane("encryption").dropped_in == total, stage
+        assert site.two.call("encryption").dropped_in == total, stage
         record_property(
             f"{stage}: injected, dropped, accepted by the plain network", (count, count, len(plain))
         )
@@ -235,7 +235,7 @@ def test_unencrypted_packets_of_a_third_member_are_dropped(
 
 def wait_for(node: Any, dropped: int) -> None:
     """Wait until a node has dropped this many frames."""
-    eventually(lambda: node.plane("encryption").dropped_in, lambda count: count >= dropped)
+    eventually(lambda: node.call("encryption").dropped_in, lambda count: count >= dropped)
 
 
 def mac_of(node: Any) -> str:
@@ -316,7 +316,7 @@ def test_removed_rules_are_restored_at_once(watching: None, world: Any, network:
     for command in ("nft flush ruleset", "ip xfrm policy flush", "ip xfrm state flush"):
         site.one.sh(command)
         eventually(
-            lambda: site.one.plane("encryption"),
+            lambda: site.one.call("encryption"),
             lambda shown: (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 7),
         )
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1

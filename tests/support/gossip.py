@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from agent.gossip import LAN, ChangeKind, GossipConfig, GossipKey, MemberState, TableChange, Timing
+from agent.gossip.networkdb.tables import TableEntry
 from agent.gossip.networkdb.wire import NetworkEvent, NetworkPushPull, encode
 from agent.gossip.node import GossipNode
 from agent.gossip.swim import wire
@@ -62,7 +63,7 @@ class Host:
 
     def entries(self, network: str) -> dict[str, bytes]:
         """Return what readers see."""
-        visible = self.node.db.state.tables.visible(TABLE, network)
+        visible = visible_entries(self.node, TABLE, network)
         return {key: entry.value for key, entry in visible.items()}
 
     def members(self) -> set[str]:
@@ -298,7 +299,6 @@ class Simulation:
                 assert host.replica.pop(place) == change.value
             else:
                 assert (place in host.replica) == (change.kind is ChangeKind.UPDATE)
-                assert host.replica.get(place) == change.previous
                 host.replica[place] = change.value
         for output in host.node.take_outputs():
             match output:
@@ -433,3 +433,9 @@ class Simulation:
         """Fail unless the cluster converges within some seconds."""
         self.run(seconds, until=lambda: not self.problems())
         assert not self.problems()
+
+
+def visible_entries(node: GossipNode, table: str, network: str) -> dict[str, TableEntry]:
+    """Return the entries of a table that readers see, by key."""
+    entries = node.db.state.tables.network(network).items()
+    return {key.key: entry for key, entry in entries if key.table == table and entry.visible}

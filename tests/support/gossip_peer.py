@@ -15,7 +15,7 @@ from agent.gossip.swim import wire
 from agent.gossip.swim.members import VSN
 from agent.gossip.swim.security import GossipKeyring
 from agent.gossip.swim.transport import Packet, StreamRequest
-from support.gossip import decode_frame
+from support.gossip import decode_frame, visible_entries
 
 NET, TABLE = "net-a", "endpoint_table"
 KEYS = (
@@ -206,7 +206,7 @@ class Peer:
 
     def visible(self) -> dict[str, tuple[str, bytes]]:
         """Return owner and value of the entries that readers see."""
-        entries = self.node.db.state.tables.visible(TABLE, NET)
+        entries = visible_entries(self.node, TABLE, NET)
         return {key: (entry.owner, entry.value) for key, entry in entries.items()}
 
     def take_changes(self) -> list[tuple[ChangeKind, str, bytes]]:

@@ -14,6 +14,7 @@ from typing import Any
 import uvloop
 
 from agent.gossip import LOCAL, Gossip, GossipConfig, GossipKey, MemberState, TableChange, Timing
+from support.gossip import visible_entries
 from support.ports import free_port
 from support.waiting import until
 
@@ -48,7 +49,7 @@ class Service:
 
     def entries(self) -> dict[str, bytes]:
         """Return what readers see."""
-        visible = self.gossip._node.db.state.tables.visible(TABLE, NET)
+        visible = visible_entries(self.gossip._node, TABLE, NET)
         return {key: entry.value for key, entry in visible.items()}
 
     def put(self, key: str, value: bytes) -> None:

@@ -407,7 +407,6 @@ def peer_change(
         key=key,
         owner=owner,
         value=record.encode(),
-        previous=None,
     )
 
 
@@ -419,7 +418,6 @@ def name_change(key: str, name: str, ip: str, *, kind: str = "create") -> TableC
         key=key,
         owner="other",
         value=EndpointRecord(name=name, endpoint_ip=ip).encode(),
-        previous=None,
     )
 
 

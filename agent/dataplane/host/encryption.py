@@ -12,10 +12,9 @@ So nothing passes in clear text without keys, without an association for the pee
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
-from agent.dataplane.model import DataplaneSettings, EncryptionStatus, IpsecKey, OverlayNetwork
+from agent.dataplane.model import DataplaneSettings, IpsecKey, OverlayNetwork
 from agent.dataplane.plan import examination, firewall, ipsec_keys
 from agent.dataplane.plan.ipsec_keys import IpsecKeyring
 from agent.dataplane.plan.objects import (
@@ -193,7 +192,7 @@ class Encryption:
         if link is not None and self._runner.kernel.has_egress_hook():
             self._underlay = link.index, link.name
 
-    # --- check, status, removal --------------------------------------------------------------
+    # --- check and removal -------------------------------------------------------------------
 
     def check(self, vnis: Collection[int], peers: Collection[IPAddress], now: float) -> CheckResult:
         """Compare the kernel with the wanted state, and repair it."""
@@ -213,10 +212,6 @@ class Encryption:
         ]
         self._state = wanted
         return result + CheckResult(failures=(*exhausted, *self._collisions))
-
-    def status(self) -> EncryptionStatus:
-        found = self._runner.kernel.encryption_status()
-        return replace(found, keys=None if self._keyring is None else len(self._keyring.live))
 
     def examine(
         self, vnis: Collection[int], peers: Collection[IPAddress], peer: IPAddress

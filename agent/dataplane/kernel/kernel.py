@@ -12,28 +12,23 @@ from typing import Final, TypeVar
 from agent.dataplane.drivers import firewalld, forwarding, host_routes, ipsec, iptables
 from agent.dataplane.kernel import executor, features, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
-from agent.dataplane.model import MAX_MTU, DataplaneSettings, EncryptionStatus, VxlanCounters
+from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
     HOST,
-    IPSEC_TABLE,
     MESH_DEVICE,
     MESH_MARK_TABLE,
     MULTICAST_TABLE,
     TABLE,
     outbound_name,
 )
-from agent.dataplane.plan import firewall, multicast
+from agent.dataplane.plan import multicast
 from agent.dataplane.plan.objects import (
-    ENCRYPTION,
-    IpsecPolicy,
     KernelObject,
     Key,
     Operation,
     ScopeState,
-    SecurityAssociation,
-    SetElement,
     keyed,
 )
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
@@ -319,22 +314,6 @@ class Kernel:
         """Raise HostError if this kernel cannot carry encrypted networks."""
         with self._inside(HOST):
             ipsec.check_support(self._settings)
-
-    def encryption_status(self) -> EncryptionStatus:
-        """Return the state of IPsec, and how many packets were dropped to protect encrypted networks."""
-        found = self.observe(ENCRYPTION, {}).values()
-        with self._inside(HOST):
-            nft = self._nft(HOST)
-            listings = [nft.list_table(family, IPSEC_TABLE) or [] for family in ("inet", "netdev")]
-        dropped_in, dropped_out = firewall.dropped_packets(listings)
-        policies = [item for item in found if isinstance(item, IpsecPolicy) and item.spi]
-        return EncryptionStatus(
-            vnis=frozenset(int(item.value) for item in found if isinstance(item, SetElement)),
-            peers=frozenset(policy.remote for policy in policies if policy.remote is not None),
-            associations=sum(isinstance(item, SecurityAssociation) for item in found),
-            dropped_in=dropped_in,
-            dropped_out=dropped_out,
-        )
 
     # --- path probes -------------------------------------------------------------------------
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 from agent.dataplane.kernel import features
 from agent.dataplane.kernel.kernel import Kernel
-from agent.dataplane.model import DataplaneSettings, PreflightFinding
+from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.wanted import HALF_CLOSE_TIMEOUT
 from agent.linux.sysctl import ROOT
 from swarm.errors import HostError
@@ -33,8 +33,8 @@ LIMITS: Final = (
 )
 
 
-def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[PreflightFinding, ...]:
-    """Check the host, in the worker thread.
+def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[str, ...]:
+    """Check the host, in the worker thread; return what the operator should change, each with the remedy.
 
     Raises:
         HostError: something that every network needs is missing.
@@ -42,39 +42,22 @@ def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[PreflightFinding, 
     return (*_check_features(settings, kernel), *check_limits(raise_them=settings.raise_limits))
 
 
-def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[PreflightFinding]:
+def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[str]:
     try:
         _try_router(settings)
     except PermissionError as error:
         raise HostError("the data plane needs root (CAP_NET_ADMIN and CAP_SYS_ADMIN)") from error
-    yield _finding("vxlan", "the kernel supports VXLAN devices")
-    yield _finding("nftables", "the kernel accepts the nftables rules of routers")
     try:
         kernel.check_encryption_support()
     except HostError as error:
-        yield _finding("esp", f"encrypted networks are refused: {error}", warning=True)
-    else:
-        yield _finding("esp", "the kernel supports encrypted networks")
+        yield f"encrypted networks are refused: {error}"
     if not kernel.has_lasting_routers():
-        yield _finding(
-            "mounts",
+        yield (
             "the mounts of this process end with it, so a restart interrupts traffic. Start it without PrivateMounts "
-            "(systemd) or 'ip netns exec' (nsenter --net does not do that), or with --volume /run:/run:rshared (Docker)",
-            warning=True,
+            "(systemd) or 'ip netns exec' (nsenter --net does not do that), or with --volume /run:/run:rshared (Docker)"
         )
-    underlay = kernel.underlay()
-    if underlay is None:
-        yield _finding(
-            "vtep",
-            f"no interface has the tunnel address {settings.source}: set --data-path-addr to an address of this host",
-            warning=True,
-        )
-    else:
-        yield _finding("vtep", f"the underlay's MTU is {underlay.mtu}")
-
-
-def _finding(name: str, text: str, *, warning: bool = False) -> PreflightFinding:
-    return PreflightFinding(name=name, level="warning" if warning else "ok", text=text)
+    if kernel.underlay() is None:
+        yield f"no interface has the tunnel address {settings.source}: set --data-path-addr to an address of this host"
 
 
 def _try_router(settings: DataplaneSettings) -> None:
@@ -90,29 +73,17 @@ def _try_router(settings: DataplaneSettings) -> None:
             ) from error
 
 
-def check_limits(*, raise_them: bool) -> Iterator[PreflightFinding]:
-    """Yield a finding for each limit; those of the whole host only exist in its first network namespace."""
+def check_limits(*, raise_them: bool) -> Iterator[str]:
+    """Yield a warning for each limit that stays too low; those of the whole host only exist in its first network namespace."""
     for path, minimum in LIMITS:
         name, file = path.replace("/", "."), ROOT / path
         try:
             value = int(file.read_text(encoding="ascii"))
         except (OSError, ValueError):
             continue
-        if value >= minimum:
-            yield _finding(name, f"{name} is {value}")
-        elif raise_them and _write(file, minimum):
-            text = f"{name} was {value}, and is now {minimum}"
-            yield PreflightFinding(name=name, level="raised", text=text)
-        else:
-            text = (
-                f"{name} is {value}, but should be at least {minimum}: sysctl -w {name}={minimum}"
-            )
-            yield _finding(name, text, warning=True)
-
-
-def _write(file: Path, value: int) -> bool:
-    try:
-        file.write_text(str(value), encoding="ascii")
-    except OSError:
-        return False
-    return True
+        if value < minimum and raise_them:
+            with contextlib.suppress(OSError):
+                file.write_text(str(minimum), encoding="ascii")
+                continue
+        if value < minimum:
+            yield f"{name} is {value}, but should be at least {minimum}: sysctl -w {name}={minimum}"

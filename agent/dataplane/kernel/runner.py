@@ -37,12 +37,10 @@ class PlanRunner:
     Attributes:
         kernel: executes the plans.
         operations: number executed so far.
-        fault_point: called before each operation; tests end the process there.
     """
 
     kernel: Kernel
     operations: int = 0
-    fault_point: Callable[[str, Operation], None] | None = None
 
     def apply(
         self, scope: str, wanted: ScopeState, observed: ScopeState, *, create_first: bool = False
@@ -52,11 +50,7 @@ class PlanRunner:
 
     def execute(self, scope: str, operations: Sequence[Operation]) -> None:
         """Execute operations, up to the first failure."""
-        if self.fault_point is not None:
-            for operation in operations:
-                self.fault_point(scope, operation)
-                self.kernel.apply(scope, (operation,))
-        elif operations:
+        if operations:
             self.kernel.apply(scope, operations)
         self.operations += len(operations)
 

@@ -323,18 +323,6 @@ def encrypted_vni(vni: int) -> Iterator[SetElement]:
         yield SetElement(family=family, table=IPSEC_TABLE, set="vnis", value=str(vni))
 
 
-def dropped_packets(listings: Iterable[Listing]) -> tuple[int, int]:
-    """Return how many packets the tables of encrypted networks have dropped: incoming, outgoing."""
-    incoming = outgoing = 0
-    for rule in (item["rule"] for listing in listings for item in listing if "rule" in item):
-        count = sum(part["counter"]["packets"] for part in rule["expr"] if "counter" in part)
-        if rule["chain"] == "input":
-            incoming += count
-        else:
-            outgoing += count
-    return incoming, outgoing
-
-
 # --- commands --------------------------------------------------------------------------------
 
 

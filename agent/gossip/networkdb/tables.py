@@ -24,7 +24,6 @@ class TableChange:
     Attributes:
         owner: name of the node that wrote the value.
         value: the new value; for a deletion, the last one.
-        previous: the value before; None for a creation.
     """
 
     kind: ChangeKind
@@ -33,7 +32,6 @@ class TableChange:
     key: str
     owner: str
     value: bytes
-    previous: bytes | None
 
 
 class TableKey(NamedTuple):
@@ -94,14 +92,6 @@ class TableStore:
         """Return the entries of a network, which the caller must not change."""
         return self._networks.get(network, {})
 
-    def visible(self, table: str, network: str) -> dict[str, TableEntry]:
-        """Return the visible entries of a table by key."""
-        return {
-            key.key: entry
-            for key, entry in self.network(network).items()
-            if key.table == table and entry.visible
-        }
-
     def items(self) -> Iterator[tuple[str, TableKey, TableEntry]]:
         """Iterate over a copy, so that the caller may change the store meanwhile."""
         for network, entries in list(self._networks.items()):
@@ -140,12 +130,12 @@ class TableStore:
         self._forget_encoded(entry)
         entry.hidden, entry.reap_at = True, reap_at
         self._temporary.add((network, key))
-        self._notify(ChangeKind.DELETE, network, key, entry, entry.value)
+        self._notify(ChangeKind.DELETE, network, key, entry)
 
     def unhide(self, network: str, key: TableKey, entry: TableEntry) -> None:
         entry.hidden, entry.reap_at = False, None
         self._temporary.discard((network, key))
-        self._notify(ChangeKind.CREATE, network, key, entry, None)
+        self._notify(ChangeKind.CREATE, network, key, entry)
 
     def take_changes(self) -> list[TableChange]:
         """Return what has changed for readers since the last call."""
@@ -171,20 +161,13 @@ class TableStore:
         new = after if after is not None and after.visible else None
         if new is None:
             if old is not None:
-                self._notify(ChangeKind.DELETE, network, key, old, old.value)
+                self._notify(ChangeKind.DELETE, network, key, old)
         elif old is None:
-            self._notify(ChangeKind.CREATE, network, key, new, None)
+            self._notify(ChangeKind.CREATE, network, key, new)
         elif (old.value, old.owner) != (new.value, new.owner):
-            self._notify(ChangeKind.UPDATE, network, key, new, old.value)
+            self._notify(ChangeKind.UPDATE, network, key, new)
 
-    def _notify(
-        self,
-        kind: ChangeKind,
-        network: str,
-        key: TableKey,
-        entry: TableEntry,
-        previous: bytes | None,
-    ) -> None:
+    def _notify(self, kind: ChangeKind, network: str, key: TableKey, entry: TableEntry) -> None:
         self._changes.append(
             TableChange(
                 kind=kind,
@@ -193,7 +176,6 @@ class TableStore:
                 key=key.key,
                 owner=entry.owner,
                 value=entry.value,
-                previous=previous,
             )
         )
 

@@ -24,6 +24,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from agent.linux import ethtool, rtnetlink
@@ -528,14 +529,17 @@ def crash(settings: Any, wanted: Any, step: int, name: str, *args: Any) -> bool:
             running.call("reconcile", wanted)
             left = [step]
 
-            def before(_: str, __: Any) -> None:
-                if left[0] == 0:
-                    os.kill(os.getpid(), signal.SIGKILL)
-                left[0] -= 1
+            kernel = running.plane._worker.kernel
+            apply = kernel.apply
 
-            reconciler = running.plane._worker.reconciler
-            assert reconciler is not None
-            reconciler._runner.fault_point = before
+            def one_by_one(scope: str, operations: Any) -> None:
+                for operation in operations:
+                    if left[0] == 0:
+                        os.kill(os.getpid(), signal.SIGKILL)
+                    left[0] -= 1
+                    apply(scope, (operation,))
+
+            kernel.apply = one_by_one
             running.call(name, *args)
             running.stop()
             status = 0
@@ -591,6 +595,30 @@ def cancel_examination(after: float) -> str:
     return sh("nft list tables")
 
 
+def encryption() -> Any:
+    """Return the state of IPsec in this namespace, and how many packets were dropped to protect encrypted networks."""
+    from agent.dataplane.drivers import ipsec as driver
+    from agent.dataplane.names import IPSEC_TABLE
+    from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
+    from agent.nft.compare import listed_elements
+    from swarm.linux.nftables import Nftables
+
+    with Nftables() as nft:
+        tables = [nft.list_table(each, IPSEC_TABLE) or [] for each in ("inet", "netdev")]
+    dropped = [0, 0]
+    for rule in (item["rule"] for table in tables for item in table if "rule" in item):
+        counters = (part["counter"] for part in rule["expr"] if "counter" in part)
+        dropped[rule["chain"] != "input"] += sum(each["packets"] for each in counters)
+    found = list(driver.observe(ipaddress.ip_address("0.0.0.0")))
+    return SimpleNamespace(
+        vnis={int(vni) for table in tables for vni in listed_elements(table).get("vnis", ())},
+        peers={each.remote for each in found if isinstance(each, IpsecPolicy) and each.spi},
+        associations=sum(isinstance(each, SecurityAssociation) for each in found),
+        dropped_in=dropped[0],
+        dropped_out=dropped[1],
+    )
+
+
 def ipsec(settings: Any, operations: Any = (), wanted: Any = None) -> tuple[dict[Any, Any], Any]:
     """Execute IPsec operations in this namespace; return the resulting state and its counters."""
     from agent.dataplane.kernel.kernel import Kernel
@@ -599,7 +627,7 @@ def ipsec(settings: Any, operations: Any = (), wanted: Any = None) -> tuple[dict
     kernel = Kernel(settings)
     try:
         kernel.apply(ENCRYPTION, operations)
-        return kernel.observe(ENCRYPTION, wanted or {}), kernel.encryption_status()
+        return kernel.observe(ENCRYPTION, wanted or {}), encryption()
     finally:
         kernel.close()
 

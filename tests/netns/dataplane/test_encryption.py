@@ -33,15 +33,13 @@ def test_a_kernel_without_esp_is_refused_with_a_reason(world: Any, network: Any)
     """The text names the modules; nothing is left, and plain networks still work."""
     one, _ = world.pair(planes=1)
     one.plane("set_keys", [IpsecKey(lamport=1, key=bytes(16))])
-    levels = {finding.name: finding.level for finding in one.plane("preflight")}
-    if levels["esp"] == "ok":
+    if not any("encrypted networks are refused" in each for each in one.plane("preflight")):
         pytest.skip("this kernel has ESP")
     for _ in range(2):
         with pytest.raises(HostError, match=r"net1 is encrypted: .*ESP.*modprobe .*esp4"):
             one.plane("put_network", network(1, encrypted=True))
     assert one.sh("nft list tables; ip xfrm policy") == ""
     assert list((one.settings.run_dir / "netns").glob("*")) == []
-    assert one.plane("encryption").keys == 1
     one.plane("put_network", network(1))
     with pytest.raises(HostError):
         one.plane("put_network", network(1, encrypted=True))

@@ -268,11 +268,10 @@ def test_the_router_answers_for_service_addresses(world: Any, network: Any) -> N
 
 def test_preflight(world: Any) -> None:
     one, _ = world.pair(planes=1)
-    found = {finding.name: finding.level for finding in one.plane("preflight")}
-    assert found["vxlan"] == found["nftables"] == found["vtep"] == "ok"
+    before = set(one.plane("preflight"))
     one.sh(f"ip addr del {one.vtep}/24 dev eth0")
-    found = {finding.name: finding.level for finding in one.plane("preflight")}
-    assert found["vtep"] == "warning"
+    (warning,) = set(one.plane("preflight")) - before
+    assert f"no interface has the tunnel address {one.vtep}" in warning
 
 
 @pytest.mark.long

@@ -61,7 +61,7 @@ def raised_limits() -> Iterator[None]:
     files = [ROOT / path for path, _ in preflight.LIMITS]
     before = [(file, file.read_text("ascii")) for file in files if file.exists()]
     try:
-        assert {one.level for one in preflight.check_limits(raise_them=True)} <= {"ok", "raised"}
+        assert list(preflight.check_limits(raise_them=True)) == []
         yield
     finally:
         for file, text in before:

@@ -14,7 +14,6 @@ import pytest
 from agent.dataplane import names
 from agent.dataplane.model import (
     DataplaneSettings,
-    EncryptionStatus,
     IpsecKey,
     LocalEndpoint,
     OverlayNetwork,
@@ -149,9 +148,6 @@ class FakeKernel:
         self.support_checks += 1
         if self.unsupported:
             raise HostError(self.unsupported)
-
-    def encryption_status(self) -> EncryptionStatus:
-        return EncryptionStatus()
 
     def open_probe_device(self) -> None:
         pass

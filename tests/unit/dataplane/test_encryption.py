@@ -136,7 +136,6 @@ def test_a_network_may_come_before_its_keys(
     reconciler.put_network(encrypted(make))
     reconciler.put_remote_endpoint(make.remote(1, 20))
     assert associations(kernel) == []
-    assert reconciler.encryption_status().keys is None
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     assert len(associations(kernel)) == 7
     reconciler.set_keys((), 0)

@@ -226,14 +226,17 @@ def test_a_crash_before_any_operation_is_repaired_by_the_next_agent(
         perform(make, twin, twin_kernel, last)
     left = [operations]
 
-    def crash(_: str, __: Any) -> None:
-        if left[0] == 0:
-            raise CrashError
-        left[0] -= 1
+    def one_by_one(scope: str, operations: Any) -> None:
+        for operation in operations:
+            if left[0] == 0:
+                raise CrashError
+            left[0] -= 1
+            type(kernel).apply(kernel, scope, (operation,))
 
-    reconciler._runner.fault_point = crash
+    kernel.apply = one_by_one
     with contextlib.suppress(SwarmError, CrashError):
         perform(make, reconciler, kernel, last)
+    del kernel.apply
     for wanted, keyring in (
         (before, reconciler._encryption._keyring),
         (wanted_state(twin), twin._encryption._keyring),

@@ -144,7 +144,6 @@ async def test_a_record_with_an_invalid_virtual_ip_is_no_backend(world: World, v
                 network=network(1).id,
                 key="k",
                 value=record.encode(),
-                previous=None,
                 owner="other",
             )
         )
