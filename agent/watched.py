@@ -48,6 +48,17 @@ class Changes:
                 await self.changed()
 
 
+class Wakeup(asyncio.Event):
+    """Tells the one task that does some work that there is more of it."""
+
+    async def take(self, seconds: float | None = None) -> None:
+        """Wait until it is set, but no longer than ``seconds``, and clear it."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.wait()
+        self.clear()
+
+
 class Watched(Changes, Generic[T]):
     """A value; iterating yields it now and after each change."""
 

@@ -15,8 +15,8 @@ it finds.
         group.create_task(plane.run())
         await plane.ready()
         await plane.reconcile(WantedState(networks=..., endpoints=..., peers=...))
-        await plane.attach(endpoint)             # packets pass when this returns
-        await plane.put_remote_endpoint(remote)  # as gossip announces it
+        await plane.attach(endpoint)  # packets pass when this returns
+        await plane.change_remote_endpoints(network.id, {remote.ip: remote})
         await plane.detach(endpoint.id)
 
 Each network has a router in a network namespace of its own, with a VXLAN device per VNI and a veth pair per local

@@ -17,11 +17,6 @@ from agent.dataplane.model import (
     DataplaneStats,
     IpsecKey,
     LocalEndpoint,
-    OverlayNetwork,
-    ReconcileFailure,
-    ReconcileReport,
-    RemoteEndpoint,
-    WantedState,
 )
 from agent.dataplane.names import HOST
 from agent.dataplane.paths import Paths
@@ -115,8 +110,11 @@ class Dataplane:
     counters = _in_worker(Reconciler.counters)
     outbound_addresses = _in_worker(Reconciler.outbound_addresses)
     settle = _in_worker(Reconciler.settle)
-    put_remote_endpoint = _in_worker(Reconciler.put_remote_endpoint)
-    remove_remote_endpoint = _in_worker(Reconciler.remove_remote_endpoint)
+    reconcile = _in_worker(Reconciler.reconcile)
+    put_network = _in_worker(Reconciler.put_network)
+    remove_network = _in_worker(Reconciler.remove_network)
+    detach = _in_worker(Reconciler.detach)
+    change_remote_endpoints = _in_worker(Reconciler.change_remote_endpoints)
     change_vips = _in_worker(Reconciler.change_vips)
     set_routes = _in_worker(Reconciler.set_routes)
     set_members = _in_worker(Reconciler.set_members)
@@ -186,36 +184,6 @@ class Dataplane:
 
     # --- wanted state ------------------------------------------------------------------------
 
-    async def reconcile(self, wanted: WantedState) -> ReconcileReport:
-        """Bring the whole node into a state: adopt, attach and remove what is necessary."""
-        report = await self._call(Reconciler.reconcile, wanted)
-        counts = {
-            name: len(getattr(report, name))
-            for name in ("adopted", "attached", "gone", "removed", "failed")
-        }
-        log.info("dataplane.reconciled", operations=report.operations, **counts)
-        return report
-
-    async def put_network(self, network: OverlayNetwork) -> None:
-        """Create a network's router, or adapt it to changes.
-
-        Raises:
-            ConflictError: its VNI or its subnet is in use on this host.
-            HostError: the kernel does not support encryption, or the underlay's MTU is too small.
-            UnimplementedError: it requests layer 2.
-        """
-        await self._call(Reconciler.put_network, network)
-        log.info("network.put", network=network.id, name=network.name)
-
-    async def remove_network(self, network_id: str) -> None:
-        """Remove a network's router, if it exists.
-
-        Raises:
-            PreconditionError: endpoints are attached to it.
-        """
-        await self._call(Reconciler.remove_network, network_id)
-        log.info("network.removed", network=network_id)
-
     async def attach(self, endpoint: LocalEndpoint) -> None:
         """Connect a container; packets pass when this returns.
 
@@ -234,21 +202,6 @@ class Dataplane:
             container=endpoint.container,
             milliseconds=round(duration * 1000, 1),
         )
-
-    async def detach(self, endpoint_id: str) -> None:
-        """Disconnect a container, if it is attached."""
-        await self._call(Reconciler.detach, endpoint_id)
-        log.info("endpoint.detached", endpoint=endpoint_id[:12])
-
-    async def set_remote_endpoints(
-        self, network_id: str, endpoints: Iterable[RemoteEndpoint]
-    ) -> tuple[ReconcileFailure, ...]:
-        """Replace all remote endpoints of a network; return the invalid records, which were skipped."""
-        invalid = await self._call(Reconciler.set_remote_endpoints, network_id, tuple(endpoints))
-        if invalid:
-            first = invalid[0].text
-            log.warning("peers.invalid", network=network_id, count=len(invalid), first=first)
-        return invalid
 
     async def set_keys(self, keys: Iterable[IpsecKey]) -> None:
         """Replace the IPsec keys of encrypted networks, at most three, without losing packets.

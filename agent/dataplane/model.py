@@ -6,12 +6,10 @@ interface name that the kernel would truncate.
 
 from __future__ import annotations
 
+import functools
 import re
 from dataclasses import dataclass, field
-from ipaddress import (
-    IPv4Network,
-    IPv6Network,
-)
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Final, Literal
 
@@ -27,6 +25,7 @@ MAX_MTU: Final = 65535
 MAX_KEYS: Final = 3
 """IPsec keys in use at the same time."""
 
+_BROADCAST: Final = IPv4Address("255.255.255.255")
 _ID = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _ENDPOINT_ID = re.compile(r"[0-9a-f]{64}")
 _MAC = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
@@ -52,6 +51,11 @@ def check_outbound_pools(pool: IPv4Network | None, pool6: IPv6Network | None) ->
                 and not (each.version == 6 and first.is_link_local),
                 f"the outbound pool {each} has no usable addresses: use a private range",
             )
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _is_unicast(ip: IPAddress) -> bool:
+    return not (ip.is_multicast or ip.is_unspecified or ip.is_loopback or ip == _BROADCAST)
 
 
 def _check_mac(mac: str) -> None:
@@ -81,6 +85,15 @@ class OverlaySubnet:
         _require(
             self.vni is None or 0 < self.vni <= MAX_VNI, f"VNI {self.vni} is not in 1..{MAX_VNI}"
         )
+
+    def is_assignable(self, ip: IPAddress) -> bool:
+        """Tell whether a container can have an address: not the gateway, the network or the broadcast address."""
+        cidr = self.cidr
+        if ip == self.gateway:
+            return False
+        if cidr.num_addresses <= 2:
+            return True
+        return ip != cidr.network_address and (cidr.version == 6 or ip != cidr.broadcast_address)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,6 +154,20 @@ class OverlayNetwork:
     def subnet_of(self, ip: IPAddress) -> OverlaySubnet | None:
         """Return the subnet that contains an address, None if there is none."""
         return next((subnet for subnet in self.subnets if ip in subnet.cidr), None)
+
+    def check_address(self, ip: IPAddress, prefixlen: int) -> None:
+        """Raise InvalidArgumentError unless a container of this network can have an address."""
+        subnet = self.subnet_of(ip)
+        if subnet is None:
+            raise InvalidArgumentError(f"{ip} is not in a subnet of network {self.name}")
+        if subnet.cidr.prefixlen != prefixlen:
+            raise InvalidArgumentError(
+                f"{ip}/{prefixlen} does not have the prefix length of subnet {subnet.cidr}"
+            )
+        if not subnet.is_assignable(ip):
+            raise InvalidArgumentError(
+                f"{ip}/{prefixlen} is the gateway or not a host address of network {self.name}"
+            )
 
     def vni_of(self, subnet: OverlaySubnet) -> int:
         """Return the VNI of a subnet's packets."""
@@ -234,6 +261,15 @@ class RemoteEndpoint:
 
     def __post_init__(self) -> None:
         _check_mac(self.mac)
+
+    def check(self, network: OverlayNetwork, own_vtep: IPAddress) -> None:
+        """Raise InvalidArgumentError unless this can be an endpoint of a network on another node."""
+        if self.network_id != network.id:
+            raise InvalidArgumentError(f"{self.ip} is on network {self.network_id}")
+        network.check_address(self.ip, self.prefixlen)
+        _require(self.vtep != own_vtep, "the tunnel address is this node's own")
+        if self.vtep.version != own_vtep.version or not _is_unicast(self.vtep):
+            raise InvalidArgumentError(f"{self.vtep} cannot be another node's tunnel address")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

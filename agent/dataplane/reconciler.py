@@ -243,6 +243,13 @@ class Reconciler:
     # --- networks ----------------------------------------------------------------------------
 
     def put_network(self, requested: OverlayNetwork) -> None:
+        """Create a network's router, or adapt it to changes.
+
+        Raises:
+            ConflictError: its VNI or its subnet is in use on this host.
+            HostError: the kernel does not support encryption, or the underlay's MTU is too small.
+            UnimplementedError: it requests layer 2.
+        """
         old = self._networks.get(requested.id)
         network = self._wanted_network(requested)
         if old is not None:
@@ -285,6 +292,7 @@ class Reconciler:
             raise
 
     def remove_network(self, network_id: str) -> None:
+        """Remove a network's router, if it exists. Raises PreconditionError if it has endpoints."""
         network = self._networks.get(network_id)
         if network is None and network_id not in self._unfinished:
             return
@@ -496,6 +504,7 @@ class Reconciler:
         self._outbound.attach(endpoint)
 
     def detach(self, endpoint_id: str) -> None:
+        """Disconnect a container, if it is attached."""
         network = self._network_of(endpoint_id)
         if network is None:
             return
@@ -596,27 +605,17 @@ class Reconciler:
 
     # --- remote endpoints --------------------------------------------------------------------
 
-    def put_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
-        """Add or replace a remote endpoint. One with our own tunnel address is ignored: it is local.
-
-        Raises:
-            InvalidArgumentError: the record cannot be about that network.
-        """
-        network = self._network(endpoint.network_id)
-        network.check_remote_endpoint(endpoint)
-        if endpoint.vtep != self._settings.vtep and network.remote.get(endpoint.ip) != endpoint:
-            self._change_remote_endpoints(network, [endpoint], ())
-
-    def set_remote_endpoints(
-        self, network_id: str, endpoints: Iterable[RemoteEndpoint]
+    def change_remote_endpoints(
+        self, network_id: str, changes: Mapping[IPAddress, RemoteEndpoint | None]
     ) -> tuple[ReconcileFailure, ...]:
+        """Add, replace or (with None) remove remote endpoints; return the invalid and the refused ones."""
         network = self._network(network_id)
-        wanted, failures = self._valid_remote_endpoints(network, endpoints)
-        changed = [each for ip, each in wanted.items() if network.remote.get(ip) != each]
-        outdated = [ip for ip in network.remote if ip not in wanted]
+        valid, invalid = _valid_remote_endpoints(network, filter(None, changes.values()))
+        put = [each for each in valid if network.remote.get(each.ip) != each]
+        remove = [ip for ip, each in changes.items() if each is None and ip in network.remote]
         refused: list[ReconcileFailure] = []
-        self._change_in_parts(network, changed, outdated, refused)
-        return (*failures, *refused)
+        self._change_in_parts(network, put, remove, refused)
+        return (*invalid, *refused)
 
     def _change_in_parts(
         self,
@@ -633,7 +632,7 @@ class Reconciler:
         if not put and not remove:
             return
         try:
-            self._change_remote_endpoints(network, put, remove)
+            self._change_together(network, put, remove)
         except HostError as error:
             if len(put) + len(remove) > 1:
                 i, j = (len(put) + 1) // 2, len(remove) // 2
@@ -644,27 +643,7 @@ class Reconciler:
             if len(refused) > MAX_REFUSED:
                 raise HostError(refused[0].text) from error
 
-    def remove_remote_endpoint(self, network_id: str, ip: IPAddress) -> None:
-        network = self._network(network_id)
-        if ip in network.remote:
-            self._change_remote_endpoints(network, (), (ip,))
-
-    def _valid_remote_endpoints(
-        self, network: WantedNetwork, endpoints: Iterable[RemoteEndpoint]
-    ) -> tuple[dict[IPAddress, RemoteEndpoint], list[ReconcileFailure]]:
-        valid: dict[IPAddress, RemoteEndpoint] = {}
-        failures: list[ReconcileFailure] = []
-        for endpoint in endpoints:
-            try:
-                network.check_remote_endpoint(endpoint)
-            except InvalidArgumentError as error:
-                failures.append(_failure("peer", str(endpoint.ip), error))
-                continue
-            if endpoint.vtep != self._settings.vtep:
-                valid[endpoint.ip] = endpoint
-        return valid, failures
-
-    def _change_remote_endpoints(
+    def _change_together(
         self,
         network: WantedNetwork,
         put: Collection[RemoteEndpoint],
@@ -783,11 +762,11 @@ class Reconciler:
                     network.add_endpoint(endpoint)
                 except SwarmError as error:
                     failures.append(_failure("endpoint", endpoint.id, error))
-        remote, invalid = self._valid_remote_endpoints(
+        remote, invalid = _valid_remote_endpoints(
             network, (each for each in wanted.peers if each.network_id == requested.id)
         )
         failures += invalid
-        for each in remote.values():
+        for each in remote:
             network.add_remote_endpoint(each)
         vips = {ip for network_id, ip in wanted.vips if network_id == requested.id}
         network.vips = {ip for ip in vips if requested.subnet_of(ip) is not None}
@@ -889,15 +868,26 @@ def _needs_outbound_access(network: WantedNetwork, endpoint: LocalEndpoint) -> b
     return endpoint.default_route and not network.requested.internal
 
 
+def _valid_remote_endpoints(
+    network: WantedNetwork, endpoints: Iterable[RemoteEndpoint]
+) -> tuple[list[RemoteEndpoint], list[ReconcileFailure]]:
+    valid, failures = [], []
+    for endpoint in endpoints:
+        try:
+            endpoint.check(network.requested, network.settings.vtep)
+            valid.append(endpoint)
+        except InvalidArgumentError as error:
+            failures.append(_failure("peer", str(endpoint.ip), error))
+    return valid, failures
+
+
 def _copy_endpoints(old: WantedNetwork, new: WantedNetwork) -> None:
     """Copy what is still valid; a local endpoint that is not valid is an error."""
     for endpoint in old.endpoints.values():
         new.check_endpoint(endpoint)
         new.add_endpoint(endpoint)
-    for remote in old.remote.values():
-        with contextlib.suppress(InvalidArgumentError):
-            new.check_remote_endpoint(remote)
-            new.add_remote_endpoint(remote)
+    for remote in _valid_remote_endpoints(new, old.remote.values())[0]:
+        new.add_remote_endpoint(remote)
     new.vips = {ip for ip in old.vips if new.requested.subnet_of(ip) is not None}
     new.routes = old.routes
 

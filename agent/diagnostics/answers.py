@@ -22,7 +22,6 @@ from agent.gossip.records import EndpointRecord
 from agent.member.certificate import expiry
 from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
-from agent.networks.members import explain
 from agent.networks.records import SHORT_ID
 from agent.runtime.runtime import Runtime
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
@@ -155,8 +154,7 @@ class Answers:
 
     def _policy(self, question: PolicyQuestion) -> PolicyFacts | None:
         networks, attachment = self._member.networks(), self._attachment(question.endpoint_id)
-        network, address = networks.find(attachment.network_id), _address(question.address)
-        return explain(networks.policy, network, attachment, address, question.port)
+        return networks.explain(attachment, _address(question.address), question.port)
 
     async def _probe(self, question: ProbeQuestion) -> tuple[ProbeFacts, ...]:
         vteps = dict.fromkeys(map(_address, _limited(question.vteps)))

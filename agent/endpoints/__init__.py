@@ -1,9 +1,9 @@
 """The endpoints of a network, on this node and on others, in one table.
 
-:mod:`agent.networks` writes the table. Names, gateways' routes, load balancer and routing mesh watch it, and the policy and
-the data plane read what has changed in its ``remote`` part.
+:mod:`agent.networks` writes the table. Names, gateways' routes, load balancer, routing mesh and policy watch it, and the
+data plane gets what has changed in its ``remote`` part.
 """
 
-from agent.endpoints.table import Endpoint, EndpointTable
+from agent.endpoints.table import Endpoint, EndpointTable, Member
 
-__all__ = ["Endpoint", "EndpointTable"]
+__all__ = ["Endpoint", "EndpointTable", "Member"]

@@ -25,7 +25,6 @@ class RemoteEndpoints:
         network: as the data plane has it.
         by_key: the endpoint of each valid record, in use or not.
         changed: addresses whose endpoint has changed since the data plane was last updated.
-        touched: addresses whose record may have changed since the policy last looked.
     """
 
     def __init__(self, network: OverlayNetwork, vtep: IPAddress) -> None:
@@ -33,7 +32,6 @@ class RemoteEndpoints:
         self._vtep = vtep
         self.by_key: dict[str, RemoteEndpoint] = {}
         self.changed: set[IPAddress] = set()
-        self.touched: set[IPAddress] = set()
         self._records: dict[str, PeerRecord] = {}
         self._keys: dict[IPAddress, list[str]] = {}  # the first is in use, stale ones are last
         self._stale: set[str] = set()
@@ -107,34 +105,19 @@ class RemoteEndpoints:
         """Note which addresses have another endpoint afterwards."""
         before = [self.get(ip) for ip in ips]
         yield
-        self.touched.update(ips)
         self.changed.update(ip for ip, old in zip(ips, before, strict=True) if self.get(ip) != old)
 
     def _validate(self, record: PeerRecord) -> RemoteEndpoint:
         interface = ipaddress.ip_interface(record.endpoint_ip)
-        vtep = ipaddress.ip_address(record.tunnel_endpoint_ip)
-        subnet = self.network.subnet_of(interface.ip)
-        if vtep == self._vtep:
-            raise WireError("the tunnel address is this node's own")
-        if (
-            vtep.version != self._vtep.version
-            or vtep.is_multicast
-            or vtep.is_unspecified
-            or vtep.is_loopback
-            or vtep == ipaddress.IPv4Address("255.255.255.255")
-        ):
-            raise WireError(f"{vtep} cannot be a tunnel address")
-        if subnet is None or subnet.cidr != interface.network:
-            raise WireError(f"{interface} is not in a subnet of the network")
-        if interface.ip == subnet.gateway:
-            raise WireError(f"{interface} is the gateway's address")
         try:
-            return RemoteEndpoint(
+            endpoint = RemoteEndpoint(
                 network_id=self.network.id,
                 ip=interface.ip,
                 prefixlen=interface.network.prefixlen,
                 mac=record.endpoint_mac,
-                vtep=vtep,
+                vtep=ipaddress.ip_address(record.tunnel_endpoint_ip),
             )
+            endpoint.check(self.network, self._vtep)
         except InvalidArgumentError as error:
             raise WireError(str(error)) from error
+        return endpoint

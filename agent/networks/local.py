@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import ipaddress
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -21,12 +21,12 @@ from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.files import NetworkFiles
 from agent.networks.ingress import Ingress
-from agent.networks.members import NetworkMembers
 from agent.networks.network import LocalNetwork, overlay_network
 from agent.networks.route_keeper import RouteKeeper
 from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.session.service import Session
+from agent.watched import Wakeup
 from swarm.errors import (
     SwarmError,
 )
@@ -36,9 +36,6 @@ from swarm.model import Network, Node
 REMOTE_RETRY: Final = 5.0
 """Seconds until the kernel is asked again to accept a remote endpoint that it refused."""
 
-POLICY_ROUNDS: Final = 4
-"""How often routes wait for the policy to catch up with records that arrive meanwhile."""
-
 log = structlog.get_logger(component="networks")
 
 
@@ -47,7 +44,6 @@ class LocalNetworks:
 
     Attributes:
         by_id: the networks.
-        changed: to be set when a network's remote endpoints have changed.
         error: what could not be restored.
     """
 
@@ -66,7 +62,7 @@ class LocalNetworks:
         self._balancer, self._files = balancer, files
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
-        self.changed = asyncio.Event()
+        self._changed = Wakeup()
         self.error = ""
         self.policy = Policies(session, dataplane, files.policies)
         self.service_names = ServiceNames(session, names)
@@ -80,11 +76,11 @@ class LocalNetworks:
             group.create_task(self._routes.run())
             while True:
                 refused = any(network.remote.changed for network in self.by_id.values())
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(REMOTE_RETRY if refused else None):
-                        await self.changed.wait()
-                self.changed.clear()
-                await self._update_remote_endpoints()
+                await self._changed.take(REMOTE_RETRY if refused else None)
+                for network in [each for each in self.by_id.values() if each.remote.changed]:
+                    async with self._locks.setdefault(network.id, asyncio.Lock()):
+                        if self.by_id.get(network.id) is network:
+                            await self.update_remote(network)
 
     def set_gossip(self, gossip: Gossip | None) -> None:
         """Publish all endpoints through a new gossip node; None if gossip has stopped."""
@@ -106,8 +102,9 @@ class LocalNetworks:
                 if existing is None:
                     self.exchange.join(network.id)  # first: entries arrive while the kernel works
                     await self._dataplane.put_network(local.overlay)
+                    log.info("network.put", network=local.id, name=local.name)
                     self._balancer.add_network(network.id)
-                    self.policy.add_network(network.id, NetworkMembers(local))
+                    self.policy.add_network(network.id, local.endpoints)
                     self._files.save_network(network)
                 elif local.is_outdated_by(network):
                     await self._update_network(local, network)
@@ -126,11 +123,8 @@ class LocalNetworks:
 
     async def follow(self, network: Network) -> None:
         """Adapt to a newer description of a network."""
-        try:
-            async with self.use(network):
-                pass
-        except SwarmError as error:
-            log.warning("network.update.failed", network=network.id, reason=str(error))
+        async with self.use(network):
+            pass
 
     def _add_network(self, network: Network) -> LocalNetwork:
         local = self.by_id[network.id] = LocalNetwork(
@@ -142,7 +136,9 @@ class LocalNetworks:
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
         records.follow(self._names, local.endpoints)
         self._balancer.follow(local.endpoints)
-        local.endpoints.watch_peers(lambda _: self.changed.set())
+        local.endpoints.watch_members(
+            lambda _: self._changed.set() if local.remote.changed else None
+        )
         if not network.spec.ingress:
             self.service_names.add_network(network.id)
         return local
@@ -157,32 +153,32 @@ class LocalNetworks:
         self._files.delete_network(network.id)
         try:
             await self._dataplane.remove_network(network.id)
+            log.info("network.removed", network=network.id)
         except SwarmError as error:
             log.warning("network.removal.failed", network=network.id, reason=str(error))
 
-    async def _update_remote_endpoints(self) -> None:
-        """Pass changed remote endpoints on to the data plane."""
-        for network in list(self.by_id.values()):
-            if not network.remote.changed and not network.remote.touched:
-                continue
-            async with self._locks.setdefault(network.id, asyncio.Lock()):
-                if self.by_id.get(network.id) is network:
-                    try:
-                        await self.update_remote(network)
-                    except SwarmError as error:
-                        log.warning("remote.update.failed", network=network.id, reason=str(error))
-
     async def update_remote(self, network: LocalNetwork) -> None:
-        """Update the policy and then the routes: a server with a route but no rules would be refused."""
-        for _ in range(POLICY_ROUNDS):
-            if not await self.policy.try_apply(network.id) or not network.remote.touched:
-                break
-        await network.update_remote(self._dataplane)
+        """Pass changed remote endpoints on to the data plane. Those that it refuses stay in ``remote.changed``."""
+        remote = network.remote
+        changes, remote.changed = {ip: remote.get(ip) for ip in remote.changed}, set()
+        if not changes:
+            return
+        await self.policy.try_apply(network.id)  # a server with a route but no rules is refused
+        try:
+            refused = await self._dataplane.change_remote_endpoints(network.id, changes)
+        except SwarmError as error:
+            remote.changed.update(changes)
+            log.warning("remote.update.failed", network=network.id, reason=str(error))
+            return
+        for each in refused:
+            remote.changed.add(ipaddress.ip_address(each.id))
+            log.warning("remote.refused", network=network.id, address=each.id, reason=each.text)
 
     async def _update_routes(self, network: LocalNetwork) -> None:
-        """Pass the holders of floating addresses and gateways' prefixes on to the data plane."""
+        """Pass the holders of floating addresses and gateways' prefixes on to the data plane, after their rules."""
+        routes = network.choose_routes()
         await self.policy.try_apply(network.id)
-        await self._dataplane.set_routes(network.id, network.routes.current)
+        await self._dataplane.set_routes(network.id, routes)
 
     async def restore(self) -> set[str]:
         """Take over the networks of an earlier agent; return the ids of endpoints that cannot be restored."""
@@ -201,15 +197,14 @@ class LocalNetworks:
         for attachment in attachments:
             if attachment.network_id in self.by_id:
                 local = self.by_id[attachment.network_id]
-                local.attachments[attachment.endpoint_id] = attachment
-                local.remote.add_local(attachment.ips)
+                local.put(attachment)
                 local.announce(attachment)
             else:
                 log.warning("attachment.unusable", endpoint=attachment.endpoint_id)
                 self._files.delete_attachment(attachment.endpoint_id)
         for local in self.by_id.values():
             local.restore_entries()
-            self.policy.add_network(local.id, NetworkMembers(local), adopted=True)
+            self.policy.add_network(local.id, local.endpoints, adopted=True)
         gone = await self._reconcile()
         self.policy.restored()
         await self.ingress.update()
@@ -229,10 +224,11 @@ class LocalNetworks:
                     *((network_id, vip) for network_id, each in vips.items() for vip in each),
                 ),
                 routes=tuple(
-                    (each.id, *route) for each in networks for route in each.routes.current.items()
+                    (each.id, *route) for each in networks for route in each.choose_routes().items()
                 ),
             )
         )
+        log.info("dataplane.reconciled", operations=report.operations, adopted=len(report.adopted))
         for network in networks:
             network.remote.changed.clear()
             self._balancer.add_network(network.id, vips[network.id])

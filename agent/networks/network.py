@@ -10,7 +10,7 @@ from typing import Final
 
 import structlog
 
-from agent.dataplane import Dataplane, OverlayNetwork, OverlaySubnet, overlay_mtu
+from agent.dataplane import OverlayNetwork, OverlaySubnet, overlay_mtu
 from agent.endpoints import EndpointTable
 from agent.gossip.records import (
     ENDPOINT_TABLE,
@@ -21,10 +21,10 @@ from agent.gossip.records import (
 )
 from agent.networks.attachment import Attachment
 from agent.networks.files import CachedEntry, GossipCache
-from agent.networks.records import addresses_by_key, endpoint_records
+from agent.networks.records import addresses_by_key, endpoint_records, member_of
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
-from swarm.errors import InvalidArgumentError, SwarmError, UnimplementedError, WireError
-from swarm.ip import IPAddress
+from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
+from swarm.ip import IPAddress, IPNetwork
 from swarm.model import Network
 from swarm.network_options import Scope, parse_options
 
@@ -36,9 +36,6 @@ L2_OPTION: Final = "overswarm.l2"
 
 OWN_CLAIMS: Final = "own_claims"
 """Table of this node's claims in the gossip cache. If a restarted agent made them anew, they would be the newest."""
-
-REMOTE_BATCH: Final = 8
-"""If more remote endpoints than this have changed, the data plane gets the whole list at once."""
 
 log = structlog.get_logger(component="networks")
 
@@ -98,6 +95,13 @@ class LocalNetwork:
         records = (each.record for key, each in rows if key not in own and not each.silent)
         return any(each.service_id == service_id and not each.service_disabled for each in records)
 
+    def choose_routes(self) -> dict[IPNetwork, IPAddress]:
+        """Return the current routes through containers, and enter the holders of floating addresses in the table."""
+        routes = self.routes.current
+        single = {to.network_address: via for to, via in routes.items() if to.num_addresses == 1}
+        self.endpoints.set_holders({k: v for k, v in single.items() if self.overlay.subnet_of(k)})
+        return routes
+
     def is_outdated_by(self, network: Network) -> bool:
         """Tell whether a manager's description of this network is newer than the one in use."""
         return network.meta.version.index > self.network.meta.version.index
@@ -112,6 +116,15 @@ class LocalNetwork:
                 self._apply(table, key, entry.value)
 
     # -- endpoints on this node ----------------------------------------------------------------
+
+    def put(self, attachment: Attachment) -> None:
+        """Add or replace an endpoint, without announcing it."""
+        self.attachments[attachment.endpoint_id] = attachment
+        self.endpoints.put_local(attachment.ips, member_of(attachment))
+
+    def remove(self, attachment: Attachment) -> None:
+        self.attachments.pop(attachment.endpoint_id, None)
+        self.endpoints.put_local(attachment.ips, None)
 
     def announce(self, attachment: Attachment) -> None:
         """Make an endpoint known on this node, or what has changed about it."""
@@ -162,31 +175,6 @@ class LocalNetwork:
             self.routes.mark_stale(key)
         elif table == ENDPOINT_TABLE:
             self.endpoints.mark_silent(key)
-
-    async def update_remote(self, dataplane: Dataplane) -> None:
-        """Pass the remote endpoints that have changed on to the data plane.
-
-        Those that it refuses stay in ``remote.changed``, because the next update may succeed.
-        """
-        changed, self.remote.changed = self.remote.changed, set()
-        if len(changed) > REMOTE_BATCH:
-            try:
-                refused = await dataplane.set_remote_endpoints(self.id, self.remote)
-            except SwarmError:
-                self.remote.changed |= changed
-                raise
-            self.remote.changed.update(ipaddress.ip_address(each.id) for each in refused)
-            return
-        for ip in changed:
-            endpoint = self.remote.get(ip)
-            try:
-                if endpoint is None:
-                    await dataplane.remove_remote_endpoint(self.id, ip)
-                else:
-                    await dataplane.put_remote_endpoint(endpoint)
-            except SwarmError as error:  # one record must not block the others
-                self.remote.changed.add(ip)
-                log.warning("remote.refused", network=self.id, address=str(ip), reason=str(error))
 
     def _apply(self, table: str, key: str, value: bytes) -> None:
         try:

@@ -17,6 +17,7 @@ from agent.balancer import Balancer
 from agent.balancer.hostports import HostPort, HostPorts
 from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, VxlanCounters
+from agent.dataplane.names import outbound_name
 from agent.dns.resolvconf import copied_name_servers, name_servers
 from agent.dns.service import DnsService
 from agent.networks.allocation import Allocations, allocated_addresses
@@ -40,6 +41,7 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
+from swarm.facts import PolicyFacts
 from swarm.ip import IPAddress
 from swarm.linux.netns import netns_exists
 from swarm.lookup import lookup
@@ -302,7 +304,6 @@ class Networks:
             if changed.local_endpoint() != attachment.local_endpoint():
                 await self._dataplane.settle(changed.local_endpoint())
             self._save(changed)
-            await self.policy.try_apply(changed.network_id)
             await self._update_dns(changed.container_id)
             self._announce(changed)
 
@@ -323,7 +324,6 @@ class Networks:
             )
             try:
                 self._save(attachment)  # first: after a crash, the next agent creates the endpoint
-                network.remote.add_local(attachment.ips)
                 await self.policy.apply(network.id)  # before its first packet
                 if limited:
                     await self.policy.apply(HOST)
@@ -437,12 +437,8 @@ class Networks:
         network.withdraw(attachment)
         self._ports.withdraw(attachment.endpoint_id)
         await self._dataplane.detach(attachment.endpoint_id)
-        network.attachments.pop(attachment.endpoint_id, None)
+        network.remove(attachment)
         self._files.delete_attachment(attachment.endpoint_id)
-        network.remote.remove_local(attachment.ips)
-        if OUTBOUND in (attachment.labels or ()):
-            await self.policy.try_apply(HOST)
-        self._local.changed.set()
         self.changes.notify()
         try:
             await self._update_dns(attachment.container_id)
@@ -621,7 +617,7 @@ class Networks:
 
     def _save(self, attachment: Attachment) -> None:
         """Save a new or changed endpoint."""
-        self._networks[attachment.network_id].attachments[attachment.endpoint_id] = attachment
+        self._networks[attachment.network_id].put(attachment)
         self._files.save_attachment(attachment)
         self.changes.notify()
 
@@ -652,6 +648,16 @@ class Networks:
             for each in self.attachments(container_id)
             if each.service is not None and each.service.service_id
         )
+
+    def explain(self, attachment: Attachment, address: IPAddress, port: int) -> PolicyFacts | None:
+        """Return what the policy says about a connection from an endpoint; None if no policy applies."""
+        network, ips = self._networks[attachment.network_id], attachment.ips
+        if network.overlay.subnet_of(address) or any(
+            address in to for to in network.routes.current
+        ):
+            source = next((ip for ip in ips if ip.version == address.version), ips[0])
+            return self.policy.explain(network.id, source, address, port)
+        return self.policy.explain_outbound(outbound_name(attachment.endpoint_id), address, port)
 
     def in_use(self) -> list[LocalNetwork]:
         """Return the networks on this node."""

@@ -16,7 +16,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from agent.balancer.hostports import HostPort
+from agent.dataplane.names import outbound_name
 from agent.dns.records import slot_names
+from agent.endpoints import Member
 from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
 from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
 from swarm import policy
@@ -48,6 +50,17 @@ def peer_records(attachment: Attachment, vtep: IPAddress) -> dict[str, PeerRecor
         )
         for key, address in addresses_by_key(attachment).items()
     }
+
+
+def member_of(attachment: Attachment) -> Member:
+    """Return an endpoint for this node's network policies."""
+    rules = (attachment.labels or {}).get(policy.OUTBOUND)
+    return Member(
+        owner=owner_of(attachment),
+        local=True,
+        pending=attachment.labels is None,
+        outbound=None if rules is None else (outbound_name(attachment.endpoint_id), rules),
+    )
 
 
 def owner_of(attachment: Attachment) -> Owner:

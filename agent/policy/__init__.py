@@ -16,7 +16,6 @@ from one of our routers, and silently drops what it refuses, so that the client 
 """
 
 from agent.dataplane.names import HOST
-from agent.policy.network import Member
-from agent.policy.policies import Members, Policies
+from agent.policy.policies import Policies
 
-__all__ = ["HOST", "Member", "Members", "Policies"]
+__all__ = ["HOST", "Policies"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from agent.endpoints import Member
 from agent.gossip.records import Owner
 from agent.nft import Elements, Table
 from agent.policy import rules
@@ -15,21 +15,6 @@ from agent.policy.matches import Element, by_set
 from agent.policy.rules import GENERATIONS, Profile
 from swarm.ip import IPAddress
 from swarm.policy import Identity, Mode, Rule, parse_allow
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
-    """The container that has an address.
-
-    Attributes:
-        owner: None if its node does not tell.
-        local: it is on this node.
-        pending: its engine has not told its labels yet.
-    """
-
-    owner: Owner | None
-    local: bool = False
-    pending: bool = False
 
 
 class Resolved(NamedTuple):

@@ -5,26 +5,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import grpc
 import structlog
 
 from agent.dataplane import Dataplane
 from agent.dataplane.names import HOST
-from agent.gossip.records import Owner
+from agent.endpoints import EndpointTable
 from agent.nft import Table
 from agent.nft.keeper import Keeper
 from agent.policy import outbound, rules
 from agent.policy.directory import Description, Directory, lenient
 from agent.policy.explain import explain_network, explain_outbound
 from agent.policy.matches import by_set
-from agent.policy.network import Change, Member, NetworkTable, resolve
+from agent.policy.network import Change, NetworkTable, resolve
 from agent.session.service import Session
-from agent.watched import Changes
+from agent.watched import Changes, Wakeup
 from swarm import policy
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
@@ -41,19 +41,6 @@ DESCRIPTION_TIMEOUT: Final = 10.0
 """Seconds that a new container waits for the rules that protect or limit it."""
 
 log = structlog.get_logger(component="policy")
-
-
-class Members(Protocol):
-    """The containers on one network."""
-
-    def changes(self, *, everything: bool) -> Mapping[IPAddress, Member | None]:
-        """Return the addresses whose member may have changed since the last call, or all."""
-
-    def skip(self) -> None:
-        """Forget the changes; the next call asks for everything."""
-
-    def outbound(self) -> Mapping[str, tuple[Owner, str]]:
-        """Return the local containers that started with outbound rules, and these rules, by outbound interface."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -76,7 +63,8 @@ class _Scope:
 
 @dataclass(slots=True, kw_only=True)
 class _Network(_Scope):
-    members: Members
+    endpoints: EndpointTable
+    changed: set[IPAddress] = field(default_factory=set)  # addresses that the table has not seen
     table: NetworkTable | None = None
     mode: Mode = Mode.OPEN
 
@@ -101,7 +89,7 @@ class Policies:
         self._restored = asyncio.Event()
         self._following = False
         self._described = Changes()
-        self._wake = asyncio.Event()
+        self._wake = Wakeup()
         self._callbacks: list[Callable[[str], Awaitable[None]]] = []
 
     # -- questions -----------------------------------------------------------------------------
@@ -152,9 +140,20 @@ class Policies:
 
     # -- networks and containers ---------------------------------------------------------------
 
-    def add_network(self, network_id: str, members: Members, *, adopted: bool = False) -> None:
-        """Start to write a network's table; ``adopted`` if its router is older than this agent."""
-        self._networks[network_id] = _Network(name=rules.TABLE, members=members, unknown=adopted)
+    def add_network(
+        self, network_id: str, endpoints: EndpointTable, *, adopted: bool = False
+    ) -> None:
+        """Keep a network's table in step with its endpoints; ``adopted`` if its router is older than this agent."""
+        network = _Network(name=rules.TABLE, endpoints=endpoints, unknown=adopted)
+        self._networks[network_id] = network
+
+        def changed(addresses: Collection[IPAddress]) -> None:
+            if network.table is not None:
+                network.changed.update(addresses)
+            if network.table is not None or self._limited:
+                self._wake.set()
+
+        endpoints.watch_members(changed)
 
     async def remove_network(self, network_id: str) -> None:
         """Forget a network whose router is about to be removed."""
@@ -199,7 +198,7 @@ class Policies:
             )
 
     async def apply(self, network_id: str) -> None:
-        """Bring a network's table, or that of :data:`HOST`, up to date.
+        """Bring a network's table, or that of :data:`HOST`, up to date now, for a step that must come after that.
 
         Raises:
             HostError: the kernel refused. The change is repeated later.
@@ -237,8 +236,7 @@ class Policies:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow())
             while True:
-                await self._wake.wait()
-                self._wake.clear()
+                await self._wake.take()
                 if not all([await self.try_apply(each) for each in (*self._networks, HOST)]):
                     await asyncio.sleep(RETRY)
 
@@ -266,13 +264,13 @@ class Policies:
     async def _apply_network(self, network_id: str, network: _Network) -> None:
         description = self._directory.networks.get(network_id)
         if description is None or description.mode is Mode.OPEN:
-            network.members.skip()
             if description is not None:  # otherwise, what an earlier agent wrote stays
                 await self._remove(network_id, network)
                 network.table, network.mode = None, Mode.OPEN
             return
         table = network.table
-        changes = network.members.changes(everything=table is None)
+        addresses = network.endpoints.addresses() if table is None else network.changed
+        changes, network.changed = {ip: network.endpoints.member(ip) for ip in addresses}, set()
         if table is None:
             table = network.table = NetworkTable(secrets.randbelow(rules.GENERATIONS))
         elif any(table.members.get(ip, new) != new for ip, new in changes.items()):
@@ -288,12 +286,17 @@ class Policies:
         limited = {}
         for network_id, network in self._networks.items():
             description = self._directory.networks.get(network_id) or Description(mode=Mode.OPEN)
-            for interface, (owner, text) in network.members.outbound().items():
-                service = description.services.get(owner.service_id)
+            for member in network.endpoints.local.values():
+                if member.owner is None or member.outbound is None:
+                    continue
+                interface, text = member.outbound
+                service = description.services.get(member.owner.service_id)
                 allowed = service.outbound if service else lenient(policy.parse_outbound, text)
                 if allowed is not None:
-                    resolved = resolve(description, owner)
+                    resolved = resolve(description, member.owner)
                     limited[interface] = (resolved.identity if resolved else Identity(), allowed)
+        if limited == self._limited and not self._host.unknown:
+            return
         if not limited:
             await self._remove(HOST, self._host)
             self._limited = {}
@@ -336,7 +339,6 @@ class Policies:
 
 def _services(network: _Network) -> set[str]:
     """Return the ids of the services whose descriptions a network's tables use."""
-    members = network.table.members.values() if network.table else ()
-    owners = [member.owner for member in members if member.owner]
-    owners += (owner for owner, _ in network.members.outbound().values())
-    return {owner.service_id for owner in owners}
+    limited = (each for each in network.endpoints.local.values() if each.outbound)
+    members = (*limited, *(network.table.members.values() if network.table else ()))
+    return {member.owner.service_id for member in members if member.owner}

@@ -18,7 +18,7 @@ from support.cluster import PROGRAM, Cluster
 from support.labs import clean_lab
 from support.policy_routers import Routers, routers_in, task
 
-from agent.policy import Member
+from agent.endpoints import Member
 from bench.table import Row, of_times, progress
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.policy import ALLOW

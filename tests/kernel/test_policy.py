@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
+from agent.endpoints import Member
 from agent.gossip.records import Owner
 from agent.nft.table import replace_commands
 from agent.policy import outbound
 from agent.policy.directory import Description
-from agent.policy.network import Member, NetworkTable
+from agent.policy.network import NetworkTable
 from swarm.policy import Mode, parse_allow, parse_outbound
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -250,25 +250,18 @@ class FakeDataplane:
         self.endpoints.pop(endpoint_id, None)
         self.log.append(("detach",))
 
-    async def put_remote_endpoint(self, peer: RemoteEndpoint) -> None:
-        self._check("put_remote_endpoint")
-        self.peers[peer.network_id, peer.ip] = peer
-        self.updated.set()
-
-    async def remove_remote_endpoint(self, network_id: str, ip: IPAddress) -> None:
-        self.peers.pop((network_id, ip), None)
-        self.updated.set()
-
-    async def set_remote_endpoints(
-        self, network_id: str, peers: Iterable[RemoteEndpoint]
+    async def change_remote_endpoints(
+        self, network_id: str, changes: Mapping[IPAddress, RemoteEndpoint | None]
     ) -> tuple[ReconcileFailure, ...]:
-        self.peers = {k: v for k, v in self.peers.items() if k[0] != network_id}
-        self.peers.update({(network_id, peer.ip): peer for peer in peers})
         refused = []
-        if self.errors.get("put_remote_endpoint"):
-            (_, ip), _ = self.peers.popitem()
-            text = str(self.errors["put_remote_endpoint"].pop())
-            refused.append(ReconcileFailure(kind="peer", id=str(ip), text=text))
+        for ip, peer in changes.items():
+            if self.errors.get("peer"):
+                text = str(self.errors["peer"].pop())
+                refused.append(ReconcileFailure(kind="peer", id=str(ip), text=text))
+            elif peer is None:
+                self.peers.pop((network_id, ip), None)
+            else:
+                self.peers[network_id, ip] = peer
         self.updated.set()
         return tuple(refused)
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from agent.balancer import Backend
+from agent.endpoints import Member
 from agent.gossip.records import Owner
-from agent.policy import Member
 from manager.rpc.policies import describe
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.model import Annotations, Network, NetworkSpec, TaskSpec

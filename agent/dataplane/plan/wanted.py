@@ -5,7 +5,6 @@ IPv4 and IPv6 share all code paths; only the objects differ.
 
 from __future__ import annotations
 
-import functools
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -119,15 +118,7 @@ class WantedNetwork:
             ConflictError: an address the MAC or the id's beginning belongs to another container.
         """
         for address in endpoint.addresses:
-            subnet = self._subnet(address.ip)
-            if subnet.cidr != address.network:
-                raise InvalidArgumentError(
-                    f"{address} does not have the prefix length of {subnet.cidr}"
-                )
-            if not _is_assignable(address.ip, subnet):
-                raise InvalidArgumentError(
-                    f"{address} is the gateway or not a host address of network {self.requested.name}"
-                )
+            self.requested.check_address(address.ip, address.network.prefixlen)
         for value in _unique_values(endpoint):
             if (owner := self.owners.get(value)) is not None:
                 raise ConflictError(
@@ -163,18 +154,6 @@ class WantedNetwork:
     def vteps(self) -> frozenset[IPAddress]:
         """The tunnel endpoints of all other nodes with endpoints on this network."""
         return frozenset({endpoint.vtep for endpoint in self.remote.values()})
-
-    def check_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
-        """Raise InvalidArgumentError if a record cannot be about this network."""
-        if endpoint.network_id != self.requested.id:
-            raise InvalidArgumentError(f"{endpoint.ip} is on network {endpoint.network_id}")
-        subnet = self._subnet(endpoint.ip)
-        if subnet.cidr.prefixlen != endpoint.prefixlen or not _is_assignable(endpoint.ip, subnet):
-            raise InvalidArgumentError(
-                f"{endpoint.ip}/{endpoint.prefixlen} is not a container's address in {subnet.cidr}"
-            )
-        if not _is_tunnel_address(endpoint.vtep, self.settings.vtep.version):
-            raise InvalidArgumentError(f"{endpoint.vtep} cannot be another node's tunnel address")
 
     def add_remote_endpoint(self, endpoint: RemoteEndpoint) -> None:
         self.remove_remote_endpoint(endpoint.ip)
@@ -354,20 +333,3 @@ def _unique_values(endpoint: LocalEndpoint) -> list[IPAddress | str]:
     """Return what no two endpoints of a network may have in common."""
     addresses = [address.ip for address in endpoint.addresses]
     return [*addresses, endpoint.mac, names.port_name(endpoint.id)]
-
-
-def _is_assignable(ip: IPAddress, subnet: OverlaySubnet) -> bool:
-    """Tell whether a container can have an address: not the gateway, the network or the broadcast address."""
-    cidr = subnet.cidr
-    if ip == subnet.gateway:
-        return False
-    if cidr.num_addresses <= 2:
-        return True
-    return ip != cidr.network_address and (cidr.version == 6 or ip != cidr.broadcast_address)
-
-
-@functools.lru_cache(maxsize=1 << 14)
-def _is_tunnel_address(vtep: IPAddress, version: int) -> bool:
-    return vtep.version == version and not (
-        vtep.is_multicast or vtep.is_unspecified or vtep.is_loopback
-    )

@@ -137,7 +137,7 @@ def mesh_enter(net: Any, *addresses: str) -> None:
 
 def mesh_peer(peer: Any) -> None:
     """Add a peer to the data plane and to the mesh."""
-    base._planes[-1].call("put_remote_endpoint", peer)
+    base._planes[-1].call("put_peer", peer)
     record = PeerRecord(
         endpoint_ip=f"{peer.ip}/{peer.prefixlen}",
         endpoint_mac=peer.mac,

@@ -451,7 +451,11 @@ class RunningDataplane:
             self.loop.close()
 
     def call(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        """Call a method from another thread."""
+        """Call a method, or a function of ``support.peers``, from another thread."""
+        if name in {"put_peer", "remove_peer", "set_peers"}:
+            from support import peers
+
+            return self.call("_call", getattr(peers, name), *args)
         method = getattr(self.plane, name)
         if not asyncio.iscoroutinefunction(method):
             return method(*args, **kwargs)
@@ -667,11 +671,11 @@ def timed_peers(net: Any, count: int, vtep: str) -> dict[str, float]:
         _planes[-1].call(*call)
         found[what] = (time.process_time() - start) / number
 
-    measure("programmed at once", count, "set_remote_endpoints", net.id, remote[:-1])
-    measure("unchanged", count, "set_remote_endpoints", net.id, remote[:-1])
-    measure("one more", 1, "put_remote_endpoint", remote[-1])
+    measure("programmed at once", count, "set_peers", net.id, remote[:-1])
+    measure("unchanged", count, "set_peers", net.id, remote[:-1])
+    measure("one more", 1, "put_peer", remote[-1])
     measure("checked", count, "check")
-    measure("removed at once", count, "set_remote_endpoints", net.id, [])
+    measure("removed at once", count, "set_peers", net.id, [])
     return found
 
 

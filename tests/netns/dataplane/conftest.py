@@ -263,7 +263,7 @@ class World:
                 if node is owner or not node.running:
                     continue
                 for peer in self.peers_of(owner, endpoint):
-                    node.plane("put_remote_endpoint", peer)
+                    node.plane("put_peer", peer)
 
     @staticmethod
     def peers_of(owner: Node, endpoint: LocalEndpoint) -> list[RemoteEndpoint]:

@@ -77,7 +77,7 @@ def introduce(world: Any, ours: Any, engine: Engine) -> None:
             if owner is ours:
                 engine.add_peer(peer)
             else:
-                ours.plane("put_remote_endpoint", peer)
+                ours.plane("put_peer", peer)
 
 
 def test_packets_pass_in_both_directions_and_during_a_restart(world: Any, network: Any) -> None:
@@ -121,8 +121,8 @@ def test_a_remote_endpoint_is_removed_and_added_many_times(world: Any, network: 
     (peer,) = world.wanted(ours, net).peers
     c.call("ping_start", "10.0.1.2")
     for _ in range(100):
-        ours.plane("remove_remote_endpoint", net.id, peer.ip)
-        ours.plane("put_remote_endpoint", peer)
+        ours.plane("remove_peer", net.id, peer.ip)
+        ours.plane("put_peer", peer)
     c.call("ping_stop")
     assert ours.plane("check").drift == 0
     assert a.ping("10.0.1.4", count=10) == 10

@@ -92,7 +92,7 @@ def test_every_change_takes_effect_at_once(site: Site) -> None:
         assert not any(talk.arrives(reply=reply, seconds=0.02) for reply in directions)
 
     with site.cached() as talk:
-        one.plane("remove_remote_endpoint", net.id, ipaddress.ip_address(B))
+        one.plane("remove_peer", net.id, ipaddress.ip_address(B))
         refused(talk, False)
     site.world.gossip()
     for scope, hook in ((net.id, "forward"), ("", "input")):
@@ -101,9 +101,9 @@ def test_every_change_takes_effect_at_once(site: Site) -> None:
             one.call("plane_nft", scope, f"table inet t {{ {chain}; }}")
             refused(talk, True)
         one.call("plane_nft", scope, "delete table inet t")
-    one.plane("remove_remote_endpoint", net.id, ipaddress.ip_address(B6))
+    one.plane("remove_peer", net.id, ipaddress.ip_address(B6))
     with site.cached() as talk:  # node two is no member any more
-        one.plane("remove_remote_endpoint", net.id, ipaddress.ip_address(B))
+        one.plane("remove_peer", net.id, ipaddress.ip_address(B))
         one.plane("set_members", [], complete=True)
         one.plane("check")
         refused(talk, True)

@@ -117,7 +117,7 @@ def test_routes_are_repaired_survive_a_restart_and_end_with_their_holder(world, 
     assert site.clients[1].call("ping_until", "10.9.0.1", 10)
     site.nodes[0].plane("detach", list(world.endpoints)[2])
     for address in ("10.0.1.4", "fd00:1::4"):
-        site.nodes[1].plane("remove_remote_endpoint", site.net.id, ip_address(address))
+        site.nodes[1].plane("remove_peer", site.net.id, ip_address(address))
     for node, client in zip(site.nodes, site.clients, strict=True):
         assert client.call("refusal", "10.9.0.1") == "EHOSTUNREACH"
         assert node.plane("check").drift == 0

@@ -292,12 +292,12 @@ def test_the_error_names_the_rejected_remote_endpoint(world: Any, network: Any) 
     ]
     one.in_router(net, "ip link set vx-001010 down")
     with pytest.raises(HostError, match=r"rejected.*Route.*10\.8\.1\.0/32.*down"):
-        one.plane("set_remote_endpoints", net.id, peers)
+        one.plane("set_peers", net.id, peers)
     assert one.in_router(net, "ip neigh show dev vx-001010") == ""
     assert one.plane("stats").peers == 0
     one.in_router(net, "ip link set vx-001010 up")
     for some in (peers, [], peers[:300], peers):
-        assert one.plane("set_remote_endpoints", net.id, some) == ()
+        assert one.plane("set_peers", net.id, some) == ()
         assert one.plane("check").drift == 0
         routes = one.in_router(net, "ip route show dev vx-001010").splitlines()
         assert len(routes) == len(some)

@@ -128,10 +128,10 @@ def test_receivers_and_nodes_come_and_go(world, network):
         assert one.plane("reconcile", world.wanted(one, net)).operations == 0
         send(a.netns, GROUP)
         assert counts(found, 1, 0, 1, 1) == (1, 0, 1, 1)
-        one.plane("set_remote_endpoints", net.id, [])
+        one.plane("set_peers", net.id, [])
         send(a.netns, GROUP)
         assert counts(found, 1, 0, 1, 0) == (1, 0, 1, 0)
-        one.plane("put_remote_endpoint", world.peers_of(*world.endpoints[ids[c.netns]])[0])
+        one.plane("put_peer", world.peers_of(*world.endpoints[ids[c.netns]])[0])
         send(a.netns, GROUP)
         assert counts(found, 1, 0, 1, 1) == (1, 0, 1, 1)
     assert [node.plane("check").drift for node in (one, two)] == [0, 0]

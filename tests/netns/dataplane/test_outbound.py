@@ -335,5 +335,5 @@ def test_our_own_changes_cause_no_check(site: Site) -> None:
     _, endpoint = list(site.world.endpoints.values())[-1]
     site.host.plane("detach", endpoint.id)
     for peers in (site.world.peers_of(site.outside, endpoint), ()):
-        site.host.plane("set_remote_endpoints", site.net.id, peers)
+        site.host.plane("set_peers", site.net.id, peers)
     assert site.host.call("plane_changes") == (set(), set())

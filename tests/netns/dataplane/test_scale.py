@@ -89,10 +89,10 @@ def test_fifteen_hundred_containers_on_one_network_and_host(
         took = one.call("timed", "attach", endpoints)
         known = [*world.wanted(one, net).peers, *peers_of(net, PEERS, "192.0.2.9")]
         start = time.perf_counter()
-        assert one.plane("set_remote_endpoints", net.id, known) == ()
+        assert one.plane("set_peers", net.id, known) == ()
         programmed = time.perf_counter() - start
         mine = [peer for endpoint in endpoints for peer in world.peers_of(one, endpoint)]
-        assert two.plane("set_remote_endpoints", net.id, mine) == ()
+        assert two.plane("set_peers", net.id, mine) == ()
         addresses = [str(endpoint.addresses[0].ip) for endpoint in endpoints]
         ring = list(zip(paths, [*addresses[1:], addresses[0]], strict=True))
         assert one.call("reach", ring) == []

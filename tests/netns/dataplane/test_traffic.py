@@ -106,7 +106,7 @@ def test_a_remote_endpoint_is_removed_and_moves(world: Any, network: Any) -> Non
     (peer,) = world.wanted(one, net).peers
     for _ in range(3):
         assert a.ping("10.0.1.3") == 1
-        one.plane("remove_remote_endpoint", net.id, peer.ip)
+        one.plane("remove_peer", net.id, peer.ip)
         assert a.ping("10.0.1.3", timeout=0.1) == 0
         world.gossip()
     # A local endpoint with the same address takes precedence while it exists.
@@ -218,7 +218,7 @@ def test_no_packet_returns_to_the_tunnel(world: Any, network: Any) -> None:
     near, far = (endpoint for _, endpoint in world.endpoints.values())
     two.plane("detach", far.id)
     (record,) = world.peers_of(one, near)
-    two.plane("put_remote_endpoint", replace(record, ip=far.addresses[0].ip, mac=far.mac))
+    two.plane("put_peer", replace(record, ip=far.addresses[0].ip, mac=far.mac))
     before = two.plane("counters", net.id).tx_packets
     assert a.ping("10.0.2.3", timeout=0.3) == 0
     assert two.plane("counters", net.id).tx_packets == before
@@ -231,10 +231,10 @@ def test_an_answer_does_not_wait_for_the_remote_endpoint(world: Any, network: An
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24")
     b = world.attach(two, net, "10.0.1.3/24")
-    one.plane("put_remote_endpoint", world.wanted(one, net).peers[0])
+    one.plane("put_peer", world.wanted(one, net).peers[0])
     two.plane("set_members", [one.vtep], complete=True)
     a.call("ping_start", "10.0.1.3", 0.0, 0.9)
     b.sh("for i in $(seq 100); do ip neigh show 10.0.1.2 | grep -q INCOMPLETE && break; done")
-    two.plane("put_remote_endpoint", world.wanted(two, net).peers[0])
+    two.plane("put_peer", world.wanted(two, net).peers[0])
     sent, answered = a.call("ping_stop")
     assert sent == answered

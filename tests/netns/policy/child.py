@@ -14,6 +14,7 @@ import threading
 import time
 from pathlib import Path
 
+from agent.endpoints import Member
 from agent.nft.keeper import Keeper
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
@@ -36,17 +37,11 @@ class GivenMembers:
     """The members of a network, as the test has set them."""
 
     def __init__(self, members):
-        self.members, self.changed, self.limited = dict(members), set(), {}
+        self.members, self.local = dict(members), {}
+        self.member, self.addresses = self.members.get, self.members.keys
 
-    def changes(self, *, everything):
-        changed, self.changed = self.changed, set()
-        return {ip: self.members.get(ip) for ip in (self.members if everything else changed)}
-
-    def skip(self):
-        self.changed.clear()
-
-    def outbound(self):
-        return self.limited
+    def watch_members(self, changed):
+        self.changed = changed
 
 
 class NoSession:
@@ -88,8 +83,12 @@ def policy_update(message=None, members=None, limited=None):
     async def update():
         start, given, policies = time.perf_counter(), _state["members"], _state["policies"]
         given.members |= members or {}
-        given.changed.update(members or ())
-        given.limited = given.limited if limited is None else limited
+        if limited is not None:
+            given.local = {
+                interface: Member(owner=owner, local=True, outbound=(interface, rules))
+                for interface, (owner, rules) in limited.items()
+            }
+        given.changed(members or ())
         if message is not None:
             await policies.received(WatchPoliciesResponse.FromString(message))
         await policies.apply(_state["network"])

@@ -8,8 +8,8 @@ import pytest
 from support.policy_routers import routers_in, task
 
 from agent.dataplane.names import outbound_name
+from agent.endpoints import Member
 from agent.gossip.records import Owner
-from agent.policy import Member
 from agent.policy.matches import MAX_FLOWS
 from swarm import policy
 from swarm.policy import ALLOW, OUTBOUND

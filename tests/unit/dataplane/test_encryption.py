@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.peers import put_peer, remove_peer, set_peers
 
 from agent.dataplane.model import DataplaneSettings, WantedState
 from agent.dataplane.plan import ipsec_keys
@@ -61,7 +62,7 @@ def test_protection_comes_first_and_goes_last(
     order = kinds(seen)
     assert order[:5] == ["Table"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"]
     assert "VxlanDevice" in order[5:]
-    reconciler.put_remote_endpoint(make.remote(1, 20))
+    put_peer(reconciler, make.remote(1, 20))
     assert len(associations(kernel)) == 7
     seen.clear()
     reconciler.remove_network(encrypted(make).id)
@@ -77,23 +78,23 @@ def test_there_are_associations_for_each_node_on_an_encrypted_network(
     reconciler = Reconciler(settings, kernel)
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(make.network(2))
-    reconciler.set_remote_endpoints(make.network(2).id, [make.remote(2, 20, vtep=9)])
+    set_peers(reconciler, make.network(2).id, [make.remote(2, 20, vtep=9)])
     assert associations(kernel) == []
     reconciler.put_network(encrypted(make))
     net = encrypted(make).id
     remote = [make.remote(1, n, vtep=v) for n, v in ((20, 2), (21, 2), (22, 3))]
-    reconciler.set_remote_endpoints(net, remote)
+    set_peers(reconciler, net, remote)
     sources = {str(item.source) for item in associations(kernel) if not item.outbound}
     assert sources == {"192.0.2.2", "192.0.2.3"}
-    reconciler.remove_remote_endpoint(net, make.remote(1, 20).ip)
+    remove_peer(reconciler, net, make.remote(1, 20).ip)
     assert len(associations(kernel)) == 14
-    reconciler.remove_remote_endpoint(net, make.remote(1, 21).ip)
+    remove_peer(reconciler, net, make.remote(1, 21).ip)
     assert len(associations(kernel)) == 7
-    reconciler.put_remote_endpoint(make.remote(1, 22, vtep=4))
+    put_peer(reconciler, make.remote(1, 22, vtep=4))
     destinations = {str(item.destination) for item in associations(kernel) if item.outbound}
     assert destinations == {"192.0.2.4"}
     seen = record(kernel)
-    reconciler.put_remote_endpoint(make.remote(1, 23, vtep=4))
+    put_peer(reconciler, make.remote(1, 23, vtep=4))
     assert not any(isinstance(op.object, SecurityAssociation | IpsecPolicy) for op in seen)
 
 
@@ -102,7 +103,7 @@ def test_rotation_creates_first_and_keeps_withdrawn_keys_for_a_while(
 ) -> None:
     reconciler = Reconciler(settings, kernel)
     reconciler.put_network(encrypted(make))
-    reconciler.put_remote_endpoint(make.remote(1, 20))
+    put_peer(reconciler, make.remote(1, 20))
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     seen = record(kernel)
     reconciler.set_keys(keys(make, 2, 3, 4), 100)
@@ -134,7 +135,7 @@ def test_a_network_may_come_before_its_keys(
     """It has no connection until then, and none after the keys are withdrawn."""
     reconciler = Reconciler(settings, kernel)
     reconciler.put_network(encrypted(make))
-    reconciler.put_remote_endpoint(make.remote(1, 20))
+    put_peer(reconciler, make.remote(1, 20))
     assert associations(kernel) == []
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     assert len(associations(kernel)) == 7
@@ -154,7 +155,7 @@ def test_a_new_agent_changes_nothing_that_is_right(
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
     reconciler.attach(make.endpoint(1, 2))
-    reconciler.put_remote_endpoint(make.remote(1, 20))
+    put_peer(reconciler, make.remote(1, 20))
     before = dict(kernel.ipsec)
     seen = record(kernel)
     successor = Reconciler(settings, kernel)
@@ -184,7 +185,7 @@ def test_keys_that_changed_while_no_agent_was_running(
     reconciler = Reconciler(settings, kernel)
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
-    reconciler.put_remote_endpoint(make.remote(1, 20))
+    put_peer(reconciler, make.remote(1, 20))
     successor = Reconciler(settings, kernel)
     successor.reconcile(WantedState(networks=(encrypted(make),), peers=(make.remote(1, 20),)))
     successor.set_keys([replace(key, key=bytes(16)) for key in keys(make, 1, 2, 3)], 0)
@@ -243,7 +244,7 @@ def test_a_network_changes_between_plain_and_encrypted(
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     for is_encrypted in (False, True, False):
         reconciler.put_network(make.network(1, encrypted=is_encrypted))
-        reconciler.put_remote_endpoint(make.remote(1, 20))
+        put_peer(reconciler, make.remote(1, 20))
         held = kernel.held["network1xxxx"].values()
         (device,) = [item for item in held if isinstance(item, VxlanDevice)]
         assert device.source_ports == ((61440, 65535) if is_encrypted else (32768, 60999))
@@ -254,7 +255,7 @@ def test_a_check_repairs_and_warns(make: Any, settings: DataplaneSettings, kerne
     reconciler = Reconciler(settings, kernel)
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
-    reconciler.put_remote_endpoint(make.remote(1, 20))
+    put_peer(reconciler, make.remote(1, 20))
     before = dict(kernel.ipsec)
     kernel.ipsec.clear()
     kernel.check_protection = False
@@ -283,10 +284,10 @@ def test_peers_with_the_same_spi(
     reconciler.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
     net = encrypted(make).id
-    reconciler.set_remote_endpoints(net, [make.remote(1, n, vtep=n) for n in (20, 21)])
+    set_peers(reconciler, net, [make.remote(1, n, vtep=n) for n in (20, 21)])
     assert len([item for item in associations(kernel) if not item.outbound]) == 3
     assert reconciler.check_encryption(0).failures == ()
-    reconciler.remove_remote_endpoint(net, make.remote(1, 20).ip)
+    remove_peer(reconciler, net, make.remote(1, 20).ip)
     assert len([item for item in associations(kernel) if not item.outbound]) == 3
     # With different keys it cannot serve both, so the check warns.
     monkeypatch.setattr(ipsec_keys, "spi", lambda source, target, tag, short=False: 4000)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.peers import put_peer
 
 from agent import nft
 from agent.dataplane.model import DataplaneSettings
@@ -27,8 +28,8 @@ def node(make: Any, settings: DataplaneSettings, kernel: Any) -> Reconciler:
     reconciler = Reconciler(settings, kernel)
     reconciler.put_network(make.network(1))
     reconciler.attach(make.endpoint(1, 2))
-    reconciler.put_remote_endpoint(make.remote(1, 20))
-    reconciler.put_remote_endpoint(make.remote(1, 21))
+    put_peer(reconciler, make.remote(1, 20))
+    put_peer(reconciler, make.remote(1, 21))
     return reconciler
 
 
@@ -95,7 +96,7 @@ def test_different_encryption_keys(
         node.put_network(make.network(1, encrypted=True))
         endpoint = make.endpoint(1, number + 1)
         node.attach(endpoint)
-        node.put_remote_endpoint(make.remote(1, other + 1, vtep=other))
+        put_peer(node, make.remote(1, other + 1, vtep=other))
         facts.append(node.examine_path(endpoint.id, ipaddress.ip_address(f"10.0.1.{other + 1}")))
         ends.append(
             Located(

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
+from support.peers import put_peer, remove_peer, set_peers
 
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, WantedState
 from agent.dataplane.plan.objects import (
@@ -31,7 +32,6 @@ from swarm.errors import (
     ConflictError,
     HostError,
     InvalidArgumentError,
-    NotFoundError,
     PreconditionError,
     SwarmError,
     UnimplementedError,
@@ -124,12 +124,12 @@ def perform(make: Any, reconciler: Reconciler, kernel: Any, step: tuple[Any, ...
         case ("detach", number, endpoint):
             reconciler.detach(make.endpoint(number, endpoint).id)
         case ("put_remote", number, remote, vtep, mac):
-            reconciler.put_remote_endpoint(make.remote(number, remote, vtep=vtep, mac=mac))
+            put_peer(reconciler, make.remote(number, remote, vtep=vtep, mac=mac))
         case ("remove_remote", number, remote):
-            reconciler.remove_remote_endpoint(net, make.remote(number, remote).ip)
+            remove_peer(reconciler, net, make.remote(number, remote).ip)
         case ("set_remote", number, pairs):
             records = [make.remote(number, remote, vtep=vtep) for remote, vtep in pairs]
-            reconciler.set_remote_endpoints(net, records)
+            set_peers(reconciler, net, records)
         case ("change_vips", number, *changes):
             add, remove = (
                 [ipaddress.ip_address(f"10.0.{number}.{vip + 100}") for vip in vips]
@@ -264,7 +264,7 @@ def test_one_check_repairs_any_damage(
     reconciler.put_network(network)
     for number in (2, 3, 4):
         reconciler.attach(make.endpoint(1, number, v6=True))
-    reconciler.set_remote_endpoints(network.id, [make.remote(1, n) for n in (20, 21)])
+    set_peers(reconciler, network.id, [make.remote(1, n) for n in (20, 21)])
     held = kernel.held[network.id[:12]]
     victims = data.draw(st.lists(st.sampled_from(sorted(held, key=repr)), unique=True, min_size=1))
     for key in victims:
@@ -343,59 +343,39 @@ def test_remote_endpoints_with_the_same_mac_share_a_forwarding_entry(
     reconciler = Reconciler(settings, kernel)
     network = make.network(1)
     reconciler.put_network(network)
-    reconciler.set_remote_endpoints(network.id, [make.remote(1, n, mac=9) for n in (20, 21)])
+    set_peers(reconciler, network.id, [make.remote(1, n, mac=9) for n in (20, 21)])
     entry = (FdbEntry, "vx-001002", "02:42:0a:00:01:09")
     assert entry in kernel.held[network.id[:12]]
-    reconciler.remove_remote_endpoint(network.id, make.remote(1, 20).ip)
+    remove_peer(reconciler, network.id, make.remote(1, 20).ip)
     assert entry in kernel.held[network.id[:12]]
-    reconciler.remove_remote_endpoint(network.id, make.remote(1, 21).ip)
+    remove_peer(reconciler, network.id, make.remote(1, 21).ip)
     assert entry not in kernel.held[network.id[:12]]
 
 
-def test_records_of_our_own_endpoints_are_ignored(
-    make: Any, settings: DataplaneSettings, kernel: Any
-) -> None:
-    reconciler = Reconciler(settings, kernel)
-    reconciler.put_network(make.network(1))
-    reconciler.put_remote_endpoint(make.remote(1, 20, vtep=1))
-    records = [make.remote(1, 20, vtep=1)]
-    assert reconciler.set_remote_endpoints(make.network(1).id, records) == ()
-    assert reconciler.stats(DataplaneStats()).peers == 0
-    assert not any(isinstance(item, FdbEntry) for item in kernel.held["network1xxxx"].values())
-
-
 @pytest.mark.parametrize(
-    ("change", "error"),
+    "change",
     [
-        ({"prefixlen": 16}, InvalidArgumentError),
-        ({"ip": ipaddress.ip_address("10.9.9.9")}, InvalidArgumentError),
-        ({"vtep": ipaddress.ip_address("2001:db8::1")}, InvalidArgumentError),
-        ({"vtep": ipaddress.ip_address("224.0.0.1")}, InvalidArgumentError),
-        ({"vtep": ipaddress.ip_address("0.0.0.0")}, InvalidArgumentError),
-        ({"vtep": ipaddress.ip_address("127.0.0.1")}, InvalidArgumentError),
-        ({"ip": ipaddress.ip_address("10.0.1.1")}, InvalidArgumentError),
-        ({"ip": ipaddress.ip_address("10.0.1.0")}, InvalidArgumentError),
-        ({"ip": ipaddress.ip_address("10.0.1.255")}, InvalidArgumentError),
-        ({"network_id": "other"}, NotFoundError),
+        {"prefixlen": 16},
+        {"network_id": "other"},
+        *({"ip": ipaddress.ip_address(f"10.0.{end}")} for end in ("9.9", "1.1", "1.0", "1.255")),
+        *(
+            {"vtep": ipaddress.ip_address(vtep)}
+            for vtep in ("192.0.2.1", "2001:db8::1", "224.0.0.1", "0.0.0.0", "127.0.0.1")
+        ),
     ],
 )
 def test_an_invalid_remote_endpoint_changes_nothing(
-    make: Any,
-    settings: DataplaneSettings,
-    kernel: Any,
-    change: dict[str, Any],
-    error: type[Exception],
+    make: Any, settings: DataplaneSettings, kernel: Any, change: dict[str, Any]
 ) -> None:
     """In a list it is skipped, so that the others take effect."""
     reconciler = Reconciler(settings, kernel)
     reconciler.put_network(make.network(1))
     applied = kernel.applied
     invalid = replace(make.remote(1, 20), **change)
-    with pytest.raises(error):
-        reconciler.put_remote_endpoint(invalid)
+    assert set_peers(reconciler, make.network(1).id, [invalid])
     assert kernel.applied == applied
     records = [make.remote(1, 21), invalid]
-    failures = reconciler.set_remote_endpoints(make.network(1).id, records)
+    failures = set_peers(reconciler, make.network(1).id, records)
     assert [failure.id for failure in failures] == [str(invalid.ip)]
     assert reconciler.stats(DataplaneStats()).peers == 1
     assert_in_wanted_state(reconciler, kernel)
@@ -408,11 +388,11 @@ def test_a_local_endpoint_takes_precedence_over_a_remote_one(
     reconciler = Reconciler(settings, kernel)
     network = make.network(1)
     reconciler.put_network(network)
-    reconciler.set_remote_endpoints(network.id, [make.remote(1, 2)])
+    set_peers(reconciler, network.id, [make.remote(1, 2)])
     key = Route(target=ipaddress.ip_network("10.0.1.2/32"), kind="unicast").key
     reconciler.attach(make.endpoint(1, 2))
     assert kernel.held[network.id[:12]][key].ifname.startswith("ep")
-    reconciler.set_remote_endpoints(network.id, [make.remote(1, 2, vtep=3)])
+    set_peers(reconciler, network.id, [make.remote(1, 2, vtep=3)])
     assert kernel.held[network.id[:12]][key].ifname.startswith("ep")
     reconciler.detach(make.endpoint(1, 2).id)
     assert kernel.held[network.id[:12]][key].ifname == "vx-001002"
@@ -541,13 +521,13 @@ def test_only_remote_endpoints_that_the_kernel_refuses_are_left_out(
         accept(scope, operations)
 
     monkeypatch.setattr(kernel, "apply", apply)
-    failures = reconciler.set_remote_endpoints(network.id, [*remote, invalid, refused])
+    failures = set_peers(reconciler, network.id, [*remote, invalid, refused])
     assert [failure.id for failure in failures] == ["10.0.1.255", "10.0.1.41"]
     assert_in_wanted_state(reconciler, kernel)
     assert reconciler.stats(DataplaneStats()).peers == len(remote)
     assert reconciler.vteps() == {ipaddress.ip_address(f"192.0.2.{n}") for n in (2, 3)}
     kernel.fail_after = 0
-    assert reconciler.set_remote_endpoints(network.id, []) == (), "the second attempt succeeds"
+    assert set_peers(reconciler, network.id, []) == (), "the second attempt succeeds"
     assert_in_wanted_state(reconciler, kernel)
     assert reconciler.stats(DataplaneStats()).peers == 0
 

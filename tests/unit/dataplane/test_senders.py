@@ -6,6 +6,7 @@ import ipaddress
 from typing import Any
 
 import pytest
+from support.peers import put_peer, remove_peer
 
 from agent.dataplane.model import DataplaneSettings, WantedState
 from agent.dataplane.plan.objects import TUNNEL, SetElement, Table
@@ -36,10 +37,10 @@ def test_nodes_of_remote_endpoints_and_members_are_accepted(
 ) -> None:
     """This node is not: no packet from outside has its address. Nor is one that has left, after the next check."""
     assert accepted(kernel) == set()
-    reconciler.put_remote_endpoint(make.remote(1, 7, vtep=7))
+    put_peer(reconciler, make.remote(1, 7, vtep=7))
     reconciler.set_members(nodes(1, 2, 3), complete=True)
     assert accepted(kernel) == {"2", "3", "7"}
-    reconciler.remove_remote_endpoint(make.remote(1, 7).network_id, make.remote(1, 7).ip)
+    remove_peer(reconciler, make.remote(1, 7).network_id, make.remote(1, 7).ip)
     reconciler.set_members(nodes(1, 2, 4), complete=True)
     assert accepted(kernel) == {"2", "3", "4", "7"}
     reconciler.check_host()
@@ -70,7 +71,7 @@ def test_new_nodes_are_accepted_although_somebody_removed_the_rules(
     reconciler.set_members(nodes(2), complete=True)
     kernel.scopes[TUNNEL].clear()
     kernel.fail_after = 0  # nft cannot add an element to a set that does not exist
-    reconciler.put_remote_endpoint(make.remote(1, 7, vtep=7))
+    put_peer(reconciler, make.remote(1, 7, vtep=7))
     assert accepted(kernel) == {"2", "7"}
     assert any(isinstance(item, Table) for item in kernel.scopes[TUNNEL].values())
 

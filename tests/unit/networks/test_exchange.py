@@ -64,7 +64,7 @@ async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
     world: World, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     monkeypatch.setattr("agent.networks.local.REMOTE_RETRY", 0.01)
-    world.dataplane.errors["put_remote_endpoint"] = [HostError("no buffer space available")]
+    world.dataplane.errors["peer"] = [HostError("no buffer space available")]
     async with world.start() as networks:
         await networks.attach(request())
         for host in range(20, 20 + count):

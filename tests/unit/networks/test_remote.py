@@ -57,6 +57,7 @@ def endpoints() -> RemoteEndpoints:
         (record(ip="10.0.2.9/24"), "subnet"),
         (record(ip="10.0.1.9/16"), "subnet"),
         (record(ip="10.0.1.1/24"), "gateway"),
+        (record(ip="10.0.1.255/24"), "host address"),
         (record(mac="01:00:5e:00:00:01"), "MAC"),
     ],
 )
