@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
@@ -29,6 +29,7 @@ from agent.dataplane.names import HOST
 from agent.endpoints import Endpoint, EndpointTable
 from agent.linux import conntrack
 from agent.nft.keeper import Keeper
+from agent.watched import Wakeup
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
@@ -77,7 +78,7 @@ class Balancer:
     def __init__(self, dataplane: Dataplane) -> None:
         self._dataplane = dataplane
         self._networks = {HOST: _Network(table=ServiceTable(PUBLISHED_PORTS))}
-        self._wake = asyncio.Event()
+        self._wake = Wakeup()
         self._host_watchers: list[Callable[[], None]] = []
         self._repairs = 0
         self.host_addresses = HostAddresses()
@@ -199,10 +200,8 @@ class Balancer:
     async def _write_changes(self) -> None:
         while True:
             expiries = [network.backends.next_expiry() for network in self._networks.values()]
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(min(filter(None, expiries), default=None)):
-                    await self._wake.wait()
-            self._wake.clear()
+            expiry = min(filter(None, expiries), default=None)
+            await self._wake.take(None if expiry is None else expiry - _now())
             failed = False
             for network_id, network in tuple(self._networks.items()):
                 network.backends.expire(_now())

@@ -21,6 +21,7 @@ import structlog
 
 from agent.balancer.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.linux.descriptors import lifted
+from agent.processes import readable
 from swarm.ip import IPAddress
 
 MAX_FLOWS: Final = 4096
@@ -131,7 +132,7 @@ class Ipv6Relay:
 
     async def _serve_tcp(self, listener: socket.socket, target: tuple[str, int]) -> None:
         while True:
-            await _readable(listener)
+            await readable(listener.fileno())
             try:
                 client = _prepared(listener.accept()[0])
             except OSError:  # the client has gone, or there are too many open files
@@ -150,14 +151,14 @@ class Ipv6Relay:
                 with contextlib.suppress(OSError):  # also the timeout
                     while True:
                         async with asyncio.timeout(UDP_TIMEOUT):
-                            await _readable(clients[key])
+                            await readable(clients[key].fileno())
                         # From the address that the client wrote to.
                         listener.sendmsg([clients[key].recv(_CHUNK)], arrival, 0, client)  # type: ignore[arg-type]
             finally:
                 del clients[key]
 
         while True:
-            await _readable(listener)
+            await readable(listener.fileno())
             with contextlib.suppress(OSError):  # a datagram may be lost
                 data, arrival, _, client = listener.recvmsg(_CHUNK, socket.CMSG_SPACE(20))
                 key = client, *arrival
@@ -172,15 +173,6 @@ class Ipv6Relay:
 def _prepared(sock: socket.socket) -> socket.socket:
     sock.setblocking(False)
     return lifted(sock)
-
-
-async def _readable(sock: socket.socket) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(number := sock.fileno(), readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(number)
 
 
 async def _relay_connection(client: socket.socket, target: tuple[str, int]) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from ipaddress import IPv4Interface, IPv6Interface
@@ -34,6 +33,7 @@ from agent.gossip.records import PeerRecord
 from agent.linux import conntrack
 from agent.linux.sockets import listeners
 from agent.nft.keeper import Keeper
+from agent.watched import Wakeup
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress, IPNetwork
 
@@ -133,7 +133,7 @@ class RoutingMesh:
         self._taken = taken
         self._listeners = HostListeners()
         self._ingress: _Ingress | None = None
-        self._wake = asyncio.Event()
+        self._wake = Wakeup()
         self._lock = asyncio.Lock()  # held while the kernel is changed
         # Where nodes use IPv4, published ports are not opened to IPv6 clients unless the ingress network has IPv6.
         self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1")
@@ -179,10 +179,7 @@ class RoutingMesh:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._relay.run())
             while True:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(INTERVAL):
-                        await self._wake.wait()
-                self._wake.clear()
+                await self._wake.take(INTERVAL)
                 if not await self.update():
                     await asyncio.sleep(RETRY_DELAY)
                     self._wake.set()

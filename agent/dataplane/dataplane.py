@@ -12,12 +12,7 @@ import structlog
 
 from agent.dataplane.drivers import drops
 from agent.dataplane.kernel import preflight
-from agent.dataplane.model import (
-    DataplaneSettings,
-    DataplaneStats,
-    IpsecKey,
-    LocalEndpoint,
-)
+from agent.dataplane.model import DataplaneSettings, DataplaneStats, IpsecKey, LocalEndpoint
 from agent.dataplane.names import HOST
 from agent.dataplane.paths import Paths
 from agent.dataplane.plan.objects import Sysctl

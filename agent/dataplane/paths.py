@@ -6,12 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Collection,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import asdict, replace
 from typing import Final
 
@@ -20,9 +15,7 @@ import structlog
 from agent.dataplane import names
 from agent.dataplane.drivers import drops
 from agent.dataplane.kernel.path_probe import PathProber, PathResult
-from agent.dataplane.model import (
-    DataplaneSettings,
-)
+from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.names import HOST
 from agent.dataplane.plan import firewall

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
@@ -14,9 +13,7 @@ import structlog
 from agent.dataplane import names
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.runner import CheckResult
-from agent.dataplane.model import (
-    DataplaneSettings,
-)
+from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.names import HOST
 from agent.dataplane.plan.objects import OUTBOUND
 from agent.dataplane.reconciler import Reconciler
@@ -24,6 +21,7 @@ from agent.dataplane.watch.container_monitor import Port
 from agent.dataplane.watch.monitor import Topic
 from agent.dataplane.watch.sysctl_monitor import Polled, SysctlMonitor
 from agent.dataplane.worker import Worker
+from agent.processes import readable
 from swarm.errors import SwarmError
 
 CONTAINERS_PER_STEP: Final = 32
@@ -163,7 +161,8 @@ class Repairs:
         suspects, retry = _Suspects(), RETRY_PAUSE
         while True:
             longest = POLL_INTERVAL if kernel.legacy_iptables else self._settings.check_interval
-            await _readable(kernel.monitor.fileno(), min(retry, longest) if suspects else longest)
+            pause = min(retry, longest) if suspects else longest
+            await readable(kernel.monitor.fileno(), within=pause)
             await asyncio.sleep(self._settings.repair_delay)
             start = time.monotonic()
             try:
@@ -225,18 +224,6 @@ class Repairs:
         elif Topic.CONFIGURATION in topics or Topic.ANYTHING in topics:
             await self._update_problem()
         return not result.failures
-
-
-async def _readable(descriptor: int, seconds: float) -> None:
-    """Wait until a descriptor is readable, at most for some seconds."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(descriptor, readable.set)
-    try:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await readable.wait()
-    finally:
-        loop.remove_reader(descriptor)
 
 
 def _batches(items: Sequence[str]) -> list[Sequence[str]]:

@@ -9,9 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Concatenate, ParamSpec, TypeVar
 
 from agent.dataplane.kernel.fast_kernel import FastKernel
-from agent.dataplane.model import (
-    DataplaneSettings,
-)
+from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import PreconditionError, SwarmError
 from swarm.linux.nftables import Nftables

@@ -158,7 +158,7 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
     Raises:
         WireError: it is malformed, exceeds a limit, or has no name or address.
     """
-    message = _parse(endpoint_pb2.EndpointRecord, value)
+    message = parse_untrusted(endpoint_pb2.EndpointRecord, value)
     ports = len(message.ingress_ports) + sum(
         len(each.ports) or 1 for each in message.restricted_ports
     )
@@ -192,7 +192,7 @@ def decode_peer_untrusted(value: bytes) -> PeerRecord:
     Raises:
         WireError: it is malformed, or one of its addresses is.
     """
-    message = _parse(peer_pb2.PeerRecord, value)
+    message = parse_untrusted(peer_pb2.PeerRecord, value)
     if "/" not in message.endpoint_ip or "%" in message.endpoint_ip:
         raise WireError("endpoint address of a peer record has no prefix length, or a scope")
     try:
@@ -223,7 +223,8 @@ def is_draining(table: str, value: bytes) -> bool:
         return False
 
 
-def _parse(kind: type[_M], value: bytes) -> _M:
+def parse_untrusted(kind: type[_M], value: bytes) -> _M:
+    """Decode a protobuf message; raise WireError if it is malformed."""
     message = kind()
     try:
         message.ParseFromString(value)

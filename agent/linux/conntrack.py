@@ -89,14 +89,14 @@ class Connection:
 
 def count_open(backends: Collection[IPAddress]) -> int:
     """Count the open TCP connections to these addresses."""
-    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
-        return sum(found.open for found in _to(netlink, backends))
+    found = _find({ip.packed for ip in backends})
+    return sum(each.open and each.backend in backends for each in found)
 
 
 def delete_to(backends: Collection[IPAddress]) -> int:
     """Delete the entries of all connections to these addresses; return how many there were."""
-    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
-        return _delete(netlink, _to(netlink, backends))
+    wanted = frozenset(backends)
+    return delete_if(lambda found: found.backend in wanted, {ip.packed for ip in wanted})
 
 
 def delete_marked(marks: Collection[int]) -> int:
@@ -109,11 +109,18 @@ def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) 
 
     Each of them contains one of the ``hints``, such as a packed address. Other entries need not be decoded.
     """
+    messages = [
+        Message(
+            _DELETE,
+            0,
+            _NFGENMSG.pack(_FAMILIES[found.backend.version], 0, 0) + found.identity,
+            accepted=NOT_FOUND,  # it may have ended in the meantime
+        )
+        for found in filter(is_stale, _find(hints))
+    ]
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
-        bodies = netlink.dump(Message(_GET, 0, _NFGENMSG.pack(0, 0, 0)))
-        if len(hints) <= _MAX_HINTS:
-            bodies = [body for body in bodies if any(hint in body for hint in hints)]
-        return _delete(netlink, filter(is_stale, filter(None, map(parse, bodies))))
+        netlink.request(*messages)
+    return len(messages)
 
 
 def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int]]) -> None:
@@ -137,46 +144,24 @@ def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int]]) -> 
         netlink.request(*messages)
 
 
-def _to(netlink: NetlinkSocket, backends: Collection[IPAddress]) -> Iterator[Connection]:
-    wanted = {ip.packed for ip in backends}
-    for version in {ip.version for ip in backends}:
-        yield from _connections(netlink, version, wanted)
+def _find(hints: Collection[bytes]) -> Iterator[Connection]:
+    """Return at least the entries that contain one of the hints."""
+    if not hints:
+        return iter(())
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        bodies = netlink.dump(Message(_GET, 0, _NFGENMSG.pack(0, 0, 0)))
+    if len(hints) <= _MAX_HINTS:
+        bodies = [body for body in bodies if any(hint in body for hint in hints)]
+    return filter(None, map(parse, bodies))
 
 
-def _connections(
-    netlink: NetlinkSocket, version: int, backends: Collection[bytes] | None = None
-) -> Iterator[Connection]:
-    for body in netlink.dump(Message(_GET, 0, _NFGENMSG.pack(_FAMILIES[version], 0, 0))):
-        if (found := parse(body, backends)) is not None:
-            yield found
-
-
-def _delete(netlink: NetlinkSocket, connections: Iterable[Connection]) -> int:
-    messages = [
-        Message(
-            _DELETE,
-            0,
-            _NFGENMSG.pack(_FAMILIES[found.backend.version], 0, 0) + found.identity,
-            accepted=NOT_FOUND,  # it may have ended in the meantime
-        )
-        for found in connections
-    ]
-    netlink.request(*messages)
-    return len(messages)
-
-
-def parse(body: bytes, backends: Collection[bytes] | None = None) -> Connection | None:
-    """Decode an entry.
-
-    Args:
-        body: of the kernel's message.
-        backends: packed addresses; entries of connections to others are skipped. None: all count.
-    """
+def parse(body: bytes) -> Connection | None:
+    """Decode an entry; None if it has no address."""
     found = attributes(body, _NFGENMSG.size)
     reply = attributes(found.get(_TUPLE_REPLY, b""))
     address = attributes(reply.get(_TUPLE_IP, b""))
     source = address.get(_IP_V4_SRC) or address.get(_IP_V6_SRC)
-    if not source or (backends is not None and source not in backends):
+    if not source:
         return None
     if len(source) not in {4, 16}:
         raise WireError("a tracked connection has a malformed address")

@@ -27,9 +27,7 @@ from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.session.service import Session
 from agent.watched import Wakeup
-from swarm.errors import (
-    SwarmError,
-)
+from swarm.errors import SwarmError
 from swarm.ip import IPAddress
 from swarm.model import Network, Node
 

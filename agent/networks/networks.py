@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 import structlog
@@ -51,7 +51,21 @@ from swarm.policy import OUTBOUND
 NAMESPACE_CHECK: Final = 60.0
 """Seconds between two searches for namespaces that other programs removed without detaching them."""
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
 log = structlog.get_logger(component="networks")
+
+
+def _operation(
+    method: Callable[Concatenate[Networks, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Networks, P], Coroutine[Any, Any, T]]:
+    """Let a method run to its end even if its caller is cancelled."""
+
+    async def run(self: Networks, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._operations.run(method(self, *args, **kwargs))
+
+    return run
 
 
 class Networks:
@@ -141,10 +155,9 @@ class Networks:
 
     # -- attach --------------------------------------------------------------------------------
 
+    @_operation
     async def attach(self, request: AttachRequest) -> Attachment:
         """Connect a container to a network; it can be reached, also by name, when this returns.
-
-        The attach continues if the caller is cancelled.
 
         Raises:
             NotFoundError: no such network, or the network namespace is gone.
@@ -157,8 +170,8 @@ class Networks:
         """
         for task in self.expected.of_container(request.container_id):
             if request.target == task.assigned.network.spec.annotations.name:
-                return await self._operations.run(self._attach_task_of_podman(request, task))
-        return await self._operations.run(self._attach(request))
+                return await self._attach_task_of_podman(request, task)
+        return await self._attach(request)
 
     async def _attach_task_of_podman(
         self, request: AttachRequest, task: TaskEndpoint
@@ -171,7 +184,7 @@ class Networks:
             service=task.request.service,
             labels=task.request.labels,
         )
-        attachment = await self._attach_task(request, task.task_id, task.assigned)
+        attachment = await self.attach_task(request, task.task_id, task.assigned)
         await self.attach_expected(request.container_id)
         return attachment
 
@@ -223,6 +236,7 @@ class Networks:
                     f"container {request.container_name} is already on network {request.target}"
                 )
 
+    @_operation
     async def attach_task(
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
     ) -> Attachment:
@@ -233,11 +247,6 @@ class Networks:
         Raises:
             SwarmError: see :meth:`attach`.
         """
-        return await self._operations.run(self._attach_task(request, task_id, assigned))
-
-    async def _attach_task(
-        self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
-    ) -> Attachment:
         async with self._lock(request.container_id):
             for attachment in self.attachments(request.container_id):
                 if attachment.network_id == assigned.network.id:
@@ -269,15 +278,13 @@ class Networks:
             if not routed[0].published:
                 await self._publish_ports(routed[0], ports)
 
+    @_operation
     async def attach_leased(self, request: AttachRequest, lease_id: str) -> Attachment:
         """Connect a container of an engine, which already has the addresses of a lease.
 
         Raises:
             SwarmError: see :meth:`attach`; the lease stays.
         """
-        return await self._operations.run(self._attach_leased(request, lease_id))
-
-    async def _attach_leased(self, request: AttachRequest, lease_id: str) -> Attachment:
         async with self._lock(request.container_id):
             self._check_attach(request)
             task = self.leases[lease_id]
@@ -286,15 +293,13 @@ class Networks:
             self._allocations.report(task.id, TaskState.RUNNING, request.container_id)
             return attachment
 
-    async def change(self, endpoint_id: str, **changes: Any) -> None:
+    @_operation
+    async def change(self, /, endpoint_id: str, **changes: Any) -> None:
         """Change the record of an engine's endpoint: names, labels, or where its interface is.
 
         Raises:
             HostError: the interface cannot be configured.
         """
-        await self._operations.run(self._change(endpoint_id, changes))
-
-    async def _change(self, endpoint_id: str, changes: dict[str, Any]) -> None:
         async with self._locked(endpoint_id) as attachment:
             if attachment is None:
                 return
@@ -370,19 +375,20 @@ class Networks:
 
     # -- detach --------------------------------------------------------------------------------
 
+    @_operation
     async def detach(self, endpoint_id: str) -> None:
         """Disconnect an endpoint and release its addresses; an unknown one is ignored.
 
         Raises:
             HostError: the kernel refused; the endpoint stays.
         """
-        await self._operations.run(self._detach(endpoint_id))
+        async with self._locked(endpoint_id) as attachment:
+            if attachment is not None:
+                await self._detach_locked(attachment)
 
+    @_operation
     async def detach_interface(self, container_id: str, interface: str) -> None:
         """Disconnect one interface of a container, also if it is being attached now; none is no error."""
-        await self._operations.run(self._detach_interface(container_id, interface))
-
-    async def _detach_interface(self, container_id: str, interface: str) -> None:
         async with self._lock(container_id):
             for attachment in self.attachments(container_id):
                 if attachment.interface == interface:
@@ -413,11 +419,6 @@ class Networks:
                 log.warning(
                     "endpoint.detach.failed", endpoint=attachment.endpoint_id, reason=str(error)
                 )
-
-    async def _detach(self, endpoint_id: str) -> None:
-        async with self._locked(endpoint_id) as attachment:
-            if attachment is not None:
-                await self._detach_locked(attachment)
 
     async def _detach_locked(self, attachment: Attachment) -> None:
         async with self._local.use(self._networks[attachment.network_id].network) as network:
@@ -566,7 +567,7 @@ class Networks:
     def endpoints_gone(self, endpoint_ids: Iterable[str]) -> None:
         """Handle endpoints whose network namespace has disappeared."""
         for endpoint_id in endpoint_ids:
-            self._operations.start(self._detach(endpoint_id))
+            self._operations.start(self.detach(endpoint_id))
 
     async def detach_vanished(self) -> None:
         """Detach the namespaces of other programs that no longer exist; Docker's are compared with its list.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
@@ -15,6 +14,7 @@ from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
 from agent.networks.routes import CLAIM_TABLE, Claim
+from agent.watched import Wakeup
 from swarm.errors import SwarmError
 
 PAUSE: Final = 0.05
@@ -42,7 +42,7 @@ class RouteKeeper:
         self._networks = networks
         self._exchange = exchange
         self._apply = apply
-        self._changed = asyncio.Event()
+        self._changed = Wakeup()
         self._watches: dict[str, InterfaceWatch] = {}  # by endpoint id
         self._unread: set[str] = set()
 
@@ -60,12 +60,9 @@ class RouteKeeper:
         """Serve until cancelled; routes stay."""
         try:
             while True:
-                self._changed.clear()
                 succeeded = await self._update_all()
                 await asyncio.sleep(PAUSE)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(None if succeeded else RETRY):
-                        await self._changed.wait()
+                await self._changed.take(None if succeeded else RETRY)
         finally:
             for endpoint_id in tuple(self._watches):
                 self._unwatch(endpoint_id)

@@ -14,18 +14,17 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from agent.linux.netlink import DATAGRAM, NETLINK_NETFILTER, attributes, split, to_text
+from agent.linux import subscription
+from agent.linux.netlink import NETLINK_NETFILTER, attributes, split, to_text
+from agent.nft.table import delete_commands
 from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables, NftablesError
 
 TABLE: Final = "inet overswarm-trace"
-MAX_EVENTS: Final = 100_000
-"""Datagrams that are read; a probe causes about ten."""
 
-_DELETE: Final = f"add table {TABLE}\ndelete table {TABLE}"
+_DELETE: Final = "\n".join(delete_commands(TABLE))
 _GROUP: Final = 9  # NFNLGRP_NFTRACE, linux/netfilter/nfnetlink.h
 _TRACE: Final = 10 << 8 | 17  # NFNL_SUBSYS_NFTABLES, NFT_MSG_TRACE
-_SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
 _TABLE, _CHAIN, _HANDLE, _TYPE, _VERDICT, _ID, _HEADER = 1, 2, 3, 4, 5, 6, 8
 _POLICY: Final = 16
 _BY_POLICY: Final = 1  # NFT_TRACETYPE_POLICY
@@ -48,19 +47,7 @@ class Trace:
 
 def listen() -> socket.socket:
     """Return a socket that receives the kernel's reports."""
-    sock = socket.socket(
-        socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_NETFILTER
-    )
-    try:
-        sock.setblocking(False)
-        sock.bind(
-            (0, 0)
-        )  # without an id of its own, it would not receive what the kernel (id 0) sends
-        sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, _GROUP)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
+    return subscription.subscribe(NETLINK_NETFILTER, [_GROUP])
 
 
 def start(nft: Nftables, port: int, peers: Collection[IPAddress]) -> None:
@@ -89,14 +76,8 @@ def finish(nft: Nftables, sock: socket.socket, peers: Collection[IPAddress]) -> 
 
 def _read(sock: socket.socket) -> Iterator[dict[int, bytes]]:
     """Yield the attributes of each event."""
-    for _ in range(MAX_EVENTS):
-        try:
-            data = sock.recv(DATAGRAM)
-        except BlockingIOError:
-            return
-        except OSError:
-            continue  # some events were lost
-        for kind, _, _, body in split(data):
+    for data, _ in subscription.receive(sock):
+        for kind, _, _, body in split(data or b""):
             if kind == _TRACE:
                 yield {**attributes(body, 4), 0: body[:1]}
 

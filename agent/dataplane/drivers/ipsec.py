@@ -10,13 +10,7 @@ from typing import Final
 from agent.dataplane.drivers import xfrm
 from agent.dataplane.model import DataplaneSettings, IpsecKey
 from agent.dataplane.plan import firewall, ipsec_keys
-from agent.dataplane.plan.objects import (
-    Delete,
-    IpsecPolicy,
-    Operation,
-    Put,
-    SecurityAssociation,
-)
+from agent.dataplane.plan.objects import Delete, IpsecPolicy, Operation, Put, SecurityAssociation
 from agent.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
 from swarm.errors import ConflictError, HostError, InvariantError
 from swarm.ip import IPAddress

@@ -102,6 +102,11 @@ def has_egress_hook() -> bool:
     return not _try(lambda: _run(_EGRESS), "")
 
 
+@functools.cache
+def can_copy_packets() -> bool:
+    return not _try(lambda: _run(multicast.PROBE), "")
+
+
 def _try(probe: Callable[[], object], options: str) -> str:
     try:
         with in_new_netns():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -24,49 +23,21 @@ from agent.dataplane.names import (
     outbound_name,
 )
 from agent.dataplane.plan import multicast
-from agent.dataplane.plan.objects import (
-    KernelObject,
-    Key,
-    Operation,
-    ScopeState,
-    keyed,
-)
+from agent.dataplane.plan.objects import KernelObject, Key, Operation, ScopeState, keyed
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
 from agent.linux import conntrack
 from agent.linux.netlink import NetlinkError
-from agent.linux.rtnetlink import (
-    LOOPBACK,
-    Link,
-    RouteSocket,
-    delete_link_group,
-    loopback_up,
-)
+from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
 from agent.nft.table import delete_commands
 from swarm.errors import NotFoundError
 from swarm.ip import IPAddress
-from swarm.linux.netns import (
-    NetnsDirectory,
-    in_netns,
-    in_new_netns,
-    netns_exists,
-    own_netns,
-)
+from swarm.linux.netns import NetnsDirectory, in_netns, netns_exists, own_netns
 from swarm.linux.nftables import Nftables, NftablesError
 from swarm.routes import HostRoute
 
 T = TypeVar("T")
 
 _MAX_CONTEXTS: Final = 64
-
-
-@functools.cache
-def _can_copy_packets() -> bool:
-    with in_new_netns(), Nftables() as nft:
-        try:
-            nft.run(multicast.PROBE)
-        except NftablesError:
-            return False
-    return True
 
 
 def _multicast_dropped(nft: Nftables) -> int:
@@ -304,7 +275,7 @@ class Kernel:
 
     def can_copy_packets(self) -> bool:
         """Tell whether nftables can copy packets, which multicast and broadcast need."""
-        return _can_copy_packets()
+        return features.can_copy_packets()
 
     def container_exists(self, netns: str) -> bool:
         """Tell whether a container's network namespace exists."""

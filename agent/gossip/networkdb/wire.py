@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final, TypeVar
+from typing import Final
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
+from agent.gossip.records import parse_untrusted
 from swarm.api.networkdb import networkdb_pb2 as pb
 from swarm.errors import WireError
 
@@ -24,7 +25,6 @@ COMPOUND_HEADER: Final = 5  # bytes around a compound below 16 KiB
 COMPOUND_PART: Final = 6  # bytes around one event in it
 
 _COMPOUND_START = b"\x08\x05"  # the type field, which every writer puts first
-_M = TypeVar("_M", bound=Message)
 
 
 class TableAction(IntEnum):
@@ -174,8 +174,8 @@ def _split(data: bytes, depth: int, messages: list[bytes]) -> None:
         return
     if depth >= MAX_DEPTH:
         raise WireError(f"compounds are nested deeper than {MAX_DEPTH}")
-    outer = _parse(pb.GossipMessage, data)
-    for part in _parse(pb.CompoundMessage, outer.data).messages:
+    outer = parse_untrusted(pb.GossipMessage, data)
+    for part in parse_untrusted(pb.CompoundMessage, outer.data).messages:
         _split(part.payload, depth + 1, messages)
 
 
@@ -185,12 +185,12 @@ def decode_untrusted(data: bytes) -> GossipMessage:
     Raises:
         WireError: the type is unknown, the message malformed, or a limit exceeded.
     """
-    outer = _parse(pb.GossipMessage, data)
+    outer = parse_untrusted(pb.GossipMessage, data)
     match outer.type:
         case pb.MESSAGE_TYPE_TABLE_EVENT:
-            return _table_event(_parse(pb.TableEvent, outer.data))
+            return _table_event(parse_untrusted(pb.TableEvent, outer.data))
         case pb.MESSAGE_TYPE_NETWORK_EVENT:
-            event = _parse(pb.NetworkEvent, outer.data)
+            event = parse_untrusted(pb.NetworkEvent, outer.data)
             return NetworkEvent(
                 joining=_joining(event.type),
                 time=_time(event.l_time),
@@ -198,16 +198,16 @@ def decode_untrusted(data: bytes) -> GossipMessage:
                 network=_name(event.network_id),
             )
         case pb.MESSAGE_TYPE_NODE_EVENT:
-            node_event = _parse(pb.NodeEvent, outer.data)
+            node_event = parse_untrusted(pb.NodeEvent, outer.data)
             return NodeEvent(
                 joining=_joining(node_event.type),
                 time=_time(node_event.l_time),
                 node=_name(node_event.node_name),
             )
         case pb.MESSAGE_TYPE_BULK_SYNC:
-            return _bulk_sync(_parse(pb.BulkSyncMessage, outer.data))
+            return _bulk_sync(parse_untrusted(pb.BulkSyncMessage, outer.data))
         case pb.MESSAGE_TYPE_PUSH_PULL:
-            return _push_pull(_parse(pb.NetworkPushPull, outer.data))
+            return _push_pull(parse_untrusted(pb.NetworkPushPull, outer.data))
         case kind:
             raise WireError(f"message type {kind} is unknown")
 
@@ -257,15 +257,6 @@ def _push_pull(message: pb.NetworkPushPull) -> NetworkPushPull:
     return NetworkPushPull(
         time=_time(message.l_time), node=_name(message.node_name), networks=networks
     )
-
-
-def _parse(kind: type[_M], data: bytes) -> _M:
-    message = kind()
-    try:
-        message.ParseFromString(data)
-    except DecodeError as error:
-        raise WireError(f"{kind.DESCRIPTOR.name} is malformed") from error
-    return message
 
 
 def _presence(joining: bool) -> pb.Presence.ValueType:

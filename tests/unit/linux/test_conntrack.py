@@ -48,36 +48,32 @@ def entry(
 
 
 @pytest.mark.parametrize("source", ["10.0.1.11", "fd00:1::11"])
-def test_connections_are_found_by_their_backend(source: str) -> None:
-    wanted = {ipaddress.ip_address(source).packed}
-    flow = parse(entry(source), wanted)
+def test_an_entry_names_its_backend(source: str) -> None:
+    flow = parse(entry(source))
     assert flow is not None
     assert (str(flow.backend), flow.protocol, flow.open) == (source, 6, True)
     assert (flow.source[3], flow.destination[3], flow.port, flow.backend_port) == (2, 200, 80, 8080)
     assert flow.identity == ORIGINAL + attribute(12, b"\x01\x02\x03\x04")
-    assert parse(entry(source), {b"\x0a\0\1\x0c"}) is None
 
 
 @pytest.mark.parametrize(
     ("protocol", "state", "live"), [(6, 1, True), (6, 7, False), (6, 8, False), (17, 0, False)]
 )
 def test_only_open_tcp_connections_are_live(protocol: int, state: int, live: bool) -> None:
-    packed = ipaddress.ip_address("10.0.1.11").packed
-    flow = parse(entry("10.0.1.11", protocol=protocol, state=state), {packed})
+    flow = parse(entry("10.0.1.11", protocol=protocol, state=state))
     assert flow is not None
     assert flow.open is live
 
 
 def test_the_zone_is_part_of_the_identity() -> None:
-    packed = ipaddress.ip_address("10.0.1.11").packed
-    flow = parse(entry("10.0.1.11", zone=7), {packed})
+    flow = parse(entry("10.0.1.11", zone=7))
     assert flow is not None
     assert flow.identity.endswith(attribute(18, b"\0\7"))
 
 
 def test_the_mark_is_parsed() -> None:
     for mark in (0, 0x10103):
-        flow = parse(entry("10.0.1.11", mark=mark), None)
+        flow = parse(entry("10.0.1.11", mark=mark))
         assert flow is not None
         assert flow.mark == mark
 
