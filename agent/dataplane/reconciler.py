@@ -38,7 +38,6 @@ from agent.dataplane.plan import examination, multicast
 from agent.dataplane.plan.objects import (
     MESH,
     ContainerInterface,
-    ContainerRoutes,
     KernelObject,
     MeshLink,
     ScopeState,
@@ -67,8 +66,6 @@ MAX_REFUSED: Final = 16
 
 MAX_EXAMINED: Final = 1024
 """Nodes without endpoints on our networks whose paths can be probed."""
-
-_IN_CONTAINERS: Final = (ContainerInterface, ContainerRoutes)
 
 T = TypeVar("T")
 
@@ -836,7 +833,7 @@ class Reconciler:
             item
             for endpoint in endpoints
             for item in network.endpoint_objects(endpoint)
-            if isinstance(item, _IN_CONTAINERS)
+            if isinstance(item, ContainerInterface)
         )
         router = names.router_name(network_id)
         observed = self._kernel.observe_containers(router, wanted)
@@ -902,4 +899,4 @@ def _remove_missing_endpoints(network: WantedNetwork, observed: ScopeState) -> l
 
 
 def _without_containers(objects: ScopeState) -> ScopeState:
-    return {key: item for key, item in objects.items() if not isinstance(item, _IN_CONTAINERS)}
+    return {key: item for key, item in objects.items() if not isinstance(item, ContainerInterface)}

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Collection, Iterable
+from functools import partial
 from typing import Final
 
-from agent.dataplane.names import MESH_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
+from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
 from agent.dataplane.plan import firewall
-from agent.dataplane.plan.objects import ContainerInterface, Table
+from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes, Table
 from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
     LOOPBACK,
@@ -28,12 +29,16 @@ from agent.linux.rtnetlink import (
 from agent.linux.sysctl import IpSysctls
 from agent.nft import compare
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
-from swarm.ip import IPAddress, IPInterface, IPNetwork
+from swarm.ip import IPAddress, IPInterface
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 
 REPLY_TABLE: Final = 6007
 """Routing table, and priority of its rule, for replies into the routing mesh: the default route leads elsewhere."""
+
+OPTIONS_METRIC: Final = 10_000
+"""Of the routes that a network's options add; the container's own take precedence. The interface's index is added, so that
+routes of several networks to one target exist side by side, and the network that was connected first is used."""
 
 ARP_INTERVAL: Final = 20
 """Milliseconds between two ARP requests, which go to the router and no further.
@@ -67,7 +72,6 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
             entries = _route_entries(netlink, wanted, link.index)
             if _missing_subnets(wanted, entries) or not _has_basics(netlink, wanted, link.index):
                 return None
-            routes = _own_routes(entries)
             reply_routes = _reply_routes(netlink, wanted, link.index)
             udp_replies = wanted.udp_replies and _has_replies_table(wanted)
     except (NotFoundError, InvalidArgumentError):
@@ -79,7 +83,8 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
         mac=link.mac,
         mtu=link.mtu,
         addresses=frozenset(address for index, address in addresses if index == link.index),
-        routes=routes,
+        routes=_own_routes(entries, ROUTE_PROTOCOL),
+        option_routes=_own_routes(entries, OPTIONS_PROTOCOL),
         ipv6=link.ipv6,
         reply_routes=reply_routes,
         udp_replies=udp_replies,
@@ -118,23 +123,22 @@ def configure(wanted: ContainerInterface) -> None:
             ]
         if wanted.ipv6:
             requests.append(put_neighbour(index, ROUTER_LINK_LOCAL.ip, wanted.gateway_mac))
-        requests += [
-            put_route(
-                target, protocol=ROUTE_PROTOCOL, index=index, via=via, onlink=via.version == 4
-            )
-            for target, via in sorted(wanted.routes, key=str)
-        ]
+        for protocol, metric, routes in (
+            (ROUTE_PROTOCOL, 0, wanted.routes),
+            (OPTIONS_PROTOCOL, OPTIONS_METRIC + index, wanted.option_routes),
+        ):
+            put = partial(put_route, protocol=protocol, index=index, metric=metric)
+            for target, via in sorted(routes, key=str):
+                requests.append(put(target, via=via, onlink=via is not None and via.version == 4))
+            for target, via in _own_routes(entries, protocol) - routes:
+                requests.append(delete_route(target, protocol=protocol, index=index, via=via))
         for source, via in wanted.reply_routes:
             default = ipaddress.ip_network((bytes(len(source.packed)), 0))
             requests += [
                 put_route(default, protocol=MESH_PROTOCOL, index=index, via=via, table=REPLY_TABLE),
                 create_rule(_reply_rule(source)),
             ]
-        if link.up:  # it is not new, so it may have outdated routes and addresses
-            requests += [
-                delete_route(target, protocol=ROUTE_PROTOCOL, index=index, via=via)
-                for target, via in _own_routes(entries) - wanted.routes
-            ]
+        if link.up:  # it is not new, so it may have outdated addresses
             own = (address for link_index, address in netlink.addresses() if link_index == index)
             requests += [delete_address(index, address) for address in wanted.outdated(own)]
         netlink.request(*requests)
@@ -182,12 +186,8 @@ def _route_entries(
     ]
 
 
-def _own_routes(entries: Iterable[RouteEntry]) -> frozenset[tuple[IPNetwork, IPAddress]]:
-    return frozenset(
-        (route.target, route.via)
-        for route in entries
-        if route.protocol == ROUTE_PROTOCOL and route.via is not None
-    )
+def _own_routes(entries: Iterable[RouteEntry], protocol: int) -> ContainerRoutes:
+    return frozenset((route.target, route.via) for route in entries if route.protocol == protocol)
 
 
 def _missing_subnets(

@@ -10,14 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from agent.dataplane.drivers import (
-    container,
-    container_routes,
-    firewalld,
-    forwarding,
-    ipsec,
-    iptables,
-)
+from agent.dataplane.drivers import container, firewalld, forwarding, ipsec, iptables
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.names import BROADCAST_MAC, DEVICE_GROUP, MESH_PEER, OUTBOUND_PREFIX
 from agent.dataplane.plan import firewall, objects
@@ -113,8 +106,6 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
         return  # these disappear with their interface, or may stay
     elif isinstance(item, objects.ContainerInterface):
         container.configure(item)
-    elif isinstance(item, objects.ContainerRoutes):
-        container_routes.configure(item)
     elif isinstance(item, objects.Sysctl):
         sysctls.write(item.path, item.value)
     elif isinstance(item, objects.ChecksumOffload):

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from agent.dataplane.drivers import (
-    container,
-    container_routes,
-    firewalld,
-    forwarding,
-    ipsec,
-    iptables,
-)
+from agent.dataplane.drivers import container, firewalld, forwarding, ipsec, iptables
 from agent.dataplane.names import (
     BROADCAST_MAC,
     DEVICE_GROUP,
@@ -110,7 +103,7 @@ def observe(
 
 
 def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
-    """Yield the wanted interfaces and routes of containers as they are."""
+    """Yield the wanted interfaces of containers as they are."""
     with RouteSocket() as netlink:
         for item in wanted.values():
             if isinstance(item, objects.ContainerInterface):
@@ -118,8 +111,6 @@ def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
                 observed = None if port is None else container.observe(item, port.index)
                 if observed is not None:
                     yield observed
-            elif isinstance(item, objects.ContainerRoutes):
-                yield container_routes.observe(item)
 
 
 def _table_objects(

@@ -111,12 +111,10 @@ def _describe(item: KernelObject) -> tuple[str, str, str]:
             )
         case objects.FloodEntry():
             return "forwarding", f"the entry that copies packets to {item.vtep}", ""
-        case objects.ContainerRoutes():
-            targets = ", ".join(sorted(str(target) for target, _ in item.routes)) or "empty"
-            return "interface", f"the list of routes through {item.name}", targets
         case objects.ContainerInterface():
             addresses = ", ".join(sorted(map(str, item.addresses)))
             value = f"{addresses} with MTU {item.mtu} and MAC {item.mac}"
+            value += "".join(sorted(f", a route to {target}" for target, _ in item.option_routes))
             return "interface", f"the container's interface {item.name}", value
         case objects.VethPort():
             return "interface", f"the router's interface {item.ifname}", f"MTU {item.mtu}"

@@ -33,6 +33,8 @@ MESH: Final = "/mesh"
 """Scope: the host's end of the routing mesh's link. After a router's name, the scope of the other end."""
 
 Key = tuple[Hashable, ...]
+ContainerRoutes = frozenset[tuple[IPNetwork, IPAddress | None]]
+"""Targets with their next hops; a target without one is on the link."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,7 +163,7 @@ class ContainerInterface(KernelObject):
         netns: path of the container's network namespace.
         name, mac, mtu: the interface's name, MAC and MTU.
         addresses: the wanted ones, or all that were observed: users may add their own.
-        routes: (target, next hop) of our routes.
+        routes, option_routes: ours; the latter are those that the network's options add.
         ipv6: whether IPv6 is enabled. Without it, the interface does not even have a link-local address.
         reply_routes: (source, next hop) of replies to clients of the routing mesh.
         udp_replies: whether such replies in UDP get their source address corrected.
@@ -174,8 +176,9 @@ class ContainerInterface(KernelObject):
     mac: str
     mtu: int
     addresses: frozenset[IPInterface]
-    routes: frozenset[tuple[IPNetwork, IPAddress]]
+    routes: ContainerRoutes
     ipv6: bool
+    option_routes: ContainerRoutes = frozenset()
     reply_routes: frozenset[tuple[IPAddress, IPAddress]] = frozenset()
     udp_replies: bool = False
     gateway_mac: str = field(default="", compare=False)
@@ -188,30 +191,19 @@ class ContainerInterface(KernelObject):
             == (observed.name, observed.mac, observed.mtu, observed.ipv6)
             and self.addresses <= observed.addresses
             and not self.outdated(observed.addresses)
-            and (self.routes, self.reply_routes, self.udp_replies)
-            == (observed.routes, observed.reply_routes, observed.udp_replies)
+            and (self.routes, self.option_routes, self.reply_routes, self.udp_replies)
+            == (
+                observed.routes,
+                observed.option_routes,
+                observed.reply_routes,
+                observed.udp_replies,
+            )
         )
 
     def outdated(self, addresses: Iterable[IPInterface]) -> list[IPInterface]:
         """Return those of some addresses that are wanted, but with another prefix length."""
         own = {address.ip for address in self.addresses}
         return [each for each in addresses if each.ip in own and each not in self.addresses]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerRoutes(KernelObject):
-    """The routes that a network's options add to a container.
-
-    Attributes:
-        ifname, netns, name: as for :class:`ContainerInterface`.
-        routes: (target, next hop); a target without a next hop is on the link.
-    """
-
-    ifname: str
-    netns: str
-    name: str
-    routes: frozenset[tuple[IPNetwork, IPAddress | None]]
-    order: ClassVar[int] = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

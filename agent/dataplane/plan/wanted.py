@@ -24,7 +24,6 @@ from agent.dataplane.plan.objects import (
     Address,
     ChecksumOffload,
     ContainerInterface,
-    ContainerRoutes,
     FdbEntry,
     KernelObject,
     Key,
@@ -249,6 +248,7 @@ class WantedNetwork:
             mtu=self.mtu,
             addresses=frozenset(endpoint.addresses),
             routes=frozenset(self._container_routes(endpoint)),
+            option_routes=frozenset(gateways.container_routes(self.requested, endpoint)),
             ipv6=any(address.version == 6 for address in endpoint.addresses),
             reply_routes=frozenset(self._reply_routes(endpoint) if endpoint.mesh_protocols else ()),
             udp_replies="udp" in endpoint.mesh_protocols,
@@ -261,12 +261,6 @@ class WantedNetwork:
         for address in endpoint.addresses:
             yield firewall.local_address(address.ip)
         yield from self.multicast.endpoint_objects(endpoint)
-        options = self.requested.options
-        if endpoint.netns and (options.explicit or options.routes):
-            routes = frozenset(gateways.container_routes(self.requested, endpoint))
-            yield ContainerRoutes(
-                ifname=name, netns=endpoint.netns, name=endpoint.ifname, routes=routes
-            )
 
     def _reply_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPAddress, IPAddress]]:
         for ip in (address.ip for address in endpoint.addresses):

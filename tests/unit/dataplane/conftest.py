@@ -31,7 +31,6 @@ from agent.dataplane.plan.objects import (
     Alias,
     ChecksumOffload,
     ContainerInterface,
-    ContainerRoutes,
     Delete,
     FdbEntry,
     HostForwarding,
@@ -163,14 +162,7 @@ class FakeKernel:
         return VxlanCounters()
 
     def observe(self, scope: str, wanted: ScopeState) -> dict[Key, KernelObject]:
-        optional = (
-            Sysctl
-            | ContainerInterface
-            | ContainerRoutes
-            | ChecksumOffload
-            | HostForwarding
-            | AcceptRule
-        )
+        optional = Sysctl | ContainerInterface | ChecksumOffload | HostForwarding | AcceptRule
         return {
             key: item
             for key, item in self.scopes[scope].items()
