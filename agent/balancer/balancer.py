@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
@@ -79,7 +79,6 @@ class Balancer:
         self._dataplane = dataplane
         self._networks = {HOST: _Network(table=ServiceTable(PUBLISHED_PORTS))}
         self._wake = Wakeup()
-        self._host_watchers: list[Callable[[], None]] = []
         self._repairs = 0
         self.host_addresses = HostAddresses()
 
@@ -170,14 +169,6 @@ class Balancer:
         except NotFoundError:
             return 0
 
-    def watch_host(self, callback: Callable[[], None]) -> None:
-        """Report that another program may have changed our objects on the host."""
-        self._host_watchers.append(callback)
-
-    def keep_sysctl(self, path: str, value: str) -> None:
-        """Restore a sysctl of one of the host's interfaces whenever another program changes it."""
-        self._dataplane.keep_sysctls({path: value})
-
     def _changed_by_others(self, place: str) -> None:
         if place != HOST:
             return
@@ -187,8 +178,6 @@ class Balancer:
             ports = self._edit(HOST)
             ports.backends.changed.update(ports.serving)
             ports.serving.clear()
-        for callback in self._host_watchers:
-            callback()
 
     async def run(self) -> None:
         """Write changes until cancelled; the tables stay."""

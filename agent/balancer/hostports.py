@@ -23,7 +23,7 @@ import structlog
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
 from agent.balancer.balancer import Balancer
-from agent.dataplane import names
+from agent.dataplane import Dataplane, names
 from agent.dataplane.names import HOST
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RouteSocket, append_loopback_route
@@ -159,14 +159,14 @@ class _Container:
 class HostPorts:
     """Publishes ports of containers on this host."""
 
-    def __init__(self, balancer: Balancer) -> None:
-        self._balancer = balancer
+    def __init__(self, dataplane: Dataplane, balancer: Balancer) -> None:
+        self._dataplane, self._balancer = dataplane, balancer
         self._containers: dict[str, _Container] = {}
         balancer.host_addresses.watch(self._follow_all)
 
     async def run(self) -> None:
         """Reserve the ports until cancelled; the nftables rules stay."""
-        self._balancer.watch_host(self._repair)
+        self._dataplane.watch(self._repair)
         try:
             await asyncio.get_running_loop().create_future()
         finally:
@@ -175,12 +175,12 @@ class HostPorts:
                     sockets.close()
             self._containers.clear()
 
-    def _repair(self) -> None:
+    def _repair(self, place: str) -> None:
         """Configure the outbound interfaces again, which the data plane may have had to recreate."""
-        for key, container in self._containers.items():
+        for key, container in self._containers.items() if place == HOST else ():
             for version in container.loopback:
                 with suppress(HostError):  # the container has ended
-                    _enable_loopback(self._balancer, key, version)
+                    _enable_loopback(self._dataplane, key, version)
 
     def _follow_all(self) -> None:
         for key, container in self._containers.items():
@@ -215,7 +215,7 @@ class HostPorts:
                         sockets.enter_context(sock)
                     if port.address is not None and port.address.is_loopback:
                         container.loopback.add(ip.version)
-                        _enable_loopback(self._balancer, key, ip.version)
+                        _enable_loopback(self._dataplane, key, ip.version)
                     container.followed[name] = sockets.pop_all()
             except (ConflictError, HostError) as error:
                 failure = error
@@ -279,7 +279,7 @@ class HostPorts:
                         if host is not None and host.is_loopback:
                             container.loopback.add(ip.version)
             for version in container.loopback:
-                _enable_loopback(self._balancer, key, version)
+                _enable_loopback(self._dataplane, key, version)
             self._follow(key, container)
         except BaseException:
             self.withdraw(key)
@@ -376,13 +376,13 @@ def _bind(port: HostPort, version: int, *, free: bool = False) -> socket.socket 
     return sock
 
 
-def _enable_loopback(balancer: Balancer, key: str, version: int) -> None:
+def _enable_loopback(dataplane: Dataplane, key: str, version: int) -> None:
     """Let a container's outbound interface receive connections from loopback addresses of the host."""
     interface = names.outbound_name(key)
     if version == 4:
         path = f"net/ipv4/conf/{interface}/route_localnet"
         sysctl.write(path, "1")
-        balancer.keep_sysctl(path, "1")
+        dataplane.keep_sysctls({path: "1"})
     else:
         with RouteSocket() as netlink:
             index = netlink.index(interface)

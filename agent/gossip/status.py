@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -32,16 +31,16 @@ class GossipMember:
     lacking: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True)
 class TableStatus:
     """How many entries a table has on one network."""
 
     network: str
     table: str
-    visible: int
-    own: int
-    tombstones: int
-    hidden: int
+    visible: int = 0
+    own: int = 0
+    tombstones: int = 0
+    hidden: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,25 +124,14 @@ def members(node: GossipNode) -> tuple[GossipMember, ...]:
 
 def tables(node: GossipNode) -> tuple[TableStatus, ...]:
     """Return the sizes of all tables of all networks, which takes a walk over all entries."""
-    found: dict[tuple[str, str], Counter[str]] = {}
+    found: dict[tuple[str, str], TableStatus] = {}
     for network, key, entry in node.db.state.tables.items():
-        counts = found.setdefault((network, key.table), Counter())
-        if entry.visible:
-            counts["visible"] += 1
-            counts["own"] += entry.owner == node.name
-        else:
-            counts["tombstones" if entry.deleted else "hidden"] += 1
-    return tuple(
-        TableStatus(
-            network=network,
-            table=table,
-            visible=counts["visible"],
-            own=counts["own"],
-            tombstones=counts["tombstones"],
-            hidden=counts["hidden"],
-        )
-        for (network, table), counts in sorted(found.items())
-    )
+        counts = found.setdefault((network, key.table), TableStatus(network, key.table))
+        counts.visible += entry.visible
+        counts.own += entry.visible and entry.owner == node.name
+        counts.tombstones += entry.deleted
+        counts.hidden += entry.hidden
+    return tuple(found[place] for place in sorted(found))
 
 
 def networks(node: GossipNode) -> tuple[NetworkStatus, ...]:

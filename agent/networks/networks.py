@@ -99,7 +99,7 @@ class Networks:
         self._dns = dns
         self._files = NetworkFiles(run_dir)
         self.balancer = Balancer(dataplane)
-        self._ports = HostPorts(self.balancer)
+        self._ports = HostPorts(dataplane, self.balancer)
         self._mesh = RoutingMesh(
             dataplane, self.balancer, routers=run_dir / "netns", vtep=vtep, taken=self._ports.holds
         )

@@ -16,7 +16,7 @@ from agent.gossip.networkdb.nodes import Comparison, NodeRecord
 from agent.gossip.networkdb.publisher import Publisher
 from agent.gossip.networkdb.state import NetworkDBState, ThisNodeNetwork
 from agent.gossip.networkdb.tables import TableKey
-from agent.gossip.networkdb.wire import MAX_TIME, BulkSync, NetworkEvent, compound, encode
+from agent.gossip.networkdb.wire import MAX_TIME, BulkSync, compound, encode
 from agent.gossip.rejects import GossipReject
 
 MAX_PAYLOAD: Final = 1 << 20  # bytes of events in one message; engines refuse streams above 20 MiB
@@ -354,12 +354,6 @@ class BulkSyncs:
     def _network_events(self, target: NodeRecord, networks: list[str]) -> list[bytes]:
         events = []
         for network in networks:
-            local = self._state.networks[network]
-            own = NetworkEvent(
-                joining=not local.leaving,  # it may have been left since the sync was queued
-                time=local.time,
-                node=self._state.name,
-                network=network,
-            )
+            own = self._state.own_event(network)  # it may have been left since the sync was queued
             events += [encode(own), *self._state.nodes.network_events(network, exclude=target)]
         return events

@@ -317,12 +317,7 @@ class NetworkDB:
             time = state.network_clock.increment()
             for local in state.networks.values():
                 local.time = time
-        own = [
-            NetworkEvent(
-                joining=not local.leaving, time=local.time, node=state.name, network=network
-            )
-            for network, local in state.networks.items()
-        ]
+        own = map(state.own_event, state.networks)
         others = [
             NetworkEvent(
                 joining=not attachment.leaving,

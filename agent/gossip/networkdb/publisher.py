@@ -93,11 +93,8 @@ class Publisher:
 
     def announce_network(self, network: str) -> None:
         """Announce with a new time whether this node is on a network."""
-        local = self._state.networks[network]
-        local.time = self._state.network_clock.increment()
-        event = NetworkEvent(
-            joining=not local.leaving, time=local.time, node=self._state.name, network=network
-        )
+        self._state.networks[network].time = self._state.network_clock.increment()
+        event = self._state.own_event(network)
         self.broadcasts.put(f"network/{self._state.name}/{network}", encode(event))
 
     def check_network_event(self, event: NetworkEvent) -> None:

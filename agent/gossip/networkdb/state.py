@@ -10,6 +10,7 @@ from typing import Final
 from agent.gossip.config import Timing
 from agent.gossip.networkdb.nodes import NodeRecords
 from agent.gossip.networkdb.tables import TableKey, TableStore
+from agent.gossip.networkdb.wire import NetworkEvent
 from agent.gossip.rejects import GossipReject
 from agent.gossip.swim.core import Swim
 from agent.gossip.swim.queue import TransmitLimitedQueue
@@ -149,6 +150,13 @@ class NetworkDBState:
     def joined_networks(self) -> list[str]:
         """Return the networks this node is on."""
         return [name for name, network in self.networks.items() if not network.leaving]
+
+    def own_event(self, network: str) -> NetworkEvent:
+        """Return the event that says whether this node is on a network."""
+        local = self.networks[network]
+        return NetworkEvent(
+            joining=not local.leaving, time=local.time, node=self.name, network=network
+        )
 
     def joined(self, network: str) -> ThisNodeNetwork | None:
         """Return a network if this node is on it."""

@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 import pytest
+from support.networks import FakeDataplane
 
 from agent.balancer import hostports
 from agent.balancer.backends import PortTarget, PublishedPort
@@ -38,7 +39,7 @@ async def ports(
 ) -> AsyncIterator[tuple[HostPorts, Balancer]]:
     monkeypatch.setattr(hostports, "_enable_loopback", lambda *_: None)
     balancer = Balancer(None)  # type: ignore[arg-type]  # it is not running
-    made = HostPorts(balancer)
+    made = HostPorts(FakeDataplane([]), balancer)
     running = asyncio.ensure_future(made.run())
     await asyncio.sleep(0)
     yield made, balancer
