@@ -19,7 +19,7 @@ INTERVAL: Final = 60.0
 MEMORY: Final = 2 * INTERVAL
 """Seconds for which a port stays the host's after its program has stopped listening: it may be restarting."""
 
-_LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1", "::ffff:127.0.0.1")))
+_LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1")))
 
 _OWN_PORTS: Final = {("tcp", MANAGER_PORT), ("tcp", GOSSIP_PORT), ("udp", GOSSIP_PORT)}
 """Nodes need these even if nobody listens there yet. VXLAN's socket exists as long as the ingress network."""
@@ -29,27 +29,22 @@ class HostListeners:
     """The ports that host processes listen on, as (protocol, number).
 
     Attributes:
-        on_loopback: the ports of those that listen on 127.0.0.1 or ::1, each with the time it was last seen.
+        on_loopback: the ports of those that listen on 127.0.0.1 or ::1.
     """
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[str, int], float] = {}
-        self._bound: dict[tuple[str, int, IPAddress], float] = {}
-        self.on_loopback: dict[tuple[str, int], float] = {}
+        self._bound: dict[tuple[str, int, IPAddress], float] = {}  # with the time it was last seen
+        self._seen: set[tuple[str, int]] = set()
+        self.on_loopback: set[tuple[str, int]] = set()
 
     def update(self, found: Iterable[Listener], now: float) -> None:
         """Record the current listeners."""
-        for ports in (self._seen, self.on_loopback):
-            for port in [port for port, last in ports.items() if now - last >= MEMORY]:
-                del ports[port]
         self._bound = {key: last for key, last in self._bound.items() if now - last < MEMORY}
         for each in found:
             ip = getattr(each.ip, "ipv4_mapped", None) or each.ip
             self._bound[each.protocol, each.port, ip] = now
-            if each.ip in _LOCALHOST:
-                self.on_loopback[each.protocol, each.port] = now
-            elif not each.ip.is_loopback:
-                self._seen[each.protocol, each.port] = now
+        self._seen = {key[:2] for key in self._bound if not key[2].is_loopback}
+        self.on_loopback = {key[:2] for key in self._bound if key[2] in _LOCALHOST}
 
     def has_at(self, protocol: str, number: int, address: IPAddress) -> bool:
         """Return whether the host needs a port on one address. A socket on ``::`` may accept IPv4 too."""

@@ -307,7 +307,6 @@ class RoutingMesh:
         network, mtu = ingress.network, ingress.network.mtu or 1450
         router = str(self._routers / names.router_name(network.id))
         versions = sorted({subnet.version for subnet in ingress.subnets})
-        await self._dataplane.enable_forwarding(versions)
         await self._dataplane.connect_mesh(
             network.id,
             mesh_links.host_end(ingress.subnets, mtu, router),

@@ -29,8 +29,8 @@ container. There is no bridge: each container has a host route, so there is no p
   and ``gateways``), and the ``planner``. ``examination`` and ``delivery`` explain where packets are lost.
 - ``host``: ``encryption`` keeps encrypted networks inside IPsec, ``senders`` accepts VXLAN packets from cluster members
   only, and ``outbound`` connects containers with the world outside the overlay.
-- ``kernel``: ``kernel`` manages the routers' namespaces, and ``runner`` runs plans with ``observer`` and ``executor``.
-  ``fast_kernel`` keeps :mod:`agent.fastpath` in step. ``features`` and ``preflight`` check the host.
+- ``kernel``: ``kernel`` manages the routers' namespaces and keeps :mod:`agent.fastpath` in step. ``runner`` runs plans
+  with ``observer`` and ``executor``. ``features`` and ``preflight`` check the host.
 - ``drivers``: a container's interface, IPsec, the host's routes and forwarding, iptables and firewalld.
 - ``watch``: the kernel's notifications.
 

@@ -113,7 +113,6 @@ class Dataplane:
     change_vips = _in_worker(Reconciler.change_vips)
     set_routes = _in_worker(Reconciler.set_routes)
     set_members = _in_worker(Reconciler.set_members)
-    enable_forwarding = _in_worker(Reconciler.enable_forwarding)
     disable_forwarding = _in_worker(Reconciler.disable_forwarding)
     connect_mesh = _in_worker(Reconciler.connect_mesh)
     disconnect_mesh = _in_worker(Reconciler.disconnect_mesh)

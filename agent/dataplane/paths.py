@@ -119,7 +119,7 @@ class Paths:
                             HOST, lambda nft: drops.finish(nft, sock, silent)
                         )
                         trace = await asyncio.shield(stopping)
-        device_mtu = await self._worker.call(Reconciler.device_mtu)
+        device_mtu = await self._worker.call(lambda reconciler: reconciler.underlay.device_mtu())
         found = []
         for vtep, result in results.items():
             heard = vtep in trace.seen or prober.heard.get(vtep, 0.0) > start

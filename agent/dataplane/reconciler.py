@@ -78,7 +78,8 @@ def missing_address(settings: DataplaneSettings) -> str:
 class Reconciler:
     """The wanted state of one node.
 
-    Undocumented methods behave like the :class:`Dataplane` methods of the same name.
+    Undocumented methods behave like the :class:`Dataplane` methods of the same name. The repair loop and the path probes
+    also use ``outbound``, ``forwarding``, ``underlay`` and ``tables``.
     """
 
     def __init__(self, settings: DataplaneSettings, kernel: Kernel) -> None:
@@ -86,12 +87,12 @@ class Reconciler:
         self._kernel = kernel
         self._runner = PlanRunner(kernel)
         self._networks: dict[str, WantedNetwork] = {}
-        self._forwarding = ForwardingControl(self._runner)
-        self._outbound = OutboundAccess(settings, self._runner, self._forwarding)
+        self.forwarding = ForwardingControl(self._runner)
+        self.outbound = OutboundAccess(settings, self._runner, self.forwarding)
         self._encryption = Encryption(settings, self._runner)
         # VNIs of encrypted networks that are not in _networks although their router may exist.
         self._unfinished: dict[str, frozenset[int]] = {}
-        self._underlay = Underlay(settings, kernel)
+        self.underlay = Underlay(settings, kernel)
         self._senders = Senders(settings, self._runner)
         self._examined: tuple[IPAddress, ...] = ()
         self._tunnel_problem = ""
@@ -120,7 +121,7 @@ class Reconciler:
 
         Engines create bridges all the time, from pools of their own, so these do not count.
         """
-        routes = self._outbound.host_routes = self._kernel.routes()
+        routes = self.outbound.host_routes = self._kernel.routes()
         found = {
             each.target
             for each in routes
@@ -157,9 +158,9 @@ class Reconciler:
         }
         host = found.get(HOST, Notifications())
         topics = {each for each in host.subjects if isinstance(each, Topic)}
-        resized = {name for name, mtu in host.mtus.items() if mtu != self._outbound.mtu}
+        resized = {name for name, mtu in host.mtus.items() if mtu != self.outbound.mtu}
         subjects = (host.subjects - topics) | resized
-        if names.MESH_DEVICE in subjects or (subjects and self._outbound.needs(subjects)):
+        if names.MESH_DEVICE in subjects or (subjects and self.outbound.needs(subjects)):
             topics.add(Topic.ANYTHING)
         if self._settings.source in subjects:
             topics.add(Topic.CONFIGURATION)
@@ -178,8 +179,8 @@ class Reconciler:
             networks=len(self._networks),
             endpoints=sum(len(network.endpoints) for network in self._networks.values()),
             peers=sum(len(network.remote) for network in self._networks.values()),
-            path_mtu=min(self._underlay.path_mtus.values(), default=0),
-            software_checksums=not self._underlay.checksum_offload,
+            path_mtu=min(self.underlay.path_mtus.values(), default=0),
+            software_checksums=not self.underlay.checksum_offload,
             operations=self._runner.operations,
         )
 
@@ -190,11 +191,11 @@ class Reconciler:
 
     def default_mtu(self, *, encrypted: bool = False) -> int:
         """Return the MTU of containers on networks that do not request another one, in bytes."""
-        return self._underlay.default_mtu(self.vteps(), encrypted=encrypted)
+        return self.underlay.default_mtu(self.vteps(), encrypted=encrypted)
 
     def outbound_addresses(self, endpoint_id: str) -> tuple[IPAddress, ...]:
         """Return the addresses of a container's outbound interface, IPv4 first; none without one."""
-        return self._outbound.addresses(endpoint_id)
+        return self.outbound.addresses(endpoint_id)
 
     def examine_path(self, endpoint_id: str, ip: IPAddress) -> PathFacts:
         """Return how packets from a local endpoint to an address of its network are sent, and what is wrong.
@@ -365,7 +366,7 @@ class Reconciler:
             requested=requested,
             mtu=mtu,
             settings=self._settings,
-            checksum_offload=self._underlay.checksum_offload,
+            checksum_offload=self.underlay.checksum_offload,
             can_copy=can_copy,
         )
 
@@ -435,22 +436,19 @@ class Reconciler:
             device.set_peers(self.vteps().union(self._examined))
         return device
 
-    def device_mtu(self) -> int:
-        return self._underlay.device_mtu()
-
     def apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
         """Note what a path to another node carries; return whether that is new.
 
         The next check adapts the networks.
         """
-        changed = self._underlay.apply_path_result(vtep, result)
+        changed = self.underlay.apply_path_result(vtep, result)
         for network in self._networks.values():
-            network.checksum_offload = self._underlay.checksum_offload
+            network.checksum_offload = self.underlay.checksum_offload
         return changed
 
     def _mtu(self, network: OverlayNetwork) -> int:
         """Return the MTU of a network's interfaces."""
-        return self._underlay.network_mtu(network, self.vteps())
+        return self.underlay.network_mtu(network, self.vteps())
 
     # --- encryption --------------------------------------------------------------------------
 
@@ -496,16 +494,16 @@ class Reconciler:
                 raise
 
     def _attach_outbound(self, endpoint: LocalEndpoint) -> None:
-        if not self._outbound.endpoints:
-            self._outbound.mtu = self._kernel.uplink_mtu()
-        self._outbound.attach(endpoint)
+        if not self.outbound.endpoints:
+            self.outbound.mtu = self._kernel.uplink_mtu()
+        self.outbound.attach(endpoint)
 
     def detach(self, endpoint_id: str) -> None:
         """Disconnect a container, if it is attached."""
         network = self._network_of(endpoint_id)
         if network is None:
             return
-        self._outbound.detach(endpoint_id)
+        self.outbound.detach(endpoint_id)
         endpoint = network.endpoints[endpoint_id]
         network.remove_endpoint(endpoint_id)
         without, with_it = network.add_with_objects(endpoint)
@@ -529,7 +527,7 @@ class Reconciler:
         old, new = (keyed(network.endpoint_objects(each)) for each in (before, endpoint))
         try:
             self._runner.change(names.router_name(endpoint.network_id), old, new)
-            if _needs_outbound_access(network, endpoint) and not self._outbound.addresses(
+            if _needs_outbound_access(network, endpoint) and not self.outbound.addresses(
                 endpoint.id
             ):
                 self._attach_outbound(endpoint)
@@ -541,32 +539,20 @@ class Reconciler:
         """Compare outbound interfaces and the host's rules with the wanted state, and repair them."""
         if self._must_take_over():
             return CheckResult()  # nothing is known to be wanted, so everything would be removed
-        for endpoint_id in list(self._outbound.endpoints):
+        for endpoint_id in list(self.outbound.endpoints):
             if self._network_of(endpoint_id) is None:
-                self._outbound.forget(endpoint_id)
-        self._outbound.mtu = self._kernel.uplink_mtu()
+                self.outbound.forget(endpoint_id)
+        self.outbound.mtu = self._kernel.uplink_mtu()
         tunnel = self._repair_senders()
         self._tunnel_problem = "".join(
             f"cannot restore the nftables table {names.TUNNEL_TABLE} ({text}): check the host's firewall"
             for text in tunnel.failures[:1]
         )
-        return tunnel + self._outbound.repair() + self._forwarding.repair()
-
-    def check_outbound_interfaces(self, ports: Collection[str]) -> CheckResult:
-        """Repair only the containers' ends of some outbound interfaces, given the names of the host's ends."""
-        return self._outbound.repair_interfaces(ports)
-
-    def check_forwarding(self) -> CheckResult:
-        """Repair only the host's forwarding, and our rules in other firewalls."""
-        return self._forwarding.repair()
-
-    def enable_forwarding(self, versions: Collection[int]) -> None:
-        """Let the host forward packets of the routing mesh; a host that did not forward drops all others."""
-        self._forwarding.enable(versions)
+        return tunnel + self.outbound.repair() + self.forwarding.repair()
 
     def disable_forwarding(self) -> None:
         """Restore the host's forwarding, unless something else needs it."""
-        self._forwarding.disable()
+        self.forwarding.disable()
 
     # --- the routing mesh's link -------------------------------------------------------------
 
@@ -574,7 +560,8 @@ class Reconciler:
         self, network_id: str, on_host: Iterable[KernelObject], in_router: Iterable[KernelObject]
     ) -> None:
         """Create and keep the link between the host and the ingress network's router, with these objects at its ends."""
-        self._network(network_id)
+        subnets = self._network(network_id).requested.subnets
+        self.forwarding.enable({subnet.cidr.version for subnet in subnets})
         self._mesh = network_id, keyed(on_host), keyed(in_router)
         if self.check_mesh().failures:
             raise HostError(self.mesh_problem)
@@ -685,8 +672,8 @@ class Reconciler:
         removed = tuple(router for router in self._kernel.routers() if router not in kept)
         for router in removed:
             self._remove_router(router)
-        self._outbound.recall()
-        self._outbound.mtu = self._kernel.uplink_mtu()
+        self.outbound.recall()
+        self.outbound.mtu = self._kernel.uplink_mtu()
         adopted: list[str] = []
         attached: list[str] = []
         gone: list[str] = []
@@ -787,10 +774,10 @@ class Reconciler:
             for endpoint in network.endpoints.values():
                 if _needs_outbound_access(network, endpoint):
                     try:
-                        self._outbound.add(endpoint)
+                        self.outbound.add(endpoint)
                     except SwarmError as error:
                         yield _failure("endpoint", endpoint.id, error)
-        for text in self._outbound.repair().failures:
+        for text in self.outbound.repair().failures:
             yield _failure("endpoint", IFNAME, text)
 
     def check_router(self, network_id: str) -> CheckResult:
@@ -845,8 +832,8 @@ class Reconciler:
         for router in self._kernel.routers():
             self._remove_router(router)
         self._kernel.remove_outbound_access()
-        self._forwarding.disable()
-        self._outbound.recall()
+        self.forwarding.disable()
+        self.outbound.recall()
         self._encryption.destroy()
         self._senders.remove()
         self._kernel.close_probe_device()

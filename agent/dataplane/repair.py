@@ -124,10 +124,10 @@ class Repairs:
             problem = f"cannot read the host's network configuration: {error}"
         self._events.problem(problem)
 
-    async def _check(self, method: Callable[..., CheckResult], *args: object) -> CheckResult:
+    async def _check(self, method: Callable[..., CheckResult | None], *args: object) -> CheckResult:
         """Run one step of a check; a failure does not prevent the others."""
         try:
-            return await self._worker.call(method, *args)
+            return await self._worker.call(method, *args) or CheckResult()
         except SwarmError as error:
             return CheckResult(failures=(str(error),))
 
@@ -197,7 +197,7 @@ class Repairs:
                 ):
                     steps += [await self._check(Reconciler.check_containers, network_id, batch)]
         for batch in _batches([name for scope, name in ports if scope == OUTBOUND]):
-            steps += [await self._check(Reconciler.check_outbound_interfaces, frozenset(batch))]
+            steps += [await self._check(lambda r, each: r.outbound.repair_interfaces(each), batch)]
         return steps
 
     async def _repair(self, suspects: _Suspects) -> bool:
@@ -209,7 +209,7 @@ class Repairs:
         if Topic.ANYTHING in topics:
             steps.append(await self._check_place(HOST))
         elif Topic.FORWARDING in topics:
-            steps.append(await self._check(Reconciler.check_forwarding))
+            steps.append(await self._check(lambda reconciler: reconciler.forwarding.repair()))
         steps += [await self._check_place(each) for each in suspects.networks | suspects.containers]
         if Topic.ANYTHING in topics or suspects.networks:
             steps.append(await self._check(Reconciler.check_mesh))

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Concatenate, ParamSpec, TypeVar
 
-from agent.dataplane.kernel.fast_kernel import FastKernel
+from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import PreconditionError, SwarmError
@@ -30,14 +30,14 @@ class Worker:
     def __init__(self) -> None:
         self._thread: ThreadPoolExecutor
         self.reconciler: Reconciler | None = None
-        self.kernel: FastKernel
+        self.kernel: Kernel
         self.failures = 0
 
     @contextlib.asynccontextmanager
     async def running(self, settings: DataplaneSettings) -> AsyncIterator[None]:
         with ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane") as self._thread:
             loop = asyncio.get_running_loop()
-            self.kernel = await loop.run_in_executor(self._thread, FastKernel, settings)
+            self.kernel = await loop.run_in_executor(self._thread, Kernel, settings)
             self.reconciler = Reconciler(settings, self.kernel)
             try:
                 yield

@@ -29,7 +29,7 @@ from agent.gossip.config import LAN, LOCAL, GossipConfig, Timing
 from agent.gossip.networkdb.tables import ChangeKind, TableChange
 from agent.gossip.node import random_name
 from agent.gossip.service import Gossip
-from agent.gossip.status import GossipMember, GossipStats, NetworkStatus, TableStatus
+from agent.gossip.status import GossipMember
 from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.wire import MemberState
 
@@ -41,11 +41,8 @@ __all__ = [
     "GossipConfig",
     "GossipKey",
     "GossipMember",
-    "GossipStats",
     "MemberState",
-    "NetworkStatus",
     "TableChange",
-    "TableStatus",
     "Timing",
     "random_name",
 ]

@@ -226,7 +226,8 @@ class LocalNetworks:
                 ),
             )
         )
-        log.info("dataplane.reconciled", operations=report.operations, adopted=len(report.adopted))
+        counts = {k: len(getattr(report, k)) for k in ("adopted", "attached", "gone", "removed")}
+        log.info("dataplane.reconciled", operations=report.operations, **counts)
         for network in networks:
             network.remote.changed.clear()
             self._balancer.add_network(network.id, vips[network.id])

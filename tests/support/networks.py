@@ -239,9 +239,6 @@ class FakeDataplane:
         self.endpoints[endpoint.id] = endpoint
         self.log.append(("settle", endpoint.ifname))
 
-    async def enable_forwarding(self, versions: Any) -> None:
-        self.log.append(("forward", *versions))
-
     async def disable_forwarding(self) -> None:
         self.log.append(("forward",))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -19,17 +19,31 @@ from agent.dataplane.names import (
     MESH_DEVICE,
     MESH_MARK_TABLE,
     MULTICAST_TABLE,
+    PLAIN_SOURCE_PORTS,
+    PORT_PREFIX,
     TABLE,
     outbound_name,
 )
 from agent.dataplane.plan import multicast
-from agent.dataplane.plan.objects import KernelObject, Key, Operation, ScopeState, keyed
+from agent.dataplane.plan.objects import (
+    ChecksumOffload,
+    KernelObject,
+    Key,
+    Operation,
+    Put,
+    ScopeState,
+    VethPort,
+    VxlanDevice,
+    keyed,
+)
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
-from agent.linux import conntrack
+from agent.fastpath import UPLINK, FastPath, tracking
+from agent.linux import conntrack, ethtool
 from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
 from agent.nft.table import delete_commands
-from swarm.errors import NotFoundError
+from swarm.errors import NotFoundError, SwarmError
+from swarm.facts import FAST_PATH_DISABLED
 from swarm.ip import IPAddress
 from swarm.linux.netns import NetnsDirectory, in_netns, netns_exists, own_netns
 from swarm.linux.nftables import Nftables, NftablesError
@@ -38,6 +52,14 @@ from swarm.routes import HostRoute
 T = TypeVar("T")
 
 _MAX_CONTEXTS: Final = 64
+_IPV6: Final = "the data path address is IPv6, and only IPv4 tunnels are supported"
+_CHECKSUMS: Final = "the network card computes wrong checksums for VXLAN packets"
+_UPGRADED: Final = (
+    "starting it could drop packets of the containers that ran before the upgrade; it starts with the next boot,"
+    " or when you restart the daemon once with --no-fast-path and once without"
+)
+_MARKER: Final = "fast-path"
+"""A file in the run directory. Without it, the routers are those of a release that had no fast path."""
 
 
 def _multicast_dropped(nft: Nftables) -> int:
@@ -52,10 +74,16 @@ def _multicast_dropped(nft: Nftables) -> int:
 
 
 class Kernel:
-    """Creates and removes routers, and reads and changes what is in a scope."""
+    """Creates and removes routers, and reads and changes what is in a scope.
+
+    Routers have the fast path (:mod:`agent.fastpath`), unless their network is encrypted. Every step in a namespace ends by
+    emptying its cache, whether it has changed something or not. That costs each connection two packets on the ordinary
+    path, and no feature has to know that there is a cache.
+    """
 
     def __init__(self, settings: DataplaneSettings) -> None:
         self._settings = settings
+        self._fast = FastPath(port=settings.port, group=DEVICE_GROUP)
         self._host = own_netns()
         self._routers = NetnsDirectory(settings.run_dir / "netns")
         self._nftables: dict[str, Nftables] = {}
@@ -65,9 +93,11 @@ class Kernel:
         with self._inside(HOST):
             self.monitor: Monitor = Monitor()
             self.monitor.watch(HOST)
+        self._start_fast_path(settings)
 
     def close(self) -> None:
         """Release everything; the kernel's state stays."""
+        self._fast.close()
         self.close_probe_device()
         while self._nftables:
             self._nftables.popitem()[1].close()
@@ -84,6 +114,8 @@ class Kernel:
                 yield
         except OSError as error:
             raise NetlinkError(f"a system call failed: {error}", error.errno or 0) from error
+        finally:
+            self._fast.empty()
 
     def _nft(self, scope: str) -> Nftables:
         """Return nftables of a scope, called in its namespace.
@@ -117,19 +149,31 @@ class Kernel:
             nft = self._nft(scope)
             executor.execute(operations, settings=self._settings, host=self._host, nft=nft)
         self.monitor.follow(scope, operations)
+        if any(isinstance(each.object, VxlanDevice | ChecksumOffload) for each in operations):
+            self._equip(scope)
+        elif ports := [
+            each.object.ifname
+            for each in operations
+            if isinstance(each, Put) and isinstance(each.object, VethPort)
+        ]:
+            with self._inside(scope):
+                self._fast.add_ports(scope, ports)
 
     def run(self, scope: str, step: Callable[[Nftables], T]) -> T:
         """Run a function in a scope's network namespace."""
+        self._expire_resets()  # the step may count connections
         with self._inside(scope):
             return step(self._nft(scope))
 
     def notifications(self) -> dict[str, Notifications]:
         """Return what has changed since the last call, by the router's name or :data:`HOST`."""
+        self._expire_resets()
         with self._inside(HOST):
             found = self.monitor.read()
             before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_sizes()
         if before != self.legacy_iptables:
             found.setdefault(HOST, Notifications()).subjects.add(Topic.FORWARDING)
+        self._repair_fast_path(found)
         return found
 
     # --- routers -----------------------------------------------------------------------------
@@ -147,6 +191,7 @@ class Kernel:
         with self._inside(name):
             loopback_up()
             self.monitor.watch(name)
+        self._equip(name)
         return created
 
     def restore_router_file(self, name: str) -> bool:
@@ -163,30 +208,28 @@ class Kernel:
 
     def remove_router(self, name: str) -> None:
         """Remove a router with everything in it, if it exists."""
+        self._fast.forget_router(name)
         with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
             # The devices first: the namespace ends some time later, and would keep their VNIs until then.
             executor.delete_links(
                 delete_link_group(DEVICE_GROUP), lambda: len(netlink.links()) == 1
             )
-        self._release(name)
-        self._routers.remove(name)
-
-    def _release(self, router: str) -> None:
-        """Close the sockets that keep a router's namespace alive."""
-        self.monitor.unwatch(router)
-        if context := self._nftables.pop(router, None):
+        self.monitor.unwatch(name)  # its sockets and the context keep the namespace alive
+        if context := self._nftables.pop(name, None):
             context.close()
+        self._routers.remove(name)
 
     def remove_routers_directory(self) -> None:
         """Remove the directory of the router namespaces."""
         self._routers.remove_directory()
+        (self._settings.run_dir / _MARKER).unlink(missing_ok=True)
 
     def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
         """Return the traffic of a router's devices."""
         with self._inside(router), RouteSocket() as netlink:
             links = [netlink.link(device) for device in devices]
             dropped = _multicast_dropped(self._nft(router))
-        counters = [link.counters for link in links if link is not None]
+        counters = [self._fast.traffic(router), *(link.counters for link in links if link)]
         return VxlanCounters(
             rx_packets=sum(row[0] for row in counters),
             tx_packets=sum(row[1] for row in counters),
@@ -285,6 +328,82 @@ class Kernel:
         """Raise HostError if this kernel cannot carry encrypted networks."""
         with self._inside(HOST):
             ipsec.check_support(self._settings)
+
+    # --- the fast path -----------------------------------------------------------------------
+
+    def _start_fast_path(self, settings: DataplaneSettings) -> None:
+        veto = _IPV6 if settings.vtep.version == 6 else ""
+        # The kernel stops an interface for a moment when it gets a qdisc, and an upgrade must lose no packet.
+        marker = settings.run_dir / _MARKER
+        if settings.fast_path and not marker.exists() and any(map(self._has_ports, self.routers())):
+            veto = veto or _UPGRADED
+        else:
+            with contextlib.suppress(OSError):  # the next agent then uses the ordinary path
+                marker.parent.mkdir(parents=True, exist_ok=True)
+                marker.touch()
+        with self._inside(HOST):
+            self._fast.start(self._host, veto if settings.fast_path else FAST_PATH_DISABLED)
+        for router in self.routers():
+            self._equip(router)
+        self.check_fast_path()
+
+    def _has_ports(self, router: str) -> bool:
+        with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
+            return any(link.name.startswith(PORT_PREFIX) for link in netlink.links())
+        return False
+
+    def _expire_resets(self) -> None:
+        for router, resets in self._fast.take_resets().items():
+            with contextlib.suppress(SwarmError), self._inside(router):  # it may be gone
+                tracking.expire(resets)
+
+    def _repair_fast_path(self, found: Mapping[str, Notifications]) -> None:
+        host = found.get(HOST, Notifications())
+        damaged = {
+            scope
+            for scope, notes in found.items()
+            if scope != HOST and (notes.filters or UPLINK in notes.subjects)
+        }
+        if host.filters:  # perhaps on the host's end of an uplink
+            damaged.update(self.routers())
+        if host.filters or Topic.CONFIGURATION in host.subjects:
+            self.check_fast_path()
+            with self._inside(HOST):
+                damaged.update(self._fast.disconnected())
+        for router in damaged:
+            self._equip(router)
+
+    def _equip(self, router: str) -> None:
+        """Give a router the fast path, repair it, or take it away, according to its VXLAN devices."""
+        # Another program may have removed the router, which its check repairs.
+        with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
+            links = netlink.links() if self._settings.fast_path else []
+            devices = [link for link in links if link.kind == "vxlan"]
+            if any(link.source_ports != PLAIN_SOURCE_PORTS for link in devices):
+                devices = []
+            offloaded = all(ethtool.checksum_offload(link.name) for link in devices)
+            self._fast.put_router(
+                router,
+                vnis={link.vni for link in devices},
+                ports=[link.index for link in links if link.name.startswith(PORT_PREFIX)],
+                veto="" if offloaded else _CHECKSUMS,
+            )
+
+    def check_fast_path(self) -> None:
+        """Repair the programs on the underlay. That is no drift: without them, packets take the ordinary path."""
+        self._expire_resets()
+        underlay = self.underlay()
+        with self._inside(HOST):
+            self._fast.put_underlay(underlay)
+
+    @property
+    def fast_path_status(self) -> str:
+        """``on``, or ``off:`` and the reason. Any thread may read it."""
+        return f"off: {reason}" if (reason := self._fast.reason) else "on"
+
+    def fast_received_bytes(self, vteps: Iterable[IPAddress]) -> dict[IPAddress, int]:
+        """Return how much has arrived from each node without passing the host's nftables."""
+        return {vtep: self._fast.received_bytes(vtep) for vtep in vteps}
 
     # --- path probes -------------------------------------------------------------------------
 

@@ -48,7 +48,7 @@ def assert_in_wanted_state(reconciler: Reconciler, kernel: Any) -> None:
         managed = {k: v for k, v in held.items() if k in wanted or not isinstance(v, Sysctl)}
         assert managed == wanted
         assert plan(wanted, held) == ()
-    assert kernel.outbound == reconciler._outbound.objects()
+    assert kernel.outbound == reconciler.outbound.objects()
     assert bool(kernel.scopes[TUNNEL]) == bool(reconciler._networks)
     wanted = reconciler._encryption.objects(*reconciler._encrypted())
     if kernel.ipsec != wanted:  # a deletion has failed, so more than necessary is protected
@@ -178,10 +178,10 @@ def test_any_sequence_of_calls_leads_to_the_wanted_state(
         if kernel.fail_after is None or step[0] == "fail_after":
             assert_in_wanted_state(reconciler, kernel)
     kernel.fail_after = None
-    mtu = reconciler._outbound.mtu
+    mtu = reconciler.outbound.mtu
     if any(reconciler._mtu(each.requested) != each.mtu for each in reconciler._networks.values()):
         return  # the underlay has changed since
-    if kernel.mtu is None or (reconciler._outbound.endpoints and mtu != kernel.mtu):
+    if kernel.mtu is None or (reconciler.outbound.endpoints and mtu != kernel.mtu):
         return
     # An agent that starts anew and is told the same has nothing to do.
     successor = Reconciler(settings, kernel)
