@@ -53,9 +53,7 @@ class Wakeup(asyncio.Event):
 
     async def take(self, seconds: float | None = None) -> None:
         """Wait until it is set, but no longer than ``seconds``, and clear it."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self.wait()
+        await wait_for(self, seconds)
         self.clear()
 
 

@@ -30,6 +30,7 @@ from agent.gossip.swim import security
 from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.transport import Packet, StreamRequest
 from agent.gossip.swim.wire import MemberState
+from agent.watched import Wakeup
 from swarm.errors import HostError, InvariantError
 
 RECEIVE_BUFFER: Final = 4 << 20
@@ -84,7 +85,7 @@ class Gossip:
         self._on_change = on_change
         self.members_changed = asyncio.Event()
         self._ready = asyncio.Event()
-        self._wake = asyncio.Event()
+        self._wake = Wakeup()
         self._group: asyncio.TaskGroup | None = None
         self._datagrams: asyncio.DatagramTransport | None = None
         self._traffic: Counter[str] = Counter()
@@ -252,12 +253,8 @@ class Gossip:
             if busy:
                 await asyncio.sleep(0)
                 continue
-            try:
-                async with asyncio.timeout_at(self._node.next_deadline()):
-                    await self._wake.wait()
-            except TimeoutError:
-                pass
-            self._wake.clear()
+            deadline = self._node.next_deadline()
+            await self._wake.take(None if deadline is None else deadline - self._now())
 
     def _send_outputs(self) -> None:
         if self._datagrams is None:

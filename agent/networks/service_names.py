@@ -6,7 +6,6 @@ Gossip knows a service only through its running tasks, so these names come from 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ipaddress
 from typing import Final
 
@@ -15,6 +14,7 @@ import structlog
 
 from agent.dns.names import NameRecord, NameTable
 from agent.session.service import Session
+from agent.watched import wait_for
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.api.overswarm.v1.networks_pb2_grpc import ServiceNamesStub
 from swarm.errors import SwarmError
@@ -48,9 +48,7 @@ class ServiceNames:
 
     async def current(self) -> None:
         """Wait briefly for the names of networks that were just added, if a manager is going to send them."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(FIRST_LIST_SECONDS):
-                await self._current.wait()
+        await wait_for(self._current, FIRST_LIST_SECONDS)
 
     async def run(self) -> None:
         """Follow the managers until cancelled. Names stay while none answers."""
