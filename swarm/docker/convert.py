@@ -175,6 +175,8 @@ def _form(name: str, message_name: str = "") -> _Form:
             field = descriptor.fields_by_name[field_name]
             always = "!" in text or (field.enum_type is not None and "?" not in text)
             write, read = _field(key, field, always=always, is_text="~" in text)
+            if "?" in text and field.message_type is not None:
+                write, read = _without_zero(key, write, read)
             form.writers.append(write)
             form.readers[key.lower()] = read
             if field.message_type is not None and field.message_type.name in FORMS:
@@ -262,6 +264,21 @@ def _field(
     if kind is not None:
         return write_message, read_message
     return write, read
+
+
+def _without_zero(key: str, write: _Writer, read: _Reader) -> tuple[_Writer, _Reader]:
+    """Return a conversion that treats a zero as absent, in both directions."""
+
+    def write_nonzero(message: Any, result: Json) -> None:
+        write(message, result)
+        if result.get(key) == 0:
+            del result[key]
+
+    def read_nonzero(message: Any, value: Any, path: str) -> None:
+        if value != 0:
+            read(message, value, path)
+
+    return write_nonzero, read_nonzero
 
 
 def _element(

@@ -5,7 +5,8 @@ Each form lists the keys of a JSON object in Docker's order:
 - ``StopGracePeriod``: the field ``stop_grace_period``.
 - ``DriverOpts=driver_attachment_opts``: a field whose name differs.
 - ``Labels!``: present even if it is empty.
-- ``Consistency?``: an enumeration that is left out while it has its first value.
+- ``Consistency?``: an enumeration that is left out while it has its first value, or a duration for which Docker makes no
+  difference between zero and absent.
 - ``CACert=ca_cert~``: bytes that are text; others are base64.
 - ``*annotations``: the keys of the nested message, on the same level.
 - ``Mode:ServiceMode``: an object with fields of the same message, in the form ``ServiceMode``.
@@ -41,9 +42,9 @@ FORMS: Final = {
     "RaftConfig": (
         "SnapshotInterval KeepOldSnapshots! LogEntriesForSlowFollowers ElectionTick! HeartbeatTick!"
     ),
-    "DispatcherConfig": "HeartbeatPeriod",
+    "DispatcherConfig": "HeartbeatPeriod?",
     "CAConfig": (
-        "NodeCertExpiry ExternalCAs=external_cas SigningCACert=signing_ca_cert~"
+        "NodeCertExpiry? ExternalCAs=external_cas SigningCACert=signing_ca_cert~"
         " SigningCAKey=signing_ca_key~ ForceRotate"
     ),
     "ExternalCA": "Protocol URL=url! Options CACert=ca_cert~!",
@@ -77,7 +78,7 @@ FORMS: Final = {
     "ReplicatedJob": "MaxConcurrent! TotalCompletions!",
     "GlobalService": "",
     "GlobalJob": "",
-    "UpdateConfig": "Parallelism! Delay FailureAction Monitor MaxFailureRatio! Order",
+    "UpdateConfig": "Parallelism! Delay? FailureAction Monitor? MaxFailureRatio! Order",
     "UpdateStatus": "State StartedAt CompletedAt Message",
     "Endpoint": "Spec! Ports VirtualIPs=virtual_ips",
     "EndpointSpec": "Mode Ports",
@@ -127,7 +128,7 @@ FORMS: Final = {
     ),
     "VolumeOptions": "NoCopy Labels Subpath DriverConfig",
     "TmpfsOptions": "SizeBytes Mode",
-    "HealthConfig": "Test Interval Timeout StartPeriod StartInterval Retries",
+    "HealthConfig": "Test Interval? Timeout? StartPeriod? StartInterval? Retries",
     "DNSConfig": "Nameservers Search Options",
     "Ulimit": "Name! Hard! Soft!",
     "SecretReference": "File SecretID=secret_id! SecretName!",

@@ -17,6 +17,7 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import unused_name
 from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
+from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
 from swarmctl.policy_warnings import published, without_effect
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
@@ -58,12 +59,13 @@ async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, Any]:
 async def inspect(call: Call) -> web.Response:
     service = await call.daemon.find("service", call.name)
     if call.flag("insertDefaults"):
-        _insert_defaults(service.spec)
+        service.spec.CopyFrom(with_defaults(service.spec))
     return answer(to_json(service))
 
 
 async def create(call: Call) -> web.Response:
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
+    drop_default_update(spec)
     if not spec.annotations.name:
         services = await call.daemon.list("service")
         spec.annotations.name = unused_name({each.spec.annotations.name for each in services})
@@ -80,29 +82,26 @@ async def create(call: Call) -> web.Response:
 async def update(call: Call) -> web.Response:
     service = await call.daemon.find("service", call.name)
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
-    await resolve_targets(call, spec.task.networks)
+    current = service.spec.task.container.image
+    if spec.task.container.image == f"{current}:latest":  # the docker command adds it
+        spec.task.container.image = current
+    if not restore_unchanged(spec, service.spec):  # gRPC clients may have stored names of networks
+        await resolve_targets(call, spec.task.networks)
+        if not restore_unchanged(spec, service.spec) and spec.task.HasField("container"):
+            _refuse_image(service.spec.task)
+    drop_default_update(spec)
     if spec.HasField("replicated_job") and job_size(service.spec) == (0, 0):
         # "service scale" sets only the completions, and no command of docker changes the other number.
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
     warnings += _job_warnings(spec) + await _policy_warnings(call, spec)
-    current = service.spec.task.container.image
-    if spec.task.container.image == f"{current}:latest":  # the docker command adds it
-        spec.task.container.image = current
-    shown, has_image = to_json(service.spec.task), spec.task.HasField("container")
-    if has_image:
-        shown.pop("ProcessSpec", None)  # stock clients drop it
-    if to_json(spec.task) == shown:
-        spec.task.CopyFrom(service.spec.task)  # what clients cannot see must not restart the tasks
-    elif has_image:
-        _refuse_image(service.spec.task)
     if not _set_registry_auth(call, spec):
         source = service.spec
         if call.query.get("registryAuthFrom") == "previous-spec":
             if not service.HasField("previous_spec"):
                 raise RefusedError(400, "service does not have a previous spec")
             source = service.previous_spec
-        if has_image and source.task.container.HasField("pull_options"):
+        if spec.task.HasField("container") and source.task.container.HasField("pull_options"):
             spec.task.container.pull_options.CopyFrom(source.task.container.pull_options)
     rollback = call.query.get("rollback", "")
     if rollback not in {"", "none", "previous"}:
@@ -216,26 +215,6 @@ def _refuse_image(current: specs_pb2.TaskSpec) -> None:
             "this service runs a host command, not an image:"
             " change the command with 'swarm service update'",
         )
-
-
-def _insert_defaults(spec: specs_pb2.ServiceSpec) -> None:
-    """Fill in what the managers assume for absent fields."""
-    task = spec.task
-    if task.HasField("container"):
-        if not task.container.HasField("stop_grace_period"):
-            task.container.stop_grace_period.seconds = 10
-        task.container.dns_config.SetInParent()
-    task.resources.SetInParent()
-    task.placement.SetInParent()
-    if not task.HasField("restart"):
-        task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
-    if not task.restart.HasField("delay"):
-        task.restart.delay.seconds = 5
-    for name in ("update", "rollback"):
-        if not spec.HasField(name):
-            config = getattr(spec, name)
-            config.parallelism = 1
-            config.monitor.seconds = 5
 
 
 def _mode(service: objects_pb2.Service) -> str:

@@ -63,7 +63,8 @@ async def info(call: Call) -> web.Response:
     node = await call.daemon.info()
     if call.flag("swarm"):  # ours: for 'swarm node ls'
         return answer({"Swarm": await _swarm(call, node)})
-    about = asyncio.create_task(call.engine.get("/info"))  # engines take their time
+    path = f"/v{text((await call.gap()).engine)}/info"  # newer versions lack some fields
+    about = asyncio.create_task(call.engine.get(path))  # engines take their time
     try:
         swarm = await _swarm(call, node)
         found = {**(await about or _host(node)), "Swarm": swarm}

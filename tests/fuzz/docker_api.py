@@ -27,7 +27,7 @@ from swarmctl.engineapi.routes import ROUTES, find_handler
 
 KEYS: Final = tuple(
     sorted(
-        {word.partition("=")[0].partition(":")[0].strip("*!~") for form in FORMS.values() for word in form.split()}
+        {word.partition("=")[0].partition(":")[0].strip("*!~?") for form in FORMS.values() for word in form.split()}
         | {"TaskTemplate", "RemoteAddrs", "JoinToken", "HostConfig", "NetworkMode", "IPAM", "Config"}
         | {"NetworkingConfig", "EndpointsConfig", "DefaultAddrPool", "SubnetSize", "UnlockKey", "Pids"}
     )

@@ -125,6 +125,22 @@ def test_absent_values_have_dockers_defaults() -> None:
         from_json(specs_pb2.NodeSpec, node)
 
 
+@pytest.mark.parametrize(
+    ("kind", "key", "is_kept"),
+    [
+        (specs_pb2.UpdateConfig, "Monitor", False),
+        (specs_pb2.UpdateConfig, "Delay", False),
+        (specs_pb2.HealthConfig, "Interval", False),
+        (types_pb2.CAConfig, "NodeCertExpiry", False),
+        (specs_pb2.RestartPolicy, "Delay", True),
+        (specs_pb2.ContainerSpec, "StopGracePeriod", True),
+    ],
+)
+def test_only_some_durations_can_be_zero(kind: Any, key: str, *, is_kept: bool) -> None:
+    zero = from_json(kind, {key: 0})
+    assert (zero != from_json(kind, {}), key in to_json(zero)) == (is_kept, is_kept)
+
+
 def test_names_match_in_any_case() -> None:
     body = {"name": "web", "MODE": {"replicated": {"REPLICAS": 3}}, "Labels": {"Key": "Value"}}
     spec = from_json(

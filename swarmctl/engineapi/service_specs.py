@@ -1,0 +1,58 @@
+"""The spec of a service as clients see it, and what it means if they send that back."""
+
+from __future__ import annotations
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.convert import to_json
+from swarm.specs import DEFAULT_MONITOR, DEFAULT_RESTART_DELAY
+
+
+def with_defaults(stored: specs_pb2.ServiceSpec) -> specs_pb2.ServiceSpec:
+    """Return a copy with what the managers assume for absent fields, as ``docker service inspect`` shows it."""
+    spec = specs_pb2.ServiceSpec()
+    spec.CopyFrom(stored)
+    task = spec.task
+    if task.HasField("container"):
+        if not task.container.HasField("stop_grace_period"):
+            task.container.stop_grace_period.seconds = 10
+        task.container.dns_config.SetInParent()
+    task.resources.SetInParent()
+    task.placement.SetInParent()
+    if not task.HasField("restart"):
+        task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
+    if not task.restart.HasField("delay"):
+        task.restart.delay.FromNanoseconds(DEFAULT_RESTART_DELAY)
+    for name in ("update", "rollback"):
+        config = getattr(spec, name)
+        if not spec.HasField(name):
+            config.parallelism = 1
+        if not config.HasField("monitor"):
+            config.monitor.FromNanoseconds(DEFAULT_MONITOR)
+    return spec
+
+
+def drop_default_update(spec: specs_pb2.ServiceSpec) -> None:
+    """Remove the update config that :func:`with_defaults` has given to a job, which must not have one."""
+    is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
+    if is_job and spec.update == with_defaults(specs_pb2.ServiceSpec()).update:
+        spec.ClearField("update")
+
+
+def restore_unchanged(spec: specs_pb2.ServiceSpec, stored: specs_pb2.ServiceSpec) -> bool:
+    """Replace a client's spec, or its task template, by the stored one if it is what the client has read.
+
+    Neither the defaults that the client was shown nor the fields that it cannot see may restart the tasks.
+    Returns whether the task template is unchanged.
+    """
+    sent, views = to_json(spec), [to_json(stored), to_json(with_defaults(stored))]
+    if spec.task.HasField("container"):
+        for view in views:
+            view["TaskTemplate"].pop("ProcessSpec", None)  # stock clients drop it
+    if sent in views:
+        spec.CopyFrom(stored)
+    elif any(sent["TaskTemplate"] == view["TaskTemplate"] for view in views):
+        spec.task.CopyFrom(stored.task)
+        spec.networks.extend(stored.networks)  # these are shown in the task template
+    else:
+        return False
+    return True
