@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote, urlencode
@@ -34,6 +35,9 @@ SEVERAL_NETWORKS: Final = (1, 44)
 
 _PAUSE: Final = 0.1
 _MODES: Final = frozenset({"", "default", "bridge", "host", "none"})
+_TASK_LABEL: Final = "com.docker.swarm.task.id"
+_BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
+_LIMIT: Final = re.compile(r"[1-9][0-9]{0,18}")
 
 
 async def create(call: Call) -> web.Response:
@@ -74,7 +78,7 @@ async def describe(call: Call) -> web.Response:
 
     Docker Compose creates a container anew if they differ.
     """
-    answer = await _ask_with_network_names(call)
+    answer = await (call.ask_engine() if call.name else _list(call))
     if answer.status != 200:
         return answer
     found = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
@@ -93,18 +97,32 @@ async def describe(call: Call) -> web.Response:
     return answer
 
 
-async def _ask_with_network_names(call: Call) -> web.Response:
-    """Pass a request on, with names in place of the swarm's ids in the filter ``network``."""
-    if call.name or '"network"' not in call.query.get("filters", ""):
+async def _list(call: Call) -> web.Response:
+    """Pass a request on. The engine knows neither the swarm's ids of networks, nor which containers are tasks."""
+    if not any(name in call.query.get("filters", "") for name in ('"network"', '"is-task"')):
         return await call.ask_engine()
-    filters = call.filters(None)
-    texts = filters.get("network", [])
-    names = await names_by_id(call, texts)
-    if not names:
-        return await call.ask_engine()
-    filters["network"] = [names.get(text, text) for text in texts]
-    query = urlencode({**call.query, "filters": json.dumps(filters)})
-    return await call.ask_engine(query=query)
+    query, filters = dict(call.query), call.filters(None)
+    if texts := filters.get("network"):
+        names = await names_by_id(call, texts)
+        filters["network"] = [names.get(text, text) for text in texts]
+    wants_tasks = _take_is_task(filters)
+    limit = None
+    if wants_tasks is not None and _LIMIT.fullmatch(query.get("limit", "")):
+        limit, query["all"] = int(query.pop("limit")), "1"  # a limit includes stopped containers
+    answer = await call.ask_engine(query=urlencode({**query, "filters": json.dumps(filters)}))
+    if wants_tasks is not None and answer.status == 200:
+        found = json.loads(answer.body)  # type: ignore[arg-type]  # these are bytes
+        kept = [each for each in found if (_TASK_LABEL in (each["Labels"] or ())) == wants_tasks]
+        answer.body = json.dumps(kept[:limit]).encode()
+    return answer
+
+
+def _take_is_task(filters: dict[str, list[str]]) -> bool | None:
+    """Remove the filter ``is-task``, and return its value."""
+    values = {_BOOLEANS.get(text) for text in filters.pop("is-task", ())}
+    if None in values or len(values) > 1:
+        raise RefusedError(400, "invalid filter 'is-task': give either true or false")
+    return next(iter(values), None)
 
 
 def _take_others(body: Json) -> Json:

@@ -71,7 +71,9 @@ class OldEngine:
                 return web.Response(text=json.dumps(event, separators=(",", ":")) + "\n")
             case "/containers/json":
                 networks = {"blue": {"NetworkID": THEIRS}, "own": {"NetworkID": "other"}}
-                return web.json_response([{"NetworkSettings": {"Networks": networks}}])
+                plain = {"Id": "plain", "Labels": None, "NetworkSettings": {"Networks": networks}}
+                task = {"Id": "task", "Labels": {"com.docker.swarm.task.id": "t1"}}
+                return web.json_response([task, task, plain][-int(request.query.get("limit", 3)) :])
         return web.json_response({})
 
 
@@ -140,11 +142,29 @@ async def test_networks_have_the_ids_of_the_swarm(
 ) -> None:
     for _ in range(2):
         answer = await client.get("/v1.51/containers/json")
-        (container,) = json.loads(await answer.text())
+        container = json.loads(await answer.text())[-1]
         networks = container["NetworkSettings"]["Networks"]
         ids = {name: each["NetworkID"] for name, each in networks.items()}
         assert ids == {"blue": OURS, "own": "other"}
     assert engine.network_lists == 1
+
+
+@pytest.mark.parametrize(
+    ("values", "limit", "ids"),
+    [
+        (["true"], "0", ["task", "task"]),
+        (["1"], "1", ["task"]),
+        (["false"], "0", ["plain"]),
+        (["true", "false"], "0", None),
+        (["maybe"], "0", None),
+    ],
+)
+async def test_the_filter_for_tasks_goes_by_their_label(engine, client, values, limit, ids) -> None:
+    query = {"filters": json.dumps({"is-task": values}), "limit": limit}
+    async with client.get("/v1.51/containers/json", params=query) as answer:
+        assert answer.status == (200 if ids else 400)
+        assert not ids or [each["Id"] for each in await answer.json()] == ids
+    assert not any("is-task" in target for target in engine.targets)
 
 
 @pytest.mark.parametrize(
