@@ -11,7 +11,7 @@ Docker calls a *network driver* when it connects a container. The agent is this 
 - :mod:`~agent.engines.networks`: creates and removes Docker's copies of the swarm's networks.
 - :mod:`~agent.engines.restarts`: starts containers that Docker gave up on while no manager answered.
 - :mod:`~agent.engines.plugin`: the HTTP server that dockerd calls.
-- :mod:`~agent.engines.driver`: implements the driver calls.
+- :mod:`~agent.engines.driver`: implements the driver calls; :mod:`~agent.engines.links` waits for the interfaces.
 - :mod:`~agent.engines.docker`: the adapter for Docker; :mod:`~agent.engines.facts` reads its labels.
 - :mod:`~agent.engines.cni`: the same for Podman, containerd and others, which run a plugin program instead.
 

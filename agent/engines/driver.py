@@ -24,8 +24,8 @@ import structlog
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import SHORT_ID, Container
+from agent.engines.links import await_link
 from agent.engines.plugin import NAME, Call
-from agent.linux.rtnetlink import RouteSocket
 from agent.networks import AttachRequest, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
@@ -38,16 +38,15 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
-from swarm.linux.netns import in_netns, netns_exists
+from swarm.linux.netns import netns_exists
 
 START_SECONDS: Final = 300.0
 """Longest time from ``Join`` until the container has its interface. It is usually 0.3 s."""
 
 POLL: Final = 0.01
 MAX_NAMESPACE_POLL: Final = 0.05
-MAX_INTERFACE_POLL: Final = 0.1
-"""Seconds between two checks of a container. When many start together, each is checked less often, because the checks would
-take the CPU from the engine. The namespace is urgent: our DNS server must be there before the command runs."""
+"""Seconds between two checks whether a container has its namespace, which engines before Docker 28 create after ``Join``. When
+many start together, each is checked less often. It is urgent: our DNS server must be there before the command runs."""
 
 POLICY_ATTEMPTS: Final = 8
 """How often the engine is asked who joins a network that has a policy."""
@@ -361,14 +360,11 @@ class Driver:
                     attachment = replace(attachment, netns=netns)
                 await networks.refresh_dns(attachment.container_id)
                 await networks.attach_expected(attachment.container_id)
-                while not (  # noqa: ASYNC110  # there is no notification
-                    name := await asyncio.to_thread(_find_interface, attachment)
-                ):
-                    await asyncio.sleep(min(POLL * len(self._waiting), MAX_INTERFACE_POLL))
+                name = await await_link(attachment.netns, attachment.mac)
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)
             if attachment.service is None:  # a task's names are known
                 await self._settled(docker_network, attachment.endpoint_id)
-        except (SwarmError, TimeoutError) as error:
+        except (SwarmError, OSError) as error:
             log.warning(
                 "endpoint.unfinished", container=attachment.container_name, reason=str(error)
             )
@@ -382,16 +378,6 @@ def check_docker_labels(labels: Mapping[str, str]) -> None:
             f"label {policy.OUTBOUND} cannot limit a container of 'docker run', which leaves through"
             " Docker's own bridge: run it as a service, or use an internal network"
         )
-
-
-def _find_interface(attachment: Attachment) -> str:
-    """Return the name of an endpoint's interface in its container; empty if it is not there or not up yet."""
-    try:
-        with in_netns(attachment.netns), RouteSocket() as netlink:
-            links = netlink.links()
-    except SwarmError:
-        return ""
-    return next((link.name for link in links if link.mac == attachment.mac and link.up), "")
 
 
 async def _answer(constant: Mapping[str, Any], _: object) -> Mapping[str, Any]:

@@ -180,7 +180,7 @@ def docker_plugin(data: bytes) -> None:
         for task in tasks:
             await _attempt(task)
 
-    with patch.object(driver, "_find_interface", lambda _: "eth0"):
+    with patch.object(driver, "await_link", lambda *_: asyncio.sleep(0, "eth0")):
         _with_networks(use)
 
 

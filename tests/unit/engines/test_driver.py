@@ -83,7 +83,7 @@ class Dockerd:
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
-    monkeypatch.setattr(module, "_find_interface", lambda _: "eth0")
+    monkeypatch.setattr(module, "await_link", lambda *_: asyncio.sleep(0, "eth0"))
     return World(tmp_path)
 
 
@@ -108,8 +108,8 @@ async def engine(world: World) -> AsyncIterator[Dockerd]:
 async def test_a_container_is_announced_once_it_has_its_interface(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    interfaces: list[str] = []
-    monkeypatch.setattr(module, "_find_interface", lambda _: "".join(interfaces))
+    interface = asyncio.get_running_loop().create_future()
+    monkeypatch.setattr(module, "await_link", lambda *_: interface)
     async with engine(world) as dockerd:
         address = await dockerd.request_address()
         assert address == "10.0.1.2/24"
@@ -119,7 +119,7 @@ async def test_a_container_is_announced_once_it_has_its_interface(
         (waiting,) = world.dataplane.endpoints.values()
         assert (waiting.netns, waiting.mac) == ("", MAC)
         assert published(world) is None
-        interfaces.append("eth3")
+        interface.set_result("eth3")
         await until(lambda: bool(dockerd.started))
         (settled,) = world.dataplane.endpoints.values()
         assert (settled.netns, settled.ifname) == (SANDBOX, "eth3")
