@@ -88,6 +88,8 @@ class Containers:
             with suppress(NotFoundError):
                 if spec.auto_remove and self._runtime.get(spec.id).state is State.CREATED:
                     await asyncio.shield(self._runtime.remove(spec.id))
+                elif spec.auto_remove and self._runtime.get(spec.id).state.over:
+                    await self._runtime.wait(spec.id)
             raise
         return self.endpoints(spec.id)
 

@@ -38,6 +38,8 @@ from swarm.lookup import lookup
 
 KILL_TIMEOUT: Final = 30.0
 """Seconds to wait for the end after SIGKILL. Only a process stuck in the kernel takes so long."""
+REMOVAL_TIMEOUT: Final = 15.0
+"""Seconds that an exit code waits for the automatic removal, which needs the node's networks."""
 FOLLOW_INTERVAL: Final = 0.05
 """Seconds between two looks at a log that is followed. Files cannot be waited for."""
 MAX_EXECS: Final = 64
@@ -246,8 +248,8 @@ class Runtime:
         return container.current
 
     async def wait(self, reference: str) -> int:
-        """Wait for the command's end and return its exit code."""
-        return await self._ended(self._find(reference))
+        """Wait for the command's end and return its exit code. With ``auto_remove``, its name is free by then."""
+        return await self._finished(self._find(reference))
 
     async def stop(
         self, reference: str, *, signal: int = signals.SIGTERM, grace: float = 10.0
@@ -326,7 +328,7 @@ class Runtime:
         session = AttachSession(
             container.path,
             tty=container.current.spec.tty,
-            ended=lambda: self._ended(container),
+            ended=lambda: self._finished(container),
             send_signal=lambda number: self.kill(identity, number),
         )
         self._refresh(container)
@@ -444,6 +446,12 @@ class Runtime:
                 continue
             await oci.ConmonProcess(container.path, container.current.spec.id).ended()
             await self._check_monitor(container)
+
+    async def _finished(self, container: _Container) -> int:
+        code, watcher = await self._ended(container), container.watcher
+        if container.current.spec.auto_remove and watcher and watcher is not asyncio.current_task():
+            await asyncio.wait({watcher}, timeout=REMOVAL_TIMEOUT)
+        return code
 
     async def _check_monitor(self, container: _Container) -> None:
         """Kill a container whose monitor has ended before its command: nobody would learn how that ends."""

@@ -38,11 +38,7 @@ for _ in range(200):  # until this node has heard of the server
 def connect(cluster, host, target, *flags, port=8080):
     """Return what becomes of the first connection of a new container."""
     command = ("--", sys.executable, "-c", CONNECT, target, str(port))
-    outcome = cluster.swarm(host, "run", "--rm", "--network", "net", *flags, *command).strip()
-    if "--name" in flags:  # the daemon frees the name after the command has returned
-        names = ("ps", "-a", "--format", "{{.Names}}")
-        eventually(lambda: flags[-1] in cluster.swarm(host, *names).split(), False)
-    return outcome
+    return cluster.swarm(host, "run", "--rm", "--network", "net", *flags, *command).strip()
 
 
 def netns(cluster, host, name):

@@ -586,6 +586,14 @@ async def test_namespaces_are_there_for_on_exit_and_gone_afterwards(
 
 
 @pytest.mark.long
+async def test_the_name_of_an_auto_removed_container_is_free_with_its_exit_code(
+    runtime: Runtime, make_spec: MakeSpec
+) -> None:
+    for _ in range(2):
+        await output(runtime, make_spec("true", name="once", auto_remove=True))
+        assert runtime.list() == ()
+
+
 async def test_on_exit_may_remove_the_workload_itself(tmp_path: Path, make_spec: MakeSpec) -> None:
     removed = asyncio.Event()
 
