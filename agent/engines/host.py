@@ -36,6 +36,10 @@ CHECK_INTERVAL: Final = 2.0
 ANSWER_TIMEOUT: Final = 8.0
 """Seconds after which an engine that accepts a check, but does not answer it, is down until it does."""
 
+SLOW_FACTOR: Final = 2.0
+MAX_ANSWER_TIMEOUT: Final = 25.0
+"""A slow engine gets this many times what its recent answers took, up to so many seconds, or it would go down with each check."""
+
 NO_ENGINE: Final = (
     "this node cannot run images: it has no container engine. Install Docker or Podman"
 )
@@ -87,6 +91,7 @@ class HostEngine:
         self._listeners: dict[asyncio.Queue[Event], str] = {}
         self._path: Path | None = None  # where an engine has been
         self._alive_at = 0.0
+        self._latency = 0.0  # of the slowest recent answer
 
     @property
     def is_up(self) -> bool:
@@ -202,11 +207,17 @@ class HostEngine:
     def _down_if_slow(self, path: Path) -> Iterator[None]:
         """Report an outage if a question takes too long, but keep waiting: a new one would take as long again."""
         loop = asyncio.get_running_loop()
-        timer = loop.call_later(ANSWER_TIMEOUT, self._went_down, path, TimeoutError())
+        asked_at = loop.time()
+        timer = loop.call_later(self._answer_timeout, self._went_down, path, TimeoutError())
         try:
             yield
         finally:
             timer.cancel()
+        self._latency = max(min(loop.time() - asked_at, MAX_ANSWER_TIMEOUT), 0.8 * self._latency)
+
+    @property
+    def _answer_timeout(self) -> float:
+        return max(ANSWER_TIMEOUT, min(SLOW_FACTOR * self._latency, MAX_ANSWER_TIMEOUT))
 
     def _deliver(self, event: Event) -> None:
         for queue, container_id in self._listeners.items():
@@ -218,7 +229,7 @@ class HostEngine:
             return
         now = asyncio.get_running_loop().time()
         # Time in which this process did not run says nothing about the engine.
-        since = max(self._alive_at, now - CHECK_INTERVAL - ANSWER_TIMEOUT)
+        since = max(self._alive_at, now - CHECK_INTERVAL - self._answer_timeout)
         clock = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - (now - since)))
         is_podman = path == PODMAN or (self.last is not None and self.last.version.podman)
         problem = (

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 
+import pytest
 from aiohttp import web
 from support.waiting import until
 
@@ -45,7 +46,9 @@ async def test_docker_takes_over_from_podman_but_not_the_other_way(tmp_path, mon
         running.cancel()
 
 
-async def test_a_late_answer_ends_an_outage(tmp_path, monkeypatch):
+@pytest.mark.parametrize("factor", [0, 1e6], ids=["late twice", "always slow"])
+async def test_a_late_answer_ends_an_outage(tmp_path, monkeypatch, factor):
+    monkeypatch.setattr(host, "SLOW_FACTOR", factor)
     for name in ("RETRY", "CHECK_INTERVAL", "ANSWER_TIMEOUT"):
         monkeypatch.setattr(host, name, 0.01)
     engine, questions = HostEngine(tmp_path / "docker.sock"), asyncio.Queue()
@@ -60,8 +63,11 @@ async def test_a_late_answer_ends_an_outage(tmp_path, monkeypatch):
         asyncio.TaskGroup() as group,
     ):
         running = group.create_task(engine.run())
-        for _ in ("version", "ping"):
+        for question in ("version", "ping"):
             answer = await questions.get()
+            if factor and question == "ping":
+                assert not await engine.state.until(lambda: not engine.is_up, 0.1)
+                break
             await until(lambda: not engine.can_run)
             began = engine.state.value.since
             answer.set()
