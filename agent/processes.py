@@ -21,6 +21,9 @@ from swarm.release import version
 STOP_TIMEOUT: Final = 10.0
 """Seconds between SIGTERM and SIGKILL."""
 
+UNPROTECTED: Final = ("sh", "-c", 'echo 0 2>/dev/null >/proc/self/oom_score_adj; exec "$@"', "sh")
+"""Precedes a command that starts containers, which must not inherit the daemon's protection from the OOM killer."""
+
 log = structlog.get_logger(component="processes")
 
 

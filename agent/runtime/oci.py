@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from agent.processes import output, readable
+from agent.processes import UNPROTECTED, output, readable
 from swarm.errors import DeadlineError, HostError
 
 CREATE_TIMEOUT: Final = 40.0
@@ -53,6 +53,7 @@ class OciRuntime:
         """
         _require("conmon", "crun")
         command = [
+            *UNPROTECTED,
             *(_HIDE_UNIFIED if _UNIFIED.is_dir() else ()),
             "conmon", "--api-version", "1", "--cid", identity, "--cuuid", identity, "--name", identity,
             "--runtime", "/usr/bin/crun", "--runtime-arg", f"--root={self.root}", "--bundle", str(bundle),
@@ -113,7 +114,7 @@ class OciRuntime:
         with tempfile.NamedTemporaryFile("w", dir=bundle, prefix="exec-", delete=False) as file:
             json.dump(process, file)
         script = 'exec 3< "$1"; rm "$1"; exec crun "$2" exec --process /proc/self/fd/3 "$3"'
-        return ["sh", "-c", script, "sh", file.name, f"--root={self.root}", identity]
+        return [*UNPROTECTED, "sh", "-c", script, "sh", file.name, f"--root={self.root}", identity]
 
     async def _run(self, *words: str) -> None:
         _require("crun")

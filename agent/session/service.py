@@ -31,6 +31,7 @@ from agent.session.events import (
     SessionOutput,
     SessionPhase,
 )
+from agent.supervision import first_of
 from agent.watched import Changes
 from swarm.api import codec
 from swarm.api.docker.swarmkit import (
@@ -55,6 +56,8 @@ from swarm.net.grpc_errors import explain
 from swarm.net.tls import TlsFault
 
 HEARTBEAT_TIMEOUT: Final = 5.0
+HEARTBEAT_ATTEMPTS: Final = 3
+"""How often a heartbeat is sent if it times out while this process is held up; that is not the manager's fault."""
 STATUS_TIMEOUT: Final = 20.0
 ATTACH_TIMEOUT: Final = 20.0
 """Seconds for AttachNetwork and DetachNetwork, as in Docker engines."""
@@ -307,15 +310,14 @@ class Session:
                     for output in self._core.take_outputs():
                         self._perform(output, group)
                     self.changes.notify()
-                    try:
+                    with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout_at(self._core.deadline()):
                             handle = await self._inputs.get()
-                    except TimeoutError:
-                        self._core.tick(loop.time())
-                        continue
-                    handle(loop.time())
+                        handle(loop.time())
+                    # In this order, an answer that is waiting counts, and no input delays a heartbeat.
                     while not self._inputs.empty():
                         self._inputs.get_nowait()(loop.time())
+                    self._core.tick(loop.time())
         finally:
             self._core.close()
             if self._connection is not None:
@@ -424,7 +426,12 @@ class Session:
     async def _send_heartbeat(self, connection: _Connection) -> None:
         request = dispatcher_pb2.HeartbeatRequest(session_id=self.session_id)
         stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
-        answer = await stub.Heartbeat(request, timeout=HEARTBEAT_TIMEOUT)
+        for _ in range(HEARTBEAT_ATTEMPTS):
+            call = stub.Heartbeat(request, timeout=HEARTBEAT_TIMEOUT)
+            was_held_up = await _was_held_up(call.code(), HEARTBEAT_TIMEOUT / 5)
+            if not was_held_up or await call.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
+                break
+        answer = await call
         period = answer.period.ToNanoseconds() / 1e9
         self._inputs.put_nowait(partial(self._core.on_heartbeat, connection.epoch, period))
         # The registration may have caught a problem that ended before anyone else saw it.
@@ -443,3 +450,20 @@ class Session:
             if error.code() is not grpc.StatusCode.NOT_FOUND:
                 raise
         self._inputs.put_nowait(lambda _: self._core.on_reported(connection.epoch))
+
+
+async def _was_held_up(work: Awaitable[object], seconds: float) -> bool:
+    """Wait for something; return whether the event loop has meanwhile run late by so many seconds in total."""
+    loop, late = asyncio.get_running_loop(), 0.0
+
+    async def measure() -> None:
+        nonlocal late
+        while True:
+            due = loop.time() + seconds / 4
+            try:
+                await asyncio.sleep(seconds / 4)
+            finally:
+                late += max(loop.time() - due, 0)
+
+    await first_of(measure(), work)
+    return late >= seconds

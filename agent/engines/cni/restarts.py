@@ -19,7 +19,7 @@ import structlog
 
 from agent.engines.cni import plugin
 from agent.engines.restarts import ATTEMPTS, after_outages
-from agent.processes import output
+from agent.processes import UNPROTECTED, output
 from agent.session.service import Session
 from swarm.errors import HostError, SwarmError
 from swarm.untrusted import json_untrusted
@@ -135,5 +135,5 @@ async def _podman(*words: str) -> str:
         key: text for key, text in os.environ.items() if not key.startswith(_OF_OUR_UNIT)
     }
     return await output(
-        f"podman {words[0]}", "podman", *words, env=environment, within=PODMAN_TIMEOUT
+        f"podman {words[0]}", *UNPROTECTED, "podman", *words, env=environment, within=PODMAN_TIMEOUT
     )

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -47,6 +48,7 @@ class Manager:
     sessions: list[dispatcher_pb2.SessionRequest] = field(default_factory=list)
     statuses: list[tuple[str, int]] = field(default_factory=list)
     end: asyncio.Event = field(default_factory=asyncio.Event)
+    on_beat: Callable[[Any], Awaitable[None]] = lambda _: asyncio.sleep(0)
     beat_error: grpc.StatusCode | None = None
     stream_errors: list[grpc.StatusCode] = field(default_factory=list)
 
@@ -70,6 +72,7 @@ class Manager:
 
     async def Heartbeat(self, _: Any, context: Any) -> dispatcher_pb2.HeartbeatResponse:  # noqa: N802
         self.beats += 1
+        await self.on_beat(context)
         if self.beat_error is not None:
             code, self.beat_error = self.beat_error, None
             await context.abort(code, "node not registered")
@@ -192,6 +195,25 @@ async def test_failed_heartbeat_ends_the_session(world: World) -> None:
     assert any(
         isinstance(each, SessionLost) and "not registered" in each.reason for each in world.events
     )
+
+
+async def test_a_heartbeat_that_times_out_while_the_node_is_busy_is_sent_again(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hold_up_the_node(context: Any) -> None:
+        if context.time_remaining() > 1:
+            return  # it was sent before the fault
+        world.manager.period = 7
+        monkeypatch.setattr("agent.session.service.HEARTBEAT_TIMEOUT", 60)
+        time.sleep(0.6)  # noqa: ASYNC251  # the fault
+        await asyncio.get_running_loop().create_future()
+
+    world.manager.period = 0
+    await until(lambda: world.manager.beats)
+    world.manager.on_beat = hold_up_the_node
+    monkeypatch.setattr("agent.session.service.HEARTBEAT_TIMEOUT", 0.5)
+    await until(lambda: world.session.heartbeat_period == 7)
+    assert len(world.manager.sessions) == 1
 
 
 async def test_attach_network_uses_the_connection_of_the_session(world: World) -> None:
