@@ -24,6 +24,9 @@ from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.policy import OUTBOUND
 
 RETRY: Final = 1.0
+SOCKET_CHECK: Final = 10.0
+"""Seconds until the driver's socket is back after somebody has removed it."""
+
 CONNECT_PAUSE: Final = 0.05
 
 log = structlog.get_logger(component="engines")
@@ -68,11 +71,11 @@ class DockerPlugin:
                 self._serve(self._inherited, plugin.socket_path(Path("/")))
             while True:
                 state = self._engine.state.value
-                pause: float | None = RETRY
+                pause = RETRY
                 with contextlib.suppress(SwarmError, OSError):
                     await self._locate_engine()
                     if self._engine.is_up and self._engine.state.value == state:
-                        pause = None
+                        pause = SOCKET_CHECK
                 await self._engine.state.changed(pause)
 
     async def connect(self, networks: Networks, session: Session) -> None:

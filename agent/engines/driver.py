@@ -48,6 +48,9 @@ MAX_NAMESPACE_POLL: Final = 0.05
 """Seconds between two checks whether a container has its namespace, which engines before Docker 28 create after ``Join``. When
 many start together, each is checked less often. It is urgent: our DNS server must be there before the command runs."""
 
+LEASE_SECONDS: Final = 60.0
+"""Longest time from ``RequestAddress`` to ``Join``. An engine that crashes in between never releases the address."""
+
 POLICY_ATTEMPTS: Final = 8
 """How often the engine is asked who joins a network that has a policy."""
 
@@ -95,6 +98,7 @@ class _Lease:
     mac: str
     addresses: tuple[str, ...]
     endpoint_id: str = ""
+    is_joining: bool = False
 
     def address(self, version: int) -> str:
         """Return the address of an IP version in CIDR form, empty if there is none."""
@@ -209,6 +213,7 @@ class Driver:
             addresses=addresses,
         )
         self._leases.append(lease)
+        asyncio.get_running_loop().call_later(LEASE_SECONDS, self._expire, lease)
         return lease
 
     async def _release_address(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -228,6 +233,12 @@ class Driver:
         # Leases end with the networks that gave them.
         self._leases = [lease for lease in self._leases if lease.networks is self._gate.current]
         return next((lease for lease in self._leases if condition(lease)), None)
+
+    def _expire(self, lease: _Lease) -> None:
+        if self._find_lease(lambda each: each is lease) and not lease.is_joining:
+            log.warning("lease.expired", addresses=lease.addresses)
+            self._drop(lease)
+            self.turned_away.set()  # its container may have been refused that address since
 
     def _drop(self, lease: _Lease) -> None:
         self._leases.remove(lease)
@@ -255,6 +266,7 @@ class Driver:
         lease = self._find_lease(lambda each: each.endpoint_id == endpoint_id)
         if lease is None:
             raise self._lease_lost()
+        lease.is_joining = True
         # Below another root, /var/run would lead back to ours.
         sandbox = _text(request, "SandboxKey").replace("/var/run/", "/run/", 1)
         netns = str(self.root / sandbox.lstrip("/"))

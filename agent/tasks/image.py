@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
+from agent.engines.host import EngineState
 from agent.runtime.logs import LogLine
 from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
@@ -37,6 +39,12 @@ PAUSE_LABEL: Final = "overswarm.network"
 
 NOT_FOUND: Final = 404
 RETRY_SECONDS: Final = 1.0
+NOTICE_SECONDS: Final = 5.0
+"""Time in which the engine's state shows an outage that has broken a call."""
+
+MAX_OUTAGES: Final = 3
+"""Restarts of the engine that one step of a task's preparation outlasts."""
+
 CREATE_TIMEOUT: Final = 300.0
 """Seconds to create, start or remove a container. A busy engine that copies large images is slow."""
 
@@ -46,6 +54,8 @@ STOP_TIMEOUT: Final = 30.0
 START_POLL: Final = 0.5
 MIN_HEALTH_INTERVAL: Final = 1.0
 """Seconds between two looks at a health that no event reports: until it is healthy, and at least afterwards."""
+
+_Step: TypeAlias = Callable[[], Awaitable[None]]
 
 _STATES: Final = {
     "created": State.CREATED,
@@ -166,11 +176,43 @@ class ImageContainer:
                 self._id = found["Id"]
 
     async def fetch(self) -> None:
+        await self._despite_outages(self._fetch, self._fetch)
+
+    async def create(self) -> None:
+        try:
+            await self._despite_outages(self._create, self._recreate)
+        except EngineError as error:
+            if error.code != NOT_FOUND:
+                raise
+            await self._recreate()  # its image or a network has just been pruned
+
+    async def _despite_outages(self, step: _Step, again: _Step) -> None:
+        """Take a step, and another attempt after each outage that breaks it. :meth:`guard` limits the wait."""
+        for attempt in range(MAX_OUTAGES):
+            await (self._engine.up() if attempt else self._engine.require())
+            before = self._engine.state.value
+            try:
+                return await (again if attempt else step)()
+            except UnavailableError:
+                if not await self._has_failed_since(before):
+                    raise
+        raise ContainerLostError("the container engine kept failing while the task was prepared")
+
+    async def _has_failed_since(self, before: EngineState) -> bool:
+        state = self._engine.state
+        return await state.until(lambda: state.value != before, NOTICE_SECONDS)
+
+    async def _recreate(self) -> None:
+        await self.remove()
+        await self._fetch()
+        await self._create()
+
+    async def _fetch(self) -> None:
         engine = await self._engine.require()
         image_spec.check_supported(self._task, self._spec, engine.version)
         await engine.pull(self._spec.image, self._spec.pull_options.registry_auth)
 
-    async def create(self) -> None:
+    async def _create(self) -> None:
         engine = await self._engine.require()
         if engine.version.podman:
             for volume in image_spec.volume_requests(self._spec):
@@ -195,20 +237,30 @@ class ImageContainer:
         """The engine connects the container when it starts."""
 
     async def start(self) -> None:
+        await self._engine.up()
+        before = self._engine.state.value
         try:
-            async with self._wiring.starting(self._id, self._spec):
-                try:
-                    await self._call("POST", "start", timeout=CREATE_TIMEOUT)
-                except EngineError as error:
-                    with contextlib.suppress(SwarmError):
-                        await self.observe()  # for its exit code
-                    raise CommandError(f"starting container failed: {error}", 127) from error
-        except CommandError:
-            raise
-        except SwarmError:
+            try:
+                await self._start()
+            except EngineError as error:
+                if error.code != NOT_FOUND:
+                    raise
+                await self._recreate()  # it or a network was pruned while the task was ready
+                await self._start()
+        except EngineError as error:
+            with contextlib.suppress(SwarmError):
+                await self.observe()  # for its exit code
+            raise CommandError(f"starting container failed: {error}", 127) from error
+        except SwarmError as error:
+            if isinstance(error, UnavailableError) and await self._has_failed_since(before):
+                raise ContainerLostError("the container engine failed during the start") from error
             observed = await self.observe()
             if observed is None or not observed.state.over:  # else it ended while being connected
                 raise
+
+    async def _start(self) -> None:
+        async with self._wiring.starting(self._id, self._spec):
+            await self._call("POST", "start", timeout=CREATE_TIMEOUT)
 
     async def resume(self) -> None:
         await self._wiring.refresh()
@@ -278,8 +330,31 @@ class ImageContainer:
             await self._engine.call("POST", path)
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
+        """A log that is followed continues after a restart of the engine, which ends its streams."""
         if not self._id:
             await self._find()
+        tail, since, last = options.tail, options.since, (0, 0)
+        while True:
+            before, asked_at, known = self._engine.state.value, time.time(), last
+            try:
+                async for lines in self._read_log(replace(options, tail=tail, since=since)):
+                    last = lines[-1].seconds, lines[-1].nanos
+                    yield (
+                        [each for each in lines if (each.seconds, each.nanos) > known]
+                        if known[0]
+                        else lines
+                    )
+            except UnavailableError:
+                if not options.follow:
+                    raise
+            if not options.follow or self.observed is None or self.observed.state.over:
+                return
+            if not await self._has_failed_since(before):
+                return
+            await self._engine.up()
+            tail, since = None, last[0] or (since if tail is None else asked_at)
+
+    async def _read_log(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         engine = await self._engine.require()
         details = not engine.version.podman
         query = {

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from swarm.api.overswarm.v1 import events_pb2
 from swarm.backoff import Backoff
-from swarm.errors import SwarmError
+from swarm.errors import SwarmError, UnavailableError
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.network_filters import has_labels
 from swarmctl.engineapi.networks import ENGINE_DRIVER, names_by_id, shown_ids
@@ -23,6 +23,8 @@ from swarmctl.engineapi.request import Call
 
 HISTORY_SECONDS: Final = 10.0
 """How long the manager may take to send the past events, if a client asks only for those."""
+
+ENGINE_RETRY: Final = 1.0
 
 _OBJECT_FILTERS: Final = (
     "config", "container", "daemon", "image", "network", "node", "plugin", "secret", "service", "volume",
@@ -38,9 +40,20 @@ async def follow(call: Call) -> web.StreamResponse:
     await call.start(response)
 
     async def copy_from_engine() -> None:
-        with contextlib.suppress(RefusedError, SwarmError):  # the swarm's events go on
-            async for line in call.engine.events(call.version, await _engine_query(call, filters)):
-                await response.write(await _with_swarm_id(call, line))
+        """Continue after a restart of the engine: the client's stream stays open, so it would never ask again."""
+        query = await _engine_query(call, filters)
+        while True:
+            try:
+                async for line in call.engine.events(call.version, query):
+                    await response.write(await _with_swarm_id(call, line))
+            except UnavailableError:
+                pass
+            except (RefusedError, SwarmError):
+                return  # the swarm's events go on
+            if until is not None:
+                return
+            query["since"] = f"{time.time():.6f}"
+            await asyncio.sleep(ENGINE_RETRY)
 
     async def copy_from_swarm() -> None:
         async for event in _of_swarm(call, since, until):

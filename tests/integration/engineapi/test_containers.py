@@ -303,3 +303,12 @@ async def test_events_are_in_the_clients_version_and_have_the_ids_of_the_swarm(
         actor = json.loads(await answer.content.readline())["Actor"]
     assert actor == {"ID": OURS, "Attributes": {"name": "blue", "type": "overlay"}}
     assert "/v1.45/events?since=1&until=2" in engine.targets
+
+
+async def test_events_continue_after_a_restart_of_the_engine(engine, client, monkeypatch) -> None:
+    monkeypatch.setattr("swarmctl.engineapi.events.ENGINE_RETRY", 0.01)
+    async with client.get("/v1.41/events") as answer:
+        for _ in range(2):  # this engine ends its stream after each event
+            assert json.loads(await answer.content.readline())["Action"] == "connect"
+    first, second, *_ = (each for each in engine.targets if "/events" in each)
+    assert ("since=" in first, "since=" in second) == (False, True)

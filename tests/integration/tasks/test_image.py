@@ -22,7 +22,7 @@ from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
-from agent.tasks.container import ContainerLostError, TaskContainer
+from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
 from agent.tasks.host import ImageHost
 from agent.tasks.image import ImageContainer
 from agent.tasks.outage import OutageGuard
@@ -53,6 +53,8 @@ class FakeEngine:
         self.is_stopped = False
         self.events: asyncio.Queue[str] = asyncio.Queue()
         self.listening = asyncio.Event()
+        self.crashes_after = ""  # the end of a request's path
+        self.log = [b"2026-01-01T00:00:01.000000001Z  one\n"]
 
     def routes(self) -> list[web.RouteDef]:
         return [
@@ -64,6 +66,7 @@ class FakeEngine:
             web.post("/containers/create", self.create),
             web.post("/containers/{id}/start", self.start),
             web.get("/containers/{id}/json", self.inspect),
+            web.get("/containers/{id}/logs", self.logs),
             web.get("/_ping", self.version),
             web.get("/networks/bridge", self.bridge),
             web.post("/containers/{id}/stop", self.stop),
@@ -75,7 +78,15 @@ class FakeEngine:
         await self.answering.wait()
         if self.is_stopped:
             request.transport.abort()
-        return await handler(request)
+            return web.Response()
+        response = await handler(request)
+        if self.crashes_after and request.path.endswith(self.crashes_after):
+            self.crashes_after, self.is_stopped = "", True
+            request.transport.abort()
+        return response
+
+    async def logs(self, _: web.Request) -> web.Response:
+        return web.Response(body=b"".join(self.log))
 
     async def bridge(self, _: web.Request) -> web.Response:
         return web.json_response({"Created": self.started_at.isoformat()})
@@ -108,6 +119,8 @@ class FakeEngine:
         return web.json_response([self.container] if self.container else [])
 
     async def create(self, request: web.Request) -> web.Response:
+        if self.container:
+            return web.json_response({"message": "the name is in use"}, status=409)
         config = await request.json()
         state = {"Status": "created", "ExitCode": 0, "Pid": 0}
         self.container = {
@@ -120,6 +133,8 @@ class FakeEngine:
         return web.json_response({"Id": "c1"}, status=201)
 
     async def start(self, _: web.Request) -> web.Response:
+        if not self.container:
+            return web.json_response({"message": "No such container"}, status=404)
         if self.start_error:
             return web.json_response({"message": self.start_error}, status=400)
         self.container["State"] = {"Status": "running", "ExitCode": 0, "Pid": 42}
@@ -275,7 +290,7 @@ async def test_failures_of_the_command_and_of_users(engine: FakeEngine, images: 
     engine.start_error = "exec: no such file"
     with pytest.raises(CommandError, match="starting container failed: exec: no such file"):
         await started(ImageContainer(images, task()))
-    engine.start_error = ""
+    engine.start_error, engine.container = "", {}
     container = await started(ImageContainer(images, task()))
     await container.observe()
     engine.container = {}  # docker rm -f
@@ -304,8 +319,8 @@ async def test_without_an_engine(images: ImageHost) -> None:
 
 
 @contextlib.asynccontextmanager
-async def running(images: ImageHost) -> AsyncIterator[list[TaskStatus]]:
-    """Run a task, and provide what it reports after it has started."""
+async def running(images: ImageHost) -> AsyncIterator[tuple[ServiceTask, list[TaskStatus]]]:
+    """Run a task, and provide it with what it reports after it has started."""
     reports: list[TaskStatus] = []
     service_task = ServiceTask(
         replace(task(), desired_state=TaskState.RUNNING),
@@ -318,12 +333,67 @@ async def running(images: ImageHost) -> AsyncIterator[list[TaskStatus]]:
         run = group.create_task(service_task.run())
         await until(lambda: reports and reports[-1].state is TaskState.RUNNING)
         reports.clear()
-        yield reports
+        yield service_task, reports
         run.cancel()
 
 
+async def restart_after_a_crash(engine: FakeEngine, images: ImageHost) -> None:
+    await until(lambda: engine.is_stopped and not images.engine.can_run)
+    engine.is_stopped = False
+
+
+@pytest.mark.parametrize("step", ["/images/create", "/containers/create"])
+async def test_a_task_is_prepared_again_after_a_crash_of_the_engine(engine, images, step):
+    engine.crashes_after = step
+    await asyncio.gather(
+        started(ImageContainer(images, task())), restart_after_a_crash(engine, images)
+    )
+    assert engine.container["State"]["Status"] == "running"
+
+
+async def test_a_crash_during_the_start_is_not_the_fault_of_the_task(engine, images):
+    engine.crashes_after = "/start"
+    with pytest.raises(ContainerLostError, match="engine failed during the start"):
+        await started(ImageContainer(images, task()))
+
+
+async def test_a_container_that_was_pruned_before_its_start_is_created_again(engine, images):
+    container = ImageContainer(images, task())
+    await container.create()
+    engine.container = {}
+    await container.start()
+    assert engine.container["State"]["Status"] == "running"
+
+
+async def test_a_followed_log_continues_after_a_restart_of_the_engine(engine, images):
+    container = await started(ImageContainer(images, task(tty=True)))
+    async with contextlib.aclosing(container.logs(LogOptions(follow=True))) as log:
+        assert [line.data for line in await anext(log)] == [b"one\n"]
+        engine.is_stopped = True
+        engine.log.append(b"2026-01-01T00:00:01.000000002Z  two\n")
+        lines, _ = await asyncio.gather(anext(log), restart_after_a_crash(engine, images))
+    assert [line.data for line in lines] == [b"two\n"]
+
+
+@pytest.mark.parametrize("is_short", [True, False])
+async def test_a_task_is_drained_during_an_outage(engine, images, monkeypatch, is_short):
+    async with running(images) as (service_task, reports):
+        engine.is_stopped = True
+        await until(lambda: not images.engine.can_run)
+        service_task.update(replace(service_task.task, desired_state=TaskState.SHUTDOWN))
+        with pytest.raises(TimeoutError):  # its command may still run
+            await until(lambda: reports, seconds=0.05)
+        if not is_short:
+            monkeypatch.setattr("agent.tasks.outage.MIN_OUTAGE", 0)
+            images.session.heartbeat_period = 0
+            await until(lambda: reports)
+        engine.is_stopped = False
+        await until(lambda: reports and engine.container["State"]["Status"] == "exited")
+        assert [(each.state, not each.err) for each in reports] == [(TaskState.SHUTDOWN, is_short)]
+
+
 async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: ImageHost) -> None:
-    async with running(images) as reports:
+    async with running(images) as (_, reports):
         engine.is_stopped = True
         await until(lambda: not images.engine.can_run)
         assert "has not answered since" in images.engine.state.value.problem
@@ -338,7 +408,7 @@ async def test_a_short_outage_changes_nothing(engine: FakeEngine, images: ImageH
 async def test_a_task_is_given_up_if_its_engine_hangs_and_stopped_when_that_returns(
     engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running(images) as reports:
+    async with running(images) as (_, reports):
         with monkeypatch.context() as patch:
             patch.setattr("agent.engines.host.ANSWER_TIMEOUT", 0.01)
             patch.setattr("agent.tasks.outage.MIN_OUTAGE", 0)
@@ -380,7 +450,7 @@ async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
 async def test_an_exit_code_of_zero_is_no_success_after_a_restart(
     engine: FakeEngine, images: ImageHost, ended_with: str
 ) -> None:
-    async with running(images) as reports:
+    async with running(images) as (_, reports):
         engine.end(0)
         if ended_with == "engine":
             engine.started_at = datetime.now(UTC)

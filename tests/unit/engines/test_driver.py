@@ -163,6 +163,14 @@ async def test_addresses_of_a_container_that_did_not_start_are_released(world: W
             await dockerd.join()
 
 
+async def test_an_address_is_released_if_the_engine_crashes_before_it_joins(world, monkeypatch):
+    monkeypatch.setattr(module, "LEASE_SECONDS", 0)
+    async with engine(world) as dockerd:
+        await dockerd.request_address()
+        await until(lambda: ("release", "task2") in world.log)
+        assert dockerd.driver.turned_away.is_set()
+
+
 async def test_an_event_of_the_manager_does_not_release_what_is_being_connected(
     world: World,
 ) -> None:
