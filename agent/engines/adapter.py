@@ -76,6 +76,9 @@ class Adapter(ABC):
         """Return whether a container has ended with the host or the engine, and not by itself."""
         return finished_at < time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
 
+    async def is_in_swarm_mode(self) -> bool:
+        return False
+
     async def ping(self) -> None:
         await self.plain.ping()
 

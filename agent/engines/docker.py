@@ -221,8 +221,12 @@ class Docker(Adapter):
         """Tell whether this is Docker, and not in swarm mode, where it has overlay networks of its own."""
         if self.version.podman or not self.version.api:  # the latter: it has never answered
             return False
-        state = await self._get("/info", lambda found: found["Swarm"]["LocalNodeState"])
-        return bool(state == "inactive")
+        return not await self.is_in_swarm_mode()
+
+    async def is_in_swarm_mode(self) -> bool:
+        return await self._get(
+            "/info", lambda found: bool(found["Swarm"]["LocalNodeState"] != "inactive")
+        )
 
     async def networks(self) -> list[EngineNetwork]:
         return await self._get("/networks", lambda found: [_read_network(each) for each in found])

@@ -124,6 +124,7 @@ class RunningMember:
         self._engine = EngineWatcher(plugins.engine, self._state_dir)
         saved = self._run_dir.load_session()
         self._node = saved.node
+        self._former_nodes = self._run_dir.former_nodes(info.node_id)
         self._dialer = TlsDialer(
             directory=settings.run_dir / "dial",
             credentials=credentials,
@@ -356,6 +357,7 @@ class RunningMember:
         host = ImageHost(
             settings=self._settings,
             node_id=self._info.node_id,
+            former_nodes=self._former_nodes,
             session=self.session,
             networks=networks,
             plugins=self._plugins,

@@ -10,6 +10,7 @@
 ``<state>/unreachable``        why NAT keeps other nodes from reaching this one, if it does
 ``<state>/backup``             state of a cluster that the manager process restores
 ``<run>/session.json``         session id, encryption keys and node object
+``<run>/former-nodes``         ids that this host had before its state directory was lost
 ``<run>/gossip``               name of this node in gossip
 ``<run>/members.json``         addresses of some gossip members
 ``<run>/attachments/`` etc.    see ``agent.networks.files``
@@ -271,6 +272,18 @@ class RunDirectory:
         )
         write_json(self.path / "session.json", _StoredSession(session.session_id, keys, node))
 
+    def former_nodes(self, node_id: str) -> tuple[str, ...]:
+        """Return the other node ids under which this daemon has run tasks since it last left a swarm or booted.
+
+        Their containers may still run if the state directory was lost. Call it before a new session is saved.
+        """
+        path, last = self.path / "former-nodes", self.load_session().node
+        known = path.read_text(encoding="ascii", errors="replace").split() if path.exists() else []
+        if last is not None and last.id not in {node_id, *known}:
+            known.append(last.id)
+            replace_file(path, "\n".join(known).encode())
+        return tuple(each for each in known if each != node_id)
+
     def gossip_name(self, fresh: str) -> str:
         """Return this node's name in gossip, or save ``fresh`` as its name if it has none yet.
 
@@ -306,7 +319,7 @@ class RunDirectory:
     def wipe(self) -> None:
         """Delete the files of the membership; sockets and containers stay."""
         NetworkFiles(self.path).wipe()
-        for name in ("session.json", "gossip", "members.json"):
+        for name in ("session.json", "former-nodes", "gossip", "members.json"):
             (self.path / name).unlink(missing_ok=True)
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from agent.config import Options
-from agent.engines.detect import TASK_LABEL
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.networks import Networks
 from agent.session.service import Session
-from agent.tasks.spec import NODE_LABEL
+from agent.tasks.spec import NODE_LABEL, labelled_task
+from swarm.model import Task
 
 
 @dataclass(kw_only=True)
@@ -18,20 +18,30 @@ class ImageHost:
     """This node, as an image task sees it.
 
     Attributes:
+        former_nodes: ids that this host has had, whose tasks no manager can reach any more.
         session: provides the tasks' secrets and configs.
         plugins: connect the engine to the networks.
     """
 
     settings: Options
     node_id: str
+    former_nodes: tuple[str, ...] = ()
     session: Session
     networks: Networks
     plugins: Plugins
     engine: HostEngine
 
-    async def task_ids(self) -> set[str]:
-        """Return the tasks that have a container."""
+    async def found_tasks(self) -> list[Task]:
+        """Return the tasks that have a container, with no more than their labels say."""
         if not self.engine.can_run:
-            return set()
-        found = await (await self.engine.require()).containers(f"{NODE_LABEL}={self.node_id}")
-        return {container["Labels"].get(TASK_LABEL, "") for container in found}
+            return []
+        engine, nodes = await self.engine.require(), [self.node_id]
+        if (
+            self.former_nodes and not await engine.is_in_swarm_mode()
+        ):  # else it may be that node now
+            nodes += self.former_nodes
+        return [
+            labelled_task(container["Labels"])
+            for node_id in nodes
+            for container in await engine.containers(f"{NODE_LABEL}={node_id}")
+        ]

@@ -7,7 +7,6 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Sequence
 
-from agent.engines.detect import TASK_LABEL
 from agent.networks import Networks
 from agent.runtime.logs import LogLine
 from agent.runtime.runtime import Runtime
@@ -17,11 +16,11 @@ from swarm.errors import HostError, NotFoundError
 from swarm.model import Task
 
 
-def task_ids(runtime: Runtime) -> set[str]:
-    """Return the tasks that have a container."""
-    labelled = {each.spec.labels.get(TASK_LABEL, ""): each.spec.id for each in runtime.list()}
+def found_tasks(runtime: Runtime) -> list[Task]:
+    """Return the tasks that have a container, with no more than their labels say."""
+    labelled = {each.spec.id: spec.labelled_task(each.spec.labels) for each in runtime.list()}
     # A user can set the label, but not the id.
-    return {task_id for task_id, key in labelled.items() if key == spec.workload_id(task_id)}
+    return [task for key, task in labelled.items() if key == spec.workload_id(task.id)]
 
 
 class ProcessContainer:

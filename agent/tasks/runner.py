@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -13,10 +13,12 @@ from agent.runtime.spec import State
 from agent.tasks.container import TaskContainer
 from agent.tasks.host import ImageHost
 from agent.tasks.logs import publish_logs
-from agent.tasks.process import ProcessContainer, task_ids
+from agent.tasks.process import ProcessContainer, found_tasks
+from agent.tasks.secrets import remove_others
+from agent.tasks.spec import workload_id
 from agent.tasks.task import ServiceTask, TaskTiming
 from swarm.errors import SwarmError
-from swarm.model import Task
+from swarm.model import Task, TaskState, TaskStatus
 
 log = structlog.get_logger(component="tasks")
 
@@ -50,9 +52,9 @@ class TaskRunner:
             InvariantError: a bug was found.
         """
         async with self._group as group:
-            for task_id in task_ids(self._runtime):
+            for task in found_tasks(self._runtime):
                 # Managers may have missed the end of a command.
-                self._service_task(Task(id=task_id), has_image=False).report_container()
+                self._service_task(task, has_image=False).report_container()
             group.create_task(publish_logs(self._session, self._containers))
             group.create_task(self._delete_orphans())
             async for tasks in self._session.changes.values(self._session.tasks):
@@ -60,16 +62,18 @@ class TaskRunner:
                     known.update(self._session.task(task_id))
                 for task in tasks:
                     if task.spec.attachment is None and task.id not in self._tasks:
-                        self._start(task)
+                        self._start(task, has_image=task.spec.container is not None)
 
     async def leave(self) -> None:
         """Stop and delete all tasks before this node leaves the cluster."""
         for run in self._runs:
             run.cancel()
-        await self._delete_unless(lambda _: False)
+        for task, has_image in await self._found():
+            await self._service_task(task, has_image=has_image).delete()
+        remove_others(self._host.settings.run_dir, ())
 
-    def _start(self, task: Task) -> None:
-        self._tasks[task.id] = self._service_task(task, has_image=task.spec.container is not None)
+    def _start(self, task: Task, *, has_image: bool) -> None:
+        self._tasks[task.id] = self._service_task(task, has_image=has_image)
         run = self._group.create_task(self._run(task.id))
         self._runs.add(run)
         run.add_done_callback(self._runs.discard)
@@ -78,7 +82,7 @@ class TaskRunner:
         await self._tasks[task_id].run()
         del self._tasks[task_id]
         if task := self._session.task(task_id):  # it has been assigned again meanwhile
-            self._start(task)
+            self._start(task, has_image=task.spec.container is not None)
 
     def _containers(self) -> list[tuple[Task, TaskContainer]]:
         """Return the containers that have been started; a log that is followed earlier would end at once."""
@@ -89,25 +93,29 @@ class TaskRunner:
         ]
 
     async def _delete_orphans(self) -> None:
-        """Delete the containers of tasks that no longer exist, now and whenever the engine may show others."""
+        """Stop and delete the containers of tasks that no longer exist, now and whenever the engine may show others."""
         session, engine = self._session, self._host.engine.state
         await session.changes.until(lambda: session.has_all_tasks)
         while True:
             seen = engine.value
-            await self._delete_unless(lambda key: key in self._tasks or session.task(key))
+            for task, has_image in await self._found():
+                if task.id not in self._tasks and session.task(task.id) is None:
+                    log.info("task.orphaned", task=task.id)
+                    ended = replace(task, status=TaskStatus(state=TaskState.ORPHANED))
+                    self._start(ended, has_image=has_image)  # its successors wait for it
+                    self._tasks[task.id].update(None)
+            remove_others(self._host.settings.run_dir, set(map(workload_id, self._tasks)))
             if engine.value == seen:
                 await engine.changed(CLEANUP_SECONDS)
 
-    async def _delete_unless(self, is_needed: Callable[[str], object]) -> None:
-        found = dict.fromkeys(task_ids(self._runtime), False)
+    async def _found(self) -> list[tuple[Task, bool]]:
+        """Return the tasks that have a container, each with whether that is the engine's."""
+        found = [(task, False) for task in found_tasks(self._runtime)]
         try:
-            found |= dict.fromkeys(await self._host.task_ids(), True)
+            found += [(task, True) for task in await self._host.found_tasks()]
         except SwarmError as error:
             log.warning("tasks.unknown", reason=str(error))
-        for task_id, has_image in found.items():
-            if not is_needed(task_id):
-                log.info("task.deleting", task=task_id)
-                await self._service_task(Task(id=task_id), has_image=has_image).delete()
+        return found
 
     def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
         container: TaskContainer = ProcessContainer(self._runtime, self._host.networks, task)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -58,6 +58,13 @@ class TaskFiles:
 
     def remove(self) -> None:
         shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def remove_others(run_dir: Path, keys: Collection[str]) -> None:
+    """Remove the files of all other tasks. Nothing else refers to them once somebody has removed their container."""
+    for directory in memory_dir(run_dir).glob("*"):
+        if directory.name not in keys:
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 def _references(

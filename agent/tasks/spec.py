@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -30,6 +31,7 @@ MAX_PAYLOAD: Final = 512 * 1024
 """Bytes; longer command lines are not possible anyway."""
 
 NODE_LABEL: Final = "com.docker.swarm.node.id"
+SERVICE_LABEL: Final = "com.docker.swarm.service.id"
 
 
 def workload_id(task_id: str) -> str:
@@ -41,12 +43,17 @@ def task_labels(task: Task) -> dict[str, str]:
     """Return the labels by which containers of tasks are found, as in Docker engines."""
     return {
         NODE_LABEL: task.node_id,
-        "com.docker.swarm.service.id": task.service_id,
+        SERVICE_LABEL: task.service_id,
         "com.docker.swarm.service.name": task.service_annotations.name,
         "com.docker.swarm.task": "",
         "com.docker.swarm.task.name": task_name(task),
         TASK_LABEL: task.id,
     }
+
+
+def labelled_task(labels: Mapping[str, str]) -> Task:
+    """Return what a container's labels say about its task."""
+    return Task(id=labels.get(TASK_LABEL, ""), service_id=labels.get(SERVICE_LABEL, ""))
 
 
 def workload_spec(task: Task, created_at: float) -> ContainerSpec:

@@ -53,6 +53,7 @@ class FakeEngine:
         self.is_stopped = False
         self.events: asyncio.Queue[str] = asyncio.Queue()
         self.listening = asyncio.Event()
+        self.info: dict[str, Any] = {"Swarm": {"LocalNodeState": "inactive"}}
         self.crashes_after = ""  # the end of a request's path
         self.log = [b"2026-01-01T00:00:01.000000001Z  one\n"]
 
@@ -67,6 +68,7 @@ class FakeEngine:
             web.post("/containers/{id}/start", self.start),
             web.get("/containers/{id}/json", self.inspect),
             web.get("/containers/{id}/logs", self.logs),
+            web.get("/info", self.describe),
             web.get("/_ping", self.version),
             web.get("/networks/bridge", self.bridge),
             web.post("/containers/{id}/stop", self.stop),
@@ -116,7 +118,12 @@ class FakeEngine:
         return web.json_response({}, status=200 if known else 404)
 
     async def list(self, request: web.Request) -> web.Response:
-        return web.json_response([self.container] if self.container else [])
+        name, _, value = json.loads(request.query["filters"])["label"][0].partition("=")
+        is_listed = self.container and self.container["Labels"].get(name) == value
+        return web.json_response([self.container] if is_listed else [])
+
+    async def describe(self, _: web.Request) -> web.Response:
+        return web.json_response(self.info)
 
     async def create(self, request: web.Request) -> web.Response:
         if self.container:
@@ -212,7 +219,7 @@ async def test_a_task_from_pull_to_removal(engine: FakeEngine, images: ImageHost
     assert observed is not None
     assert (observed.state, observed.pid, observed.container_id) == (State.RUNNING, 42, "c1")
     assert [port.published_port for port in observed.ports] == [8080]
-    assert await images.task_ids() == {"t1"}
+    assert await images.found_tasks() == [Task(id="t1")]
     engine.end(7)
     await container.wait()
     assert container.observed is not None
@@ -239,6 +246,17 @@ async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: Im
     await again.stop(1.0)
     assert again.observed is not None
     assert again.observed.exit_code == 143
+
+
+async def test_containers_of_another_node_count_only_if_this_host_has_been_that_node(
+    engine, images
+):
+    await started(ImageContainer(images, replace(task(), node_id="old")))
+    assert await images.found_tasks() == []
+    images.former_nodes = ("old",)
+    assert await images.found_tasks() == [Task(id="t1")]
+    engine.info["Swarm"]["LocalNodeState"] = "active"
+    assert await images.found_tasks() == []
 
 
 async def test_a_container_is_healthy_after_its_first_check(
@@ -313,7 +331,7 @@ async def test_stopping_a_container_that_never_started(
 
 
 async def test_without_an_engine(images: ImageHost) -> None:
-    assert await images.task_ids() == set()
+    assert await images.found_tasks() == []
     with pytest.raises(UnavailableError, match="Install Docker or Podman"):
         await ImageContainer(images, task()).fetch()
 

@@ -126,3 +126,14 @@ def test_the_gossip_name_is_kept(tmp_path: Path) -> None:
     assert run.gossip_name("ffffffffffff") == "0123456789ab"
     (tmp_path / "gossip").write_text("123456789012")
     assert run.gossip_name("ffffffffffff") == "ffffffffffff"
+
+
+def test_a_host_remembers_its_former_node_ids_until_it_leaves(tmp_path: Path) -> None:
+    run = RunDirectory(tmp_path)
+    run.save_session(SavedSession(node=Node(id="old")))
+    assert run.former_nodes("old") == ()
+    assert run.former_nodes("new") == ("old",)
+    run.save_session(SavedSession(node=Node(id="new")))
+    assert run.former_nodes("new") == ("old",)
+    run.wipe()
+    assert run.former_nodes("newer") == ()

@@ -531,6 +531,7 @@ async def test_workloads_of_unknown_tasks_are_removed(world: World) -> None:
         world.session.has_all_tasks = True
         world.session.changes.notify()
         await until(lambda: not world.runtime.workloads)
+        assert "stop" in world.events, "it has had its grace period"
 
 
 async def test_leaving_stops_all_tasks(world: World) -> None:

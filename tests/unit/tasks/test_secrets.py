@@ -10,7 +10,7 @@ import pytest
 
 from agent.session.assignments import Assignments
 from agent.session.events import AssignmentsUpdate
-from agent.tasks.secrets import TaskFiles
+from agent.tasks.secrets import TaskFiles, remove_others
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError
 from swarm.files import memory_dir
@@ -46,6 +46,14 @@ def test_containers_see_their_files_where_they_want_them(run_dir: Path) -> None:
     assert stat.S_IMODE(found["/run/secrets/pass"].stat().st_mode) == 0o400
     assert all(path.is_relative_to("/dev/shm") for path in found.values())
     files.remove()
+
+
+def test_files_of_unknown_tasks_are_removed(run_dir: Path) -> None:
+    for key in ("known", "unknown"):
+        TaskFiles(run_dir, key, lambda *key: DATA.get(key)).write(container())
+    remove_others(run_dir, {"known"})
+    assert [path.name for path in memory_dir(run_dir).iterdir()] == ["known"]
+    remove_others(run_dir, ())
 
 
 def test_a_file_that_is_missing_is_named(run_dir: Path) -> None:
