@@ -12,7 +12,8 @@ Docker calls a *network driver* when it connects a container. The agent is this 
 - :mod:`~agent.engines.restarts`: starts containers that Docker gave up on while no manager answered.
 - :mod:`~agent.engines.plugin`: the HTTP server that dockerd calls.
 - :mod:`~agent.engines.driver`: implements the driver calls; :mod:`~agent.engines.links` waits for the interfaces.
-- :mod:`~agent.engines.docker`: the adapter for Docker; :mod:`~agent.engines.facts` reads its labels.
+- :mod:`~agent.engines.docker`: the adapter for Docker; :mod:`~agent.engines.facts` reads its labels, and
+  :mod:`~agent.engines.userns` its user ids.
 - :mod:`~agent.engines.cni`: the same for Podman, containerd and others, which run a plugin program instead.
 
 More in ``docs/docker-engines.md``.

@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agent.engines.detect import EngineVersion, Event
+from agent.engines.userns import IdMap
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import PreconditionError
 from swarm.model import NodeDescription
@@ -78,6 +79,10 @@ class Adapter(ABC):
 
     async def is_in_swarm_mode(self) -> bool:
         return False
+
+    async def id_maps(self) -> tuple[IdMap, IdMap]:
+        """Return which ids the users and the groups of containers have on the host."""
+        return IdMap(), IdMap()
 
     async def ping(self) -> None:
         await self.plain.ping()

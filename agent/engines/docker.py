@@ -17,6 +17,7 @@ from agent.engines.adapter import Adapter, Podman
 from agent.engines.detect import TASK_LABEL, EngineVersion, Event
 from agent.engines.facts import engine_facts
 from agent.engines.plugin import NAME
+from agent.engines.userns import IdMap, id_maps
 from agent.networks.attachment import MAX_ALIASES, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
 from swarm.docker.client import Engine, EngineError
@@ -111,6 +112,9 @@ class Docker(Adapter):
         facts = engine_facts(info, await self.api.call("GET", "/plugins") or ())
         self.keeps_containers = bool(info.get("LiveRestoreEnabled"))
         return facts
+
+    async def id_maps(self) -> tuple[IdMap, IdMap]:
+        return await self._get("/info", lambda info: id_maps(info, self.root))
 
     async def has_interrupted(self, finished_at: float) -> bool:
         """Docker creates its default network at each start, after it has stopped the containers of its last run."""

@@ -218,12 +218,17 @@ class ImageContainer:
             for volume in image_spec.volume_requests(self._spec):
                 await engine.api.call("POST", "/volumes/create", volume)
         network = await self._wiring.prepare(self._spec)
+        secrets = {}
+        if self._spec.secrets or self._spec.configs:
+            secrets = await asyncio.to_thread(
+                self._secrets.write, self._spec, *await engine.id_maps()
+            )
         request = image_spec.container_request(
             self._task,
             self._spec,
             engine=engine.version,
             network=network,
-            secrets=await asyncio.to_thread(self._secrets.write, self._spec),
+            secrets=secrets,
         )
         query = {"name": task_name(self._task)}
         answer = await engine.api.call(

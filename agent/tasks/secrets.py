@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from agent.engines.userns import IdMap
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import InvalidArgumentError, PreconditionError, UnimplementedError
 from swarm.files import memory_dir
@@ -33,8 +34,8 @@ class TaskFiles:
         self._directory = memory_dir(run_dir) / key
         self._read = read
 
-    def write(self, spec: specs_pb2.ContainerSpec) -> dict[str, Path]:
-        """Write what a container needs; return the files by their path in the container.
+    def write(self, spec: specs_pb2.ContainerSpec, users: IdMap, groups: IdMap) -> dict[str, Path]:
+        """Write what a container needs, for its users and groups; return the files by their path in the container.
 
         Raises:
             PreconditionError: the managers have not sent a file.
@@ -45,13 +46,18 @@ class TaskFiles:
             if data is None:
                 raise PreconditionError(f"{kind} {name} is not available on this node")
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            os.chown(
+                self._directory, users.on_host(0), groups.on_host(0)
+            )  # that user mounts the files
             path = self._directory / str(number)
             path.unlink(missing_ok=True)
             with os.fdopen(
                 os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
             ) as file:
                 file.write(data)
-                os.fchown(file.fileno(), _id(target.uid), _id(target.gid))
+                os.fchown(
+                    file.fileno(), users.on_host(_id(target.uid)), groups.on_host(_id(target.gid))
+                )
                 os.fchmod(file.fileno(), target.mode & 0o777)
             found[str((SECRETS if kind == "secret" else PurePosixPath("/")) / target.name)] = path
         return found

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from agent.engines.userns import IdMap, id_maps
 from agent.session.assignments import Assignments
 from agent.session.events import AssignmentsUpdate
 from agent.tasks.secrets import TaskFiles, remove_others
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.errors import PreconditionError
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.files import memory_dir
 
 DATA = {("secret", "s"): b"pass", ("config", "c"): b"page"}
@@ -37,8 +38,8 @@ def container() -> specs_pb2.ContainerSpec:
 
 def test_containers_see_their_files_where_they_want_them(run_dir: Path) -> None:
     files = TaskFiles(run_dir, "t1", lambda *key: DATA.get(key))
-    found = files.write(container())
-    assert files.write(container()) == found, "a second attempt replaces them"
+    found = files.write(container(), IdMap(), IdMap())
+    assert files.write(container(), IdMap(), IdMap()) == found, "a second attempt replaces them"
     assert {target: path.read_bytes() for target, path in found.items()} == {
         "/run/secrets/pass": b"pass",
         "/www/index.html": b"page",
@@ -48,9 +49,33 @@ def test_containers_see_their_files_where_they_want_them(run_dir: Path) -> None:
     files.remove()
 
 
+REMAPPED = {"SecurityOptions": ["name=userns"], "DockerRootDir": "/var/lib/docker/1000.500000"}
+
+
+def test_with_userns_remap_files_belong_to_the_containers_users(run_dir: Path) -> None:
+    (run_dir / "etc").mkdir()
+    (run_dir / "etc/subuid").write_text("me:1000:1\nyou:100000:65536\n\nme:200000:100\n")
+    (run_dir / "etc/subgid").write_text("# a comment\nme:500000:65536\n")
+    maps, spec = id_maps(REMAPPED, run_dir), container()
+    spec.configs[0].file.uid = spec.configs[0].file.gid = "33"
+    files = TaskFiles(run_dir, "t1", lambda *key: DATA.get(key))
+    owners = [
+        (path.stat().st_uid, path.stat().st_gid) for path in files.write(spec, *maps).values()
+    ]
+    assert owners == [(1000, 500000), (200032, 500033)]
+    spec.configs[0].file.uid = "101"
+    with pytest.raises(InvalidArgumentError, match=r"id 101 does not exist .* have 101 ids"):
+        files.write(spec, *maps)
+    files.remove()
+    (run_dir / "etc/subgid").write_text("")
+    with pytest.raises(HostError, match="subgid lacks the range from 500000"):
+        id_maps(REMAPPED, run_dir)
+    assert id_maps({**REMAPPED, "SecurityOptions": None}, run_dir) == (IdMap(), IdMap())
+
+
 def test_files_of_unknown_tasks_are_removed(run_dir: Path) -> None:
     for key in ("known", "unknown"):
-        TaskFiles(run_dir, key, lambda *key: DATA.get(key)).write(container())
+        TaskFiles(run_dir, key, lambda *key: DATA.get(key)).write(container(), IdMap(), IdMap())
     remove_others(run_dir, {"known"})
     assert [path.name for path in memory_dir(run_dir).iterdir()] == ["known"]
     remove_others(run_dir, ())
@@ -59,7 +84,7 @@ def test_files_of_unknown_tasks_are_removed(run_dir: Path) -> None:
 def test_a_file_that_is_missing_is_named(run_dir: Path) -> None:
     files = TaskFiles(run_dir, "t1", lambda *_: None)
     with pytest.raises(PreconditionError, match="secret key is not available"):
-        files.write(container())
+        files.write(container(), IdMap(), IdMap())
 
 
 def test_a_node_keeps_only_what_managers_say_it_needs() -> None:

@@ -1,0 +1,56 @@
+"""The ids that the users of containers have on the host, if Docker runs with ``userns-remap``.
+
+Source: subuid(5); moby ``daemon/daemon_unix.go``, ``setupDaemonRoot``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from swarm.errors import HostError, InvalidArgumentError
+
+
+@dataclass(frozen=True, slots=True)
+class IdMap:
+    """The ranges of host ids, as (first, count), that stand for a container's ids from 0 on."""
+
+    ranges: tuple[tuple[int, int], ...] = ((0, 2**32 - 1),)
+
+    def on_host(self, inside: int) -> int:
+        offset = inside
+        for first, count in self.ranges:
+            if offset < count:
+                return first + offset
+            offset -= count
+        raise InvalidArgumentError(
+            f"the id {inside} does not exist in this node's containers, which have {inside - offset} ids"
+        )
+
+
+def id_maps(info: Mapping[str, Any], root: Path) -> tuple[IdMap, IdMap]:
+    """Return the maps of users and groups, from Docker's ``/info`` and the files below its root directory."""
+    if "name=userns" not in (info.get("SecurityOptions") or ()):
+        return IdMap(), IdMap()
+    # Only the name of its data directory tells which ids root has.
+    found = re.search(r"/(\d+)\.(\d+)$", info.get("DockerRootDir", ""))
+    if found is None:
+        raise HostError("Docker runs with userns-remap, but does not say which ids it uses")
+    return _read(root / "etc/subuid", int(found[1])), _read(root / "etc/subgid", int(found[2]))
+
+
+def _read(path: Path, first: int) -> IdMap:
+    """Return all ranges of the user who has the one that begins with ``first``."""
+    try:
+        lines = re.findall(r"(?m)^\s*([^#:\s]+):(\d+):(\d+)\s*$", path.read_text(errors="replace"))
+    except OSError as error:
+        raise HostError(f"cannot read {path}, which userns-remap uses: {error.strerror}") from error
+    owner = next((name for name, start, _ in lines if int(start) == first), None)
+    if owner is None:
+        raise HostError(f"{path} lacks the range from {first} that Docker uses: restart Docker")
+    ranges = [(int(start), int(count)) for name, start, count in lines if name == owner]
+    # Older engines sort them.
+    return IdMap(tuple(ranges if ranges[0][0] == first else sorted(ranges)))
