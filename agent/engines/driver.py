@@ -14,7 +14,7 @@ import hashlib
 import ipaddress
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -24,11 +24,12 @@ import structlog
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import SHORT_ID, Container
-from agent.engines.links import await_link
+from agent.engines.links import NAME_OPTION, await_link, rename_link
 from agent.engines.plugin import NAME, Call
 from agent.networks import AttachRequest, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
+from agent.watched import wait_for
 from swarm import policy
 from swarm.errors import (
     DeadlineError,
@@ -51,6 +52,9 @@ many start together, each is checked less often. It is urgent: our DNS server mu
 LEASE_SECONDS: Final = 60.0
 """Longest time from ``RequestAddress`` to ``Join``. An engine that crashes in between never releases the address."""
 
+RENAME_SECONDS: Final = 5.0
+"""How long dockerd and the renaming of an interface wait for each other."""
+
 POLICY_ATTEMPTS: Final = 8
 """How often the engine is asked who joins a network that has a policy."""
 
@@ -64,7 +68,6 @@ _CONSTANT: Final[Mapping[str, Mapping[str, Any]]] = {
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
     "NetworkDriver.CreateNetwork": {},
     "NetworkDriver.DeleteNetwork": {},
-    "NetworkDriver.EndpointOperInfo": {"Value": {}},
     "NetworkDriver.DiscoverNew": {},
     "NetworkDriver.DiscoverDelete": {},
     "NetworkDriver.ProgramExternalConnectivity": {},
@@ -89,6 +92,7 @@ class _Lease:
         id: empty for a task, which has its addresses already.
         networks: that gave the addresses.
         endpoint_id: once dockerd has created it.
+        interface: the name that the user has chosen for it in the container, if any.
     """
 
     id: str
@@ -98,12 +102,23 @@ class _Lease:
     mac: str
     addresses: tuple[str, ...]
     endpoint_id: str = ""
+    interface: str = ""
     is_joining: bool = False
 
     def address(self, version: int) -> str:
         """Return the address of an IP version in CIDR form, empty if there is none."""
         found = (each for each in self.addresses if ipaddress.ip_interface(each).version == version)
         return next(found, "")
+
+
+@dataclass(slots=True)
+class _Rename:
+    """An interface with a chosen name. dockerd may ignore that, so we rename it once dockerd is done with it."""
+
+    name: str
+    netns: str
+    may_begin: asyncio.Event = field(default_factory=asyncio.Event)
+    has_ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Driver:
@@ -138,6 +153,7 @@ class Driver:
         self._group = group
         self._leases: list[_Lease] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
+        self._renames: dict[str, _Rename] = {}
 
     @property
     def calls(self) -> Mapping[str, Call]:
@@ -150,6 +166,7 @@ class Driver:
             "NetworkDriver.CreateEndpoint": self._create_endpoint,
             "NetworkDriver.DeleteEndpoint": self._leave,
             "NetworkDriver.Join": self._join,
+            "NetworkDriver.EndpointOperInfo": self._describe_endpoint,
             "NetworkDriver.Leave": self._leave,
         }
 
@@ -258,6 +275,7 @@ class Driver:
         if lease.task and _text(request.get("Options") or {}, TASK_OPTION) != lease.task.task_id:
             raise PermissionDeniedError(f"the address belongs to task {lease.task.task_id}")
         lease.endpoint_id = _text(request, "EndpointID")
+        lease.interface = _text(request.get("Options") or {}, NAME_OPTION)
         return {"Interface": {} if mac else {"MacAddress": lease.mac}}
 
     async def _join(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -303,10 +321,22 @@ class Driver:
             attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
         self._leases = [each for each in self._leases if each is not lease]
         self.await_interface(networks, docker_network, attachment)
-        answer = {"InterfaceName": {"SrcName": interface, "DstPrefix": "eth"}, "StaticRoutes": []}
+        names = {"SrcName": interface, "DstPrefix": "eth"}
+        if lease.interface:
+            names["DstName"] = lease.interface
+            self._renames[endpoint_id] = _Rename(lease.interface, netns)
+        answer = {"InterfaceName": names, "StaticRoutes": []}
         expected = networks.expected.of_container(wanted.container_id)
         own_gateway = any(each.request.outbound for each in expected)
         return {**answer, "DisableGatewayService": own_gateway}
+
+    async def _describe_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        """From version 28 on, dockerd asks this after it has set the interface up, and before it runs the command."""
+        rename = self._renames.get(_text(request, "EndpointID"))
+        if rename is not None and netns_exists(rename.netns):
+            rename.may_begin.set()
+            await wait_for(rename.has_ended, RENAME_SECONDS)
+        return {"Value": {}}
 
     def _lease_lost(self) -> SwarmError:
         self.turned_away.set()
@@ -373,13 +403,39 @@ class Driver:
                 await networks.refresh_dns(attachment.container_id)
                 await networks.attach_expected(attachment.container_id)
                 name = await await_link(attachment.netns, attachment.mac)
+            if (rename := self._renames.get(attachment.endpoint_id)) and rename.name != name:
+                name = await _renamed(attachment, name, rename)
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)
+            self._end_rename(attachment.endpoint_id)
             if attachment.service is None:  # a task's names are known
                 await self._settled(docker_network, attachment.endpoint_id)
         except (SwarmError, OSError) as error:
             log.warning(
                 "endpoint.unfinished", container=attachment.container_name, reason=str(error)
             )
+        finally:
+            self._end_rename(attachment.endpoint_id)
+
+    def _end_rename(self, endpoint_id: str) -> None:
+        if (rename := self._renames.pop(endpoint_id, None)) is not None:
+            rename.has_ended.set()
+
+
+async def _renamed(attachment: Attachment, name: str, rename: _Rename) -> str:
+    """Give an interface its chosen name if that is possible; return the name that it has afterwards."""
+    await wait_for(rename.may_begin, RENAME_SECONDS)
+    try:
+        await asyncio.to_thread(rename_link, attachment.netns, name, rename.name)
+    except SwarmError as error:
+        log.warning(
+            "interface.not_renamed",
+            container=attachment.container_name,
+            name=name,
+            wanted=rename.name,
+            reason=str(error),
+        )
+        return name
+    return rename.name
 
 
 def check_docker_labels(labels: Mapping[str, str]) -> None:

@@ -1,16 +1,25 @@
-"""The interface that dockerd moves into a container."""
+"""The interface that dockerd moves into a container, and its name there."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from typing import Final
 
+from agent.linux import rtnetlink
 from agent.linux.netlink import NETLINK_ROUTE
 from agent.linux.rtnetlink import RouteSocket
 from agent.linux.subscription import receive, subscribe
 from agent.processes import readable
+from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.linux.netns import in_netns
+
+NAME_OPTION: Final = "com.docker.network.endpoint.ifname"
+"""Compose's ``interface_name``. Docker 28 applies it only to its own drivers."""
+
+_FREE_NAME: Final = re.compile(r"(?!(eth\d+|gw0|ingress0|lo|\.\.?)$)[^\s/:%]{1,15}", re.ASCII)
+"""Valid names, except those that Docker or the agent may give to an interface that comes later."""
 
 _LINK_GROUP: Final = 1  # RTNLGRP_LINK
 
@@ -31,3 +40,14 @@ async def await_link(netns: str, mac: str) -> str:
             await readable(changes.fileno())
             list(receive(changes))
     return name
+
+
+def rename_link(netns: str, old: str, new: str) -> None:
+    """Rename an interface; its IPv6 addresses and routes are lost. Blocks, and raises SwarmError or OSError."""
+    if not _FREE_NAME.fullmatch(new) or not new.isascii():
+        raise InvalidArgumentError("this name is invalid, or reserved for other interfaces")
+    with in_netns(netns), RouteSocket() as netlink:
+        if netlink.link(new) is not None:
+            raise ConflictError("the container has another interface with this name")
+        for message in rtnetlink.rename_link(netlink.index(old), new):
+            netlink.request(message)

@@ -192,6 +192,13 @@ def set_link(
     return Message(_SETLINK, 0, body)
 
 
+def rename_link(index: int, name: str) -> tuple[Message, Message]:
+    """Rename a link that is up. It goes down in between, which Linux before 6.2 requires."""
+    down = _IFINFO.pack(0, 0, index, 0, _IFF_UP)
+    up = _ifinfo(index, _IFF_UP) + attribute(_IFLA_IFNAME, name)
+    return Message(_SETLINK, 0, down), Message(_SETLINK, 0, up)
+
+
 def loopback_up() -> None:
     """Bring ``lo`` up in the calling thread's network namespace."""
     with RouteSocket() as netlink:

@@ -129,6 +129,13 @@ def test_options_of_docker_run_and_network_connect(hosts: Engines, blue: str) ->
         # An internal network has no second interface, which would lead outside.
         links = hosts.docker("w1", "run", "--rm", "--network", "inside", IMAGE, "ip", "-o", "link")
         assert [line.split()[1].partition("@")[0] for line in links.splitlines()] == ["lo:", "eth0"]
+        # Compose's interface_name holds from the command's first moment.
+        named = "name=six,driver-opt=com.docker.network.endpoint.ifname=backend"
+        script = (
+            "ip -o addr show backend && wget -qO- http://10.9.0.77:8080/ http://[fd00:9::77]:8080/"
+        )
+        shown = hosts.docker("w1", "run", "--rm", "--network", named, IMAGE, "sh", "-c", script)
+        assert ("fd00:9::" in shown, shown.count("hello from")) == (True, 2)
         # Names of the engine's own networks resolve beside ours.
         hosts.docker("w1", "network", "create", "own")
         hosts.run("w1", "local", network="own")
