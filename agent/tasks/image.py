@@ -338,15 +338,15 @@ class ImageContainer:
         """A log that is followed continues after a restart of the engine, which ends its streams."""
         if not self._id:
             await self._find()
-        tail, since, last = options.tail, options.since, (0, 0)
+        last: tuple[int, ...] = ()  # seconds and nanoseconds of the last line
         while True:
             before, asked_at, known = self._engine.state.value, time.time(), last
             try:
-                async for lines in self._read_log(replace(options, tail=tail, since=since)):
+                async for lines in self._read_log(options):
                     last = lines[-1].seconds, lines[-1].nanos
                     yield (
-                        [each for each in lines if (each.seconds, each.nanos) > known]
-                        if known[0]
+                        [line for line in lines if (line.seconds, line.nanos) > known]
+                        if known
                         else lines
                     )
             except UnavailableError:
@@ -357,7 +357,8 @@ class ImageContainer:
             if not await self._has_failed_since(before):
                 return
             await self._engine.up()
-            tail, since = None, last[0] or (since if tail is None else asked_at)
+            if last or options.tail is not None:
+                options = replace(options, tail=None, since=last[0] if last else asked_at)
 
     async def _read_log(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         engine = await self._engine.require()

@@ -104,7 +104,8 @@ class TaskRunner:
                     ended = replace(task, status=TaskStatus(state=TaskState.ORPHANED))
                     self._start(ended, has_image=has_image)  # its successors wait for it
                     self._tasks[task.id].update(None)
-            remove_others(self._host.settings.run_dir, set(map(workload_id, self._tasks)))
+            known = (*self._tasks, *(task.id for task in session.tasks()))
+            remove_others(self._host.settings.run_dir, set(map(workload_id, known)))
             if engine.value == seen:
                 await engine.changed(CLEANUP_SECONDS)
 
