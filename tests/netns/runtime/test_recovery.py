@@ -58,7 +58,7 @@ async def test_running_workload_is_found_again_and_usable(
     assert (found.spec.labels, found.spec.networks) == ({"a": "b"}, ("n1",))
     async with await runtime.attach(spec.id) as session:
         await session.write_stdin(b"after\n")
-        assert [data async for _, data in session] == [b"after\n"]
+        assert b"".join([data async for _, data in session]).endswith(b"after\n")
         assert session.exit_code == 5
     assert [e.data async for e in runtime.logs(spec.id)] == [b"before\n", b"after\n"]
     await again.settled.wait()

@@ -338,7 +338,7 @@ async def test_slow_reader_holds_the_command_back_and_loses_nothing(
         await runtime.start(spec.id)
         async with await runtime.attach(spec.id) as fast:
             with pytest.raises(TimeoutError):
-                await asyncio.wait_for(fast.wait(), 0.3)  # the slow one holds up both
+                await asyncio.wait_for(collect(fast), 0.3)  # the slow one holds up both
         assert runtime.get(spec.id).state is State.RUNNING
         assert (await collect(session))["stdout"] == bytes(6000000) + b"end\n"
 
