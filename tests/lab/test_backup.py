@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
+from support.mixed import engine_lab
 
+from swarmctl.lab.engine import IMAGE, start_engines
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -46,3 +49,42 @@ def test_a_restored_swarm_gets_its_workers_back(tmp_path: Path) -> None:
         cluster.swarm("new", "network", "create", "green")
         assert cluster.eventually_fetches("w2", "blue", "http://web:8080/")
         assert cluster.eventually_fetches("w1", "blue", "http://late:8080/")
+
+
+@pytest.mark.interop
+def test_a_restore_on_the_same_host_replaces_its_old_tasks(tmp_path: Path) -> None:
+    """Only the state directory is lost. The host becomes a new node, and the old one's containers still run."""
+    backup, passphrase = tmp_path / "swarm.backup", tmp_path / "passphrase"
+    passphrase.write_text("correct horse battery\n")
+    secret = (str(backup), "--passphrase-file", str(passphrase))
+    with engine_lab("same") as lab:
+        lab.build(["m1"])
+        engine = start_engines(lab, ["m1"], folder=tmp_path)["m1"]
+        try:
+            lab.form(["m1"])
+            cluster = Cluster(lab)
+            cluster.network("blue")
+            cluster.swarm(
+                "m1", "service", "create", "--name", "db", "--network", "blue", "--image", IMAGE,
+                "--restart-delay", "1s", "--", "sh", "-c", "trap exit TERM; sleep 1000 & wait",
+            )  # fmt: skip
+            wait_until(lambda: bool(engine.docker("ps", "-q")), seconds=60, what="no task runs")
+            (old,) = engine.docker("ps", "-q").split()
+            cluster.swarm("m1", "backup", *secret)
+            lab.kill("m1")
+            shutil.rmtree(lab.state.state_dir("m1"))
+            lab.start("m1")
+            cluster.swarm("m1", "restore", *secret)
+
+            def is_replaced() -> bool:
+                running = engine.docker("ps", "-q").split()
+                assert len(running) <= 1
+                return bool(running) and old not in engine.docker("ps", "-aq").split()
+
+            wait_until(
+                is_replaced, seconds=90, what=lambda: cluster.swarm("m1", "service", "ps", "db")
+            )
+            cluster.swarm("m1", "service", "rm", "db")
+            wait_until(lambda: not engine.docker("ps", "-aq"), seconds=30, what="a container stays")
+        finally:
+            engine.destroy()

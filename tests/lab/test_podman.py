@@ -16,6 +16,7 @@ from support.cluster import Cluster
 from support.labs import clean_lab
 
 from swarmctl.lab import podman
+from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
 
@@ -262,22 +263,60 @@ def test_leaving_removes_everything_of_ours(run: Podman) -> None:
     wait_until(lambda: "blue" in run("network", "ls"), seconds=20, what="the network is missing")
 
 
+class Api:
+    """Podman's API service on w1, in a time zone that is not UTC."""
+
+    def __init__(self, lab: Lab) -> None:
+        self._lab = lab
+        self._socket = lab.state.engine_socket("w1")
+        self.start()
+
+    def start(self) -> None:
+        command = ["podman", "system", "service", "-t", "0", f"unix://{self._socket}"]
+        argv, environment = self._lab.argv("w1", command)
+        self._service = subprocess.Popen(argv, env={**environment, "TZ": "Asia/Kolkata"})
+
+    def kill(self) -> None:
+        self._service.kill()
+        self._service.wait()
+        self._socket.unlink(missing_ok=True)
+
+
 @pytest.fixture
-def api(run: Podman) -> Iterator[None]:
-    """Podman as the engine of w1, in a time zone that is not UTC."""
-    lab = run.cluster.lab
-    socket = lab.state.engine_socket("w1")
-    argv, environment = lab.argv(
-        "w1", ["podman", "system", "service", "-t", "0", f"unix://{socket}"]
-    )
-    with subprocess.Popen(argv, env={**environment, "TZ": "Asia/Kolkata"}) as service:
-        try:
-            yield
-            run.cluster.swarm("m1", "service", "rm", "db")
-            wait_until(lambda: "db.1" not in run("ps", "-a"), seconds=60, what="the task stays")
-        finally:
-            service.terminate()
-            socket.unlink(missing_ok=True)
+def api(run: Podman) -> Iterator[Api]:
+    """Podman as the engine of w1."""
+    api = Api(run.cluster.lab)
+    try:
+        yield api
+        run.cluster.swarm("m1", "service", "rm", "db")
+        wait_until(lambda: "db.1" not in run("ps", "-a"), seconds=60, what="the task stays")
+    finally:
+        api.kill()
+
+
+def test_a_task_is_given_up_in_a_long_outage_and_stopped_afterwards(run: Podman, api: Api) -> None:
+    def tasks() -> str:
+        shown = ("--no-trunc", "--format", "{{.CurrentState}} {{.Error}}")
+        return run.cluster.swarm("m1", "service", "ps", *shown, "db")
+
+    image = "sha256:" + run("image", "inspect", "--format", "{{.Id}}", IMAGE)
+    run.cluster.swarm(
+        "m1", "service", "create", "-d", "--name", "db", "--network", "blue", "--stop-signal", "KILL",
+        "--image", image, "--", "httpd", "-f", "-p", "8080", "-h", "/www",
+    )  # fmt: skip
+    wait_until(lambda: tasks().startswith("Running"), seconds=60, what=tasks)
+    old = run("ps", "-q", "--filter", "name=^db")
+    api.kill()
+    try:
+        wait_until(lambda: "engine did not answer" in tasks(), seconds=60, what=tasks)
+        assert "systemctl status podman.socket" in run.cluster.swarm("w1", "info")
+        assert run("ps", "-q", "--filter", "name=^db") == old
+    finally:
+        api.start()
+    wait_until(lambda: tasks().startswith("Running"), seconds=60, what=tasks)
+    (new,) = run("ps", "-q", "--filter", "name=^db").split()
+    assert new != old
+    assert run.cluster.eventually_fetches("m1", "blue", "http://db:8080/") == "hello from podman\n"
 
 
 @pytest.mark.usefixtures("api")
