@@ -214,3 +214,14 @@ def test_docker_starts_although_the_daemon_cannot(machines):
     finally:
         worker.run("rm /etc/swarm/daemon.toml")
     assert_working(manager, worker)
+
+
+def test_the_daemon_comes_before_containers_on_an_overloaded_host(machines):
+    host = machines[0]
+    shown = host.run("systemctl show -p ControlGroup -p CPUWeight -p OOMScoreAdjust swarm")
+    assert set(shown.split()) == {
+        "ControlGroup=/swarm.service",
+        "CPUWeight=1000",
+        "OOMScoreAdjust=-500",
+    }
+    assert host.run("swarm run --rm -- cat /proc/self/oom_score_adj") == "0"
