@@ -13,6 +13,8 @@ from functools import partial
 from typing import Any, Final
 
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.go_format import NumericString, Struct
+from swarm.docker.go_literals import is_raw_byte
 from swarm.docker.template import MAX_COST, Budget, TemplateError, render
 from swarm.errors import PreconditionError
 from swarm.model import Annotations, Driver, NodeDescription, Platform, Task
@@ -36,19 +38,18 @@ def task_name(task: Task) -> str:
 def context(task: Task, node: NodeDescription) -> dict[str, Any]:
     """Return the fields that the templates of a task can use."""
     service, platform = task.service_annotations, node.platform or Platform()
-    return {
-        "Service": {
-            "ID": task.service_id,
-            "Name": service.name,
-            "Labels": dict(sorted(service.labels.items())),
-        },
-        "Node": {
-            "ID": task.node_id,
-            "Hostname": node.hostname,
-            "Platform": {"Architecture": platform.architecture, "OS": platform.os},
-        },
-        "Task": {"ID": task.id, "Name": task_name(task), "Slot": str(task.slot or task.node_id)},
-    }
+    slot = NumericString(task.slot) if task.slot else task.node_id
+    return Struct(
+        Service=Struct(
+            ID=task.service_id, Name=service.name, Labels=dict(sorted(service.labels.items()))
+        ),
+        Node=Struct(
+            ID=task.node_id,
+            Hostname=node.hostname,
+            Platform=Struct(Architecture=platform.architecture, OS=platform.os),
+        ),
+        Task=Struct(ID=task.id, Name=task_name(task), Slot=slot),
+    )
 
 
 def expand_container(
@@ -68,9 +69,12 @@ def expand_container(
         if "{{" not in text:
             return text
         try:
-            return render(text, values, budget, {"join": _join})
+            text = render(text, values, budget, {"join": _join})
         except TemplateError as error:
             raise TemplateError(f"expanding {field:.200} failed: {error}") from error
+        if not text.isascii() and any(map(is_raw_byte, text)):
+            raise TemplateError(f"expanding {field:.200} failed: the result is not valid UTF-8")
+        return text
 
     def expand_values(field: str, entries: MutableMapping[str, str]) -> None:
         for key in list(entries):

@@ -1,47 +1,49 @@
 """Go's ``text/template`` language, for ``--format`` and for the templates in services, secrets and configs.
 
 It supports fields, variables, ``range`` (with ``break`` and ``continue``), ``if``, ``with``, ``define``, ``template``, ``block``,
-comments, trimming with ``{{-`` and ``-}}``, pipelines and parentheses. The functions are Go's ``and or not eq ne lt le gt ge len
-index slice print printf println html js urlquery`` and Docker's ``json join split lower upper title pad truncate``.
+comments, trimming with ``{{-`` and ``-}}``, pipelines and parentheses. :mod:`swarm.docker.template_functions` has the functions.
+
+What Go renders has the same result here. Some mistakes that Go refuses are accepted, because earlier releases did; ``docs/cli.md``
+lists them.
 """
 
 from __future__ import annotations
 
-import json
 import math
-import operator
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import pairwise
 from typing import Any, Final
 
+from swarm.docker import go_literals
+from swarm.docker.go_format import show, sprintf
+from swarm.docker.template_functions import FUNCTIONS, NO_VALUE
 from swarm.errors import InvalidArgumentError
-
-MAX_PADDING: Final = 1024
 
 MAX_COST: Final = 1024 * 1024
 """Limits the time and memory for untrusted templates. Copying one character costs 1."""
 STEP_COST: Final = 16
 """The cost of evaluating one character of an action, or of visiting one item of a list."""
 
+_STRING: Final = r'"(?:[^"\\]|\\.)*+"|`[^`]*+`'
+_QUOTED: Final = rf"{_STRING}|'(?:[^'\\]|\\.)*+'"
 _ACTION = re.compile(
-    r"""\{\{(-?\s*/\*.*?\*/\s*-?|(?:"(?:[^"\\]|\\.)*"|`[^`]*`|[^}"`]|\}(?!\}))*)\}\}""", re.DOTALL
+    r"\{\{(-?\s*/\*.*?\*/\s*-?|(?:" + _QUOTED + r"""|[^}"`']|\}(?!\}))*)\}\}""", re.DOTALL
 )
 _KEYWORD = re.compile(
     r"(range|if|with|else|end|define|template|block|break|continue)\b\s*(.*)", re.DOTALL
 )
-_ASSIGNMENT = re.compile(r"\s*(\$\w+)(?:\s*,\s*(\$\w+))?\s*(:?=)(.*)", re.DOTALL)
-_TEMPLATE_NAME = re.compile(r'"([^"]*)"\s*(.*)', re.DOTALL)
-_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|`[^`]*`|:=|[(),|]|[^\s(),|"`]+|.', re.DOTALL)
-_LITERAL = re.compile(r"-?(?:0|[1-9]\d{0,17})(?:\.\d{1,17})?|true|false")
-_ESCAPE = re.compile(
-    rb"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[0-3][0-7]{2}|.)", re.DOTALL
-)
-_ESCAPES: Final = dict(zip(b'abfnrtv\\"/', b'\a\b\f\n\r\t\v\\"/', strict=True))
+_ASSIGNMENT = re.compile(r"\s*(\$\w*)(?:\s*,\s*(\$\w*))?\s*(:?=)(.*)", re.DOTALL)
+_TEMPLATE_NAME = re.compile(rf"({_STRING})\s*(.*)", re.DOTALL)
+_TOKEN = re.compile(rf"""{_QUOTED}|:=|[(),|]|[^\s(),|"`']+|.""", re.DOTALL)
+_NUMBER_START = re.compile(r"[-+]?\.?[0-9]")
+_CONSTANTS: Final = {"true": True, "false": False, "nil": None}
+_LITERALS: Final[Mapping[str, tuple[str, Callable[[str], str | int | float]]]] = {
+    '"': ("string", go_literals.parse_string),
+    "`": ("string", go_literals.parse_string),
+    "'": ("character", go_literals.parse_character),
+}
 _SPACE: Final = " \t\r\n"
-_VERB = re.compile(r"%([-+ 0]*)(\d{0,4})(?:\.(\d{1,3}))?(.)", re.DOTALL)
 _NOTHING: Final = object()
 
 
@@ -82,16 +84,26 @@ def render(
     """
     budget = budget or Budget(math.inf)
     texts = []
+
+    def printf(form: str, *values: object) -> str:
+        return sprintf(form, values, lambda length: budget.spend(STEP_COST + length))
+
     try:
         definitions: dict[str, _Block] = {}
         body = _parse(template, definitions)
-        run = _Run(budget, {**_FUNCTIONS, **(functions or {})}, definitions)
-        for text in _render(body, _Scope(value, value, run)):
+        known = {**FUNCTIONS, "printf": printf, **(functions or {})}
+        run = _Run(budget, known, definitions)
+        for text in _render(body, _Scope(value, run, {"$": [value]})):
             budget.spend(STEP_COST + len(text))
             texts.append(text)
     except RecursionError:
         raise TemplateError("the template is nested too deeply") from None
-    return "".join(texts)
+    return _joined_bytes("".join(texts))
+
+
+def _joined_bytes(text: str) -> str:
+    """Turn bytes that were cut out of a character, and have come together again, back into that character."""
+    return text if text.isascii() else go_literals.from_bytes(go_literals.to_bytes(text))
 
 
 def fields(template: str) -> list[str]:
@@ -137,19 +149,24 @@ class _Run:
 @dataclass(frozen=True, slots=True)
 class _Scope:
     dot: Any
-    root: Any
     run: _Run
-    variables: dict[str, list[Any]] = field(default_factory=dict)
+    variables: dict[str, list[Any]]
     """Each value is boxed in a list, so that an assignment reaches the scope that declared the variable."""
 
     def inner(self, dot: Any) -> _Scope:
         self.run.budget.spend(STEP_COST + len(self.variables))
-        return _Scope(dot, self.root, self.run, dict(self.variables))
+        return _Scope(dot, self.run, dict(self.variables))
 
     def variable(self, name: str) -> list[Any]:
         if name not in self.variables:
             raise TemplateError(f"undefined variable {name!r} in the template")
         return self.variables[name]
+
+    def set(self, name: str, value: Any, *, declare: bool) -> None:
+        if declare:
+            self.variables[name] = [value]
+        else:
+            self.variable(name)[0] = value
 
 
 class _Jump(Exception):  # noqa: N818
@@ -170,7 +187,7 @@ def _split(template: str) -> Iterator[tuple[str, str | None]]:
         if match is None:
             raise TemplateError("the template has a {{ without }}, or an unterminated string")
         action, position = match[1], match.end()
-        if action.startswith("-") and not action[1:2].isdecimal():
+        if action.startswith("-") and not _NUMBER_START.match(action):
             text, action = text.rstrip(_SPACE), action[1:]
         trim = action.endswith("-")
         yield text, action.removesuffix("-").strip()
@@ -178,6 +195,7 @@ def _split(template: str) -> Iterator[tuple[str, str | None]]:
 
 def _parse(template: str, definitions: dict[str, _Block]) -> list[str | _Block]:
     stack = [_Block()]
+    named = []
     loops = 0
     for text, action in _split(template):
         stack[-1].append(text)
@@ -193,10 +211,15 @@ def _parse(template: str, definitions: dict[str, _Block]) -> list[str | _Block]:
             if block.keyword in {"range", "if", "with", "define", "block"}:
                 stack.append(block)
             if block.keyword in {"define", "block"}:
-                definitions[_template_call(block)[0]] = block
+                named.append(block)
             loops += block.keyword == "range"
     if len(stack) > 1:
         raise TemplateError(f"{stack[-1]} has no {{{{end}}}}")
+    for block in named:
+        name = _template_call(block)[0]
+        is_empty = all(isinstance(part, str) and not part.strip() for part in block.body)
+        if name not in definitions or not is_empty:
+            definitions[name] = block
     return stack[0].body
 
 
@@ -233,7 +256,7 @@ def _template_call(block: _Block) -> tuple[str, str]:
     match = _TEMPLATE_NAME.fullmatch(block.expression)
     if match is None:
         raise TemplateError(f"{block} needs the name of a template in double quotes")
-    return match[1], match[2]
+    return str(_literal(match[1])), match[2]
 
 
 def _render(parts: Sequence[str | _Block], scope: _Scope) -> Iterator[str]:
@@ -254,21 +277,19 @@ def _render_action(block: _Block, scope: _Scope) -> Iterator[str]:
     match = _ASSIGNMENT.fullmatch(block.expression)
     names = [name for name in match.group(1, 2) if name] if match else []
     value = _Expression(match[4] if match else block.expression).evaluate(scope)
-    if block.keyword == "range":
-        yield from _render_range(block, names, value, scope)
-        return
-    if len(names) > 1:
+    declare = not match or match[3] == ":="
+    if block.keyword != "range" and len(names) > 1:
         raise TemplateError(f"{block} assigns one value to two variables")
     if block.keyword:
         scope = scope.inner(value if block.keyword == "with" and value else scope.dot)
-    if match and match[3] == "=":
-        scope.variable(names[0])[0] = value
-    elif match:
-        scope.variables[names[0]] = [value]
-    if block.keyword:
+    for name in names:
+        scope.set(name, value, declare=declare)
+    if block.keyword == "range":
+        yield from _render_range(block, names, value, scope)
+    elif block.keyword:
         yield from _render(block.body if value else block.otherwise or (), scope)
     elif not match:
-        yield _to_text(value)
+        yield NO_VALUE if value is None else show(value)
 
 
 def _render_template(block: _Block, scope: _Scope) -> Iterator[str]:
@@ -276,8 +297,9 @@ def _render_template(block: _Block, scope: _Scope) -> Iterator[str]:
     if name not in scope.run.definitions:
         raise TemplateError(f"template {name!r} is not defined")
     value = _Expression(argument).evaluate(scope) if argument else None
+    inner = _Scope(value, scope.run, {"$": [value]})
     try:
-        yield from _render(scope.run.definitions[name].body, _Scope(value, value, scope.run))
+        yield from _render(scope.run.definitions[name].body, inner)
     except _Jump as jump:
         raise TemplateError(f"{{{{{jump}}}}} is outside of a {{{{range}}}}") from None
 
@@ -286,19 +308,17 @@ def _render_range(block: _Block, names: list[str], value: Any, scope: _Scope) ->
     items: Iterable[tuple[Any, Any]]
     if isinstance(value, Mapping):
         items = sorted(value.items(), key=lambda item: str(item[0]))
-    elif isinstance(value, list | tuple | None):
+    elif isinstance(value, list | tuple | bytes | None):
         items = enumerate(value or ())
-    elif type(value) is int:
+    elif isinstance(value, int) and not isinstance(value, bool):
+        items = enumerate(map(type(value), range(value)))
         value = max(value, 0)
-        items = enumerate(range(value))
     else:
-        raise TemplateError(f"range can't iterate over {_to_text(value):.40}")
+        raise TemplateError(f"range can't iterate over {show(value):.40}")
     for key, item in items:
         inner = scope.inner(item)
-        if names:
-            inner.variables[names[-1]] = [item]
-        if len(names) > 1:
-            inner.variables[names[0]] = [key]
+        for name, each in zip(reversed(names), (item, key), strict=False):
+            inner.set(name, each, declare=False)
         try:
             yield from _render(block.body, inner)
         except _Jump as jump:
@@ -344,28 +364,31 @@ class _Expression:
         value = self._command(scope, _NOTHING)
         while self._peek() == "|":
             self._position += 1
-            value = self._command(scope, value)
+            if self._peek() not in {"", ")"}:
+                value = self._command(scope, value)
         return value
 
     def _command(self, scope: _Scope, piped: Any) -> Any:
         operands: list[Any] = []
         decisive = {"and": False, "or": True}.get(self._peek())
         while self._peek() not in {"", "|", ")", ",", ":="}:
-            operands.append(self._operand(scope))
+            operand = self._operand(scope)
+            if operands and isinstance(operand, _Name):  # a function without arguments
+                operand = self._call(operand.text, [], scope.run)
+            operands.append(operand)
             if len(operands) > 1 and bool(operands[-1]) is decisive:
                 self._skip_operands()  # short circuit: they may be invalid for this value
         if not operands:
             raise TemplateError(f"missing value in {{{{{self._text}}}}}")
         first, *arguments = operands
-        for argument in arguments:
-            if isinstance(argument, _Name):
-                raise TemplateError(f"{argument.text!r} is not a field, a string or a function")
         if piped is not _NOTHING:
             arguments.append(piped)
         if isinstance(first, _Name):
             return self._call(first.text, arguments, scope.run)
+        if callable(first):  # a method of the data
+            return self._apply(first, arguments)
         if arguments:
-            raise TemplateError(f"{_to_text(first)!r:.40} is not a function")
+            raise TemplateError(f"{show(first)!r:.40} is not a function")
         return first
 
     def _skip_operands(self) -> None:
@@ -381,10 +404,14 @@ class _Expression:
                 raise TemplateError(f"unknown function {name!r} in the template")
             raise TemplateError(f"{name!r} is not a field, a string or a function")
         run.budget.spend(_call_cost(name, arguments))
+        return self._apply(function, arguments)
+
+    def _apply(self, function: Callable[..., Any], arguments: list[Any]) -> Any:
         try:
-            return function(*arguments)
-        except (TypeError, KeyError, IndexError, ValueError) as error:
+            result = function(*arguments)
+        except (TypeError, LookupError, ValueError) as error:
             raise TemplateError(f"cannot evaluate {{{{{self._text.strip()}}}}}: {error}") from error
+        return _joined_bytes(result) if type(result) is str else result
 
     def _operand(self, scope: _Scope) -> Any:
         word = self._peek()
@@ -398,60 +425,36 @@ class _Expression:
                 value = _member(value, self._peek())
                 self._position += 1
             return value
-        if word[0] == "`":
-            return word[1:-1]
-        if word[0] == '"':
-            return _unquote(word)
-        if _LITERAL.fullmatch(word):
-            return json.loads(word)
-        if word == "nil":
-            return None
+        if word[0] in "\"`'" or _NUMBER_START.match(word):
+            return _literal(word)
+        if word in _CONSTANTS:
+            return _CONSTANTS[word]
         if word.startswith("$"):
             name, _, path = word.partition(".")
-            return _member(scope.root if name == "$" else scope.variable(name)[0], path)
+            return _member(scope.variable(name)[0], path)
         return _member(scope.dot, word) if word.startswith(".") else _Name(word)
 
 
-def _unquote(word: str) -> str:
-    """Return the value of a Go string literal."""
-
-    def unescape(match: re.Match[bytes]) -> bytes:
-        code = match[1]
-        if len(code) == 1:
-            return bytes([_ESCAPES[code[0]]])
-        if code[:1] in b"uU":
-            return chr(int(code[1:], 16)).encode()
-        return bytes([int(code[1:], 16) if code[:1] == b"x" else int(code, 8)])
-
+def _literal(word: str) -> str | int | float:
+    kind, parse = _LITERALS.get(word[0], ("number", go_literals.parse_number))
     try:
-        return _ESCAPE.sub(unescape, word[1:-1].encode()).decode()
-    except (KeyError, ValueError, OverflowError):
-        raise TemplateError(f"{word!r:.200} is not a valid string") from None
+        return parse(word)
+    except ValueError:
+        raise TemplateError(f"{word!r:.200} is not a valid {kind}") from None
 
 
 def _member(value: Any, path: str) -> Any:
     for name in filter(None, path.split(".")):
-        if not isinstance(value, Mapping) or name not in value:
-            known = ", ".join(sorted(map(str, value))) if isinstance(value, Mapping) else "none"
-            raise TemplateError(f"no field {name!r} (fields: {known})")
-        value = value[name]
+        found = value if isinstance(value, Mapping) else {}
+        try:
+            value = found[name]
+        except KeyError:
+            known = ", ".join(sorted(map(str, found))) or "none"
+            raise TemplateError(f"no field {name!r} (fields: {known})") from None
     return value
 
 
-def _to_text(value: object) -> str:
-    """Convert a value to text as Go does."""
-    if value is None:
-        return "<no value>"
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, Mapping):
-        return "map[" + " ".join(f"{key}:{_to_text(item)}" for key, item in value.items()) + "]"
-    if isinstance(value, list | tuple):
-        return "[" + " ".join(map(_to_text, value)) + "]"
-    return str(value)
-
-
-# Functions
+# The cost of calls
 
 
 def _call_cost(name: str, arguments: list[Any]) -> int:
@@ -460,8 +463,10 @@ def _call_cost(name: str, arguments: list[Any]) -> int:
             return _size(items) + len(items) * _size(separator)
         case "join", [separator, *items]:
             return _size(items) + len(items) * _size(separator)
-        case "printf" | "pad", _:
-            return _size(arguments) + len(arguments) * MAX_PADDING
+        case "printf", [str(form), *values]:  # each %[N] may read a value again
+            return _size(form) + (1 + form.count("[")) * _size(values)
+        case "pad", [text, int(before), int(after)]:
+            return _size(text) + max(before, 0) + max(after, 0)
     return _size(arguments)
 
 
@@ -472,121 +477,3 @@ def _size(value: object) -> int:
     if isinstance(value, list | tuple):
         return STEP_COST + sum(map(_size, value))
     return STEP_COST + len(str(value))
-
-
-def _index(value: Any, *keys: Any) -> Any:
-    for key in keys:
-        if isinstance(value, Mapping):
-            # For a missing key, Go returns the zero value of the map's type.
-            is_text = all(isinstance(item, str) for item in value.values())
-            value = value.get(key, "" if is_text else None)
-        else:
-            value = value[key]
-    return value
-
-
-def _compare(test: Callable[[Any, Any], bool], first: Any, second: Any) -> bool:
-    """Compare two values. A number and a string of digits, such as ``.Task.Slot``, compare as numbers."""
-    if {type(first), type(second)} == {int, str}:
-        if not f"{first}{second}".isdecimal():
-            if test in {operator.eq, operator.ne}:
-                return test(first, second)
-            raise TypeError("incompatible types for comparison")
-        first, second = int(first), int(second)
-    return test(first, second)
-
-
-def _equal(first: Any, *others: Any) -> bool:
-    if not others:
-        raise TypeError("missing argument for comparison")
-    return any(_compare(operator.eq, first, other) for other in others)
-
-
-def _print(*values: Any) -> str:
-    """Concatenate values, with a space between two that are not strings."""
-    return "".join(
-        _to_text(value)
-        if isinstance(before, str) or isinstance(value, str)
-        else f" {_to_text(value)}"
-        for before, value in pairwise(("", *values))
-    )
-
-
-def _urlquery(*values: Any) -> str:
-    from urllib.parse import quote_plus
-
-    return quote_plus(_print(*values), errors="surrogateescape")
-
-
-def _first(values: tuple[Any, ...], *, wanted: bool) -> Any:
-    if not values:
-        raise TypeError("missing arguments")
-    return next((value for value in values if bool(value) is wanted), values[-1])
-
-
-def _pad(text: Any, before: int, after: int) -> str:
-    if not text:
-        return str(text)
-    return f"{' ' * min(before, MAX_PADDING)}{text}{' ' * min(after, MAX_PADDING)}"
-
-
-def _printf(form: str, *values: Any) -> str:
-    remaining = list(values)
-
-    def verb(match: re.Match[str]) -> str:
-        flags, width, precision, kind = match.groups()
-        if kind == "%":
-            return "%"
-        if kind not in "vsdqtxXfg":
-            raise ValueError(f"%{kind} is not supported")
-        if not remaining:
-            return f"%!{kind}(MISSING)"
-        value = remaining.pop(0)
-        if kind == "q":
-            text = json.dumps(_to_text(value), ensure_ascii=False)
-        elif kind in "xX" and isinstance(value, str):
-            text = value.encode(errors="surrogateescape").hex()
-            text = text.upper() if kind == "X" else text
-        elif kind in "xXfg":
-            text = format(value, (f".{precision}" if precision and kind in "fg" else "") + kind)
-        else:
-            text = _to_text(value)[: int(precision) if precision and kind == "s" else None]
-        padding = min(int(width or 0), MAX_PADDING)
-        if "-" in flags:
-            return text.ljust(padding)
-        return text.rjust(padding, "0" if "0" in flags and kind in "dxXfg" else " ")
-
-    return _VERB.sub(verb, form)
-
-
-_HTML: Final = str.maketrans(
-    {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&#34;", "'": "&#39;", "\0": "\ufffd"}
-)
-_JS: Final = {code: f"\\u{code:04X}" for code in (*range(32), *b"<>&=", 0x2028, 0x2029)} | {
-    code: f"\\{code:c}" for code in b"\\'\""
-}
-
-_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
-    "json": lambda value: json.dumps(value, separators=(",", ":")),
-    "len": len,
-    "index": _index,
-    "slice": lambda value, start=0, end=None: value[start:end],
-    "upper": lambda value: str(value).upper(),
-    "lower": lambda value: str(value).lower(),
-    "title": lambda value: str(value).title(),
-    "join": lambda value, separator: str(separator).join(map(_to_text, value)),
-    "split": lambda text, separator: str(text).split(separator),
-    "pad": _pad,
-    "truncate": lambda text, length: str(text)[:length],
-    "println": lambda *values: " ".join(map(_to_text, values)) + "\n",
-    "print": _print,
-    "html": lambda *values: _print(*values).translate(_HTML),
-    "js": lambda *values: _print(*values).translate(_JS),
-    "urlquery": _urlquery,
-    "printf": _printf,
-    "eq": _equal,
-    **{name: partial(_compare, getattr(operator, name)) for name in ("ne", "lt", "le", "gt", "ge")},
-    "and": lambda *values: _first(values, wanted=False),
-    "or": lambda *values: _first(values, wanted=True),
-    "not": lambda value: not value,
-}

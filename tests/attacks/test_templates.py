@@ -29,6 +29,10 @@ ATTACKS = {
     "doubling": [doubled(24)],
     "squaring": [doubled(12) + '{{$a = join (split $a "x") $a}}'],
     "escaping": ['{{$a := "x"' + " | json" * 24 + "}}"],
+    "wide fields": ['{{$a := printf "' + "%999999[1]d" * 20 + '" 1}}'],
+    "wide elements": ['{{$a := printf "%99999s" .Service.Labels}}'],
+    "rereading": [doubled(14) + '{{printf "' + "%.0[1]x" * 1000 + '" $a}}'],
+    "padding": ['{{$a := pad "x" 999999 999999}}'],
     "long output": [doubled(16) + "{{$a}}" * 100],
     "many templates": [doubled(16)] * 100,
 }

@@ -40,6 +40,8 @@ def payload(data, driver="golang"):
         ("{{.Node.ID}} {{.Node.Hostname}}", "n1 w1"),
         ("{{.Node.Platform.OS}}/{{.Node.Platform.Architecture}}", "linux/aarch64"),
         ("{{.Task.ID}} {{.Task.Name}}", "t1 db.2.t1"),
+        ("{{.Task}} {{.Node}}", "{t1 db.2.t1 2} {n1 w1 {aarch64 linux}}"),
+        ('{{printf "%+v" .Node.Platform}}', "{Architecture:aarch64 OS:linux}"),
         ('{{join "-" .Service.Name .Task.Slot}}', "db-2"),
         ('{{if eq .Task.Slot "2"}}yes{{end}} {{len .Task.Slot}}', "yes 1"),
         ('{{index .Service.Labels "absent"}}', ""),
@@ -50,6 +52,11 @@ def payload(data, driver="golang"):
 )
 def test_fields_and_functions(template, text):
     assert expand_container(ContainerSpec(env=[f"A={template}"]), TASK, NODE).env == [f"A={text}"]
+
+
+def test_half_a_character_is_refused_in_a_field():
+    with pytest.raises(TemplateError, match="not valid UTF-8"):
+        expand_container(ContainerSpec(hostname='{{slice "é" 1}}'), TASK, NODE)
 
 
 def test_the_slot_of_a_global_task_is_its_node():
