@@ -10,10 +10,13 @@ def printable(text: str) -> str:
     return "".join(each if each.isprintable() else "?" for each in text)
 
 
+def go_time(text: str) -> str:
+    """Convert a time of Docker's JSON, which is in UTC, to the form in which docker's templates print it."""
+    return text.replace("T", " ").replace("Z", " +0000 UTC")
+
+
 def natural(text: str) -> list[tuple[int, int | str]]:
     """Return a sort key that puts ``w2`` before ``w10``."""
     return [
-        (0, int(part)) if part.isdigit() else (1, part.lower())
-        for part in re.split(r"(\d+)", text)
-        if part
+        (0, int(part)) if part.isdigit() else (1, part) for part in re.split(r"(\d+)", text) if part
     ]

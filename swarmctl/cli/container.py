@@ -30,7 +30,7 @@ from swarmctl.cli.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.output import ListOptions, columns, has_label, matches, rfc3339, since
+from swarmctl.cli.output import Labels, ListOptions, columns, has_label, matches, rfc3339, since
 from swarmctl.cli.ports import container_ports, show_container_port
 from swarmctl.cli.stream import run_stream, terminal_size
 
@@ -264,7 +264,7 @@ def _row(container: local_pb2.Container, options: ListOptions) -> dict[str, Any]
             for each in container.endpoints
         ),
         "Names": container.name,
-        "Labels": ",".join(f"{key}={value}" for key, value in sorted(container.labels.items())),
+        "Labels": Labels(container.labels),
     }
 
 

@@ -56,9 +56,8 @@ def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool)
     """List tasks running on one or more nodes, defaults to current node."""
     ids = [find_node(api, name)["ID"] for name in names or ("self",)]
     tasks, nodes = api.get(path("tasks", filters={"node": ids}), "/nodes")
-    print_tasks(
-        tasks, {} if no_resolve else {each["ID"]: hostname(each) for each in nodes}, options
-    )
+    hostnames = {each["ID"]: hostname(each) for each in nodes}
+    print_tasks(tasks, hostnames, options, resolve=not no_resolve)
 
 
 @node.command()
@@ -88,10 +87,6 @@ def update(
     label_rm: tuple[str, ...],
 ) -> None:
     """Update a node."""
-    if not (availability or role or label_add or label_rm):
-        raise click.UsageError(
-            "nothing to change: use --availability, --role, --label-add or --label-rm"
-        )
     found = find_node(api, name)
     labels = found["Spec"]["Labels"]
     for key in label_rm:

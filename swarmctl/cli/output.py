@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Self
 
+from swarmctl.text import go_time as go_time  # noqa: PLC0414
 from swarmctl.text import natural as natural  # noqa: PLC0414
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
@@ -19,7 +20,7 @@ FilterTest = Callable[[str], bool]
 ID_LENGTH: Final = 12
 _COLUMN_GAP: Final = 3
 _NANOSECONDS: Final = 1_000_000_000
-_PROTOCOLS: Final = ("tcp", "udp", "sctp")
+_NOT_IN_HEADINGS: Final = ("json", "split", "join", "title", "lower", "upper", "truncate")
 
 _CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
 """Control characters in UTF-8, except for tabs, line breaks and the beginning of a colour."""
@@ -51,31 +52,69 @@ def print_list(
         _print_table(
             [list(columns.values()), *[[_cell(row[name]) for name in columns] for row in rows]]
         )
-    elif form.startswith("table "):
-        from swarm.docker import template  # only here, because it takes long to load
-
-        pattern = form.removeprefix("table ").replace("\\t", "\t")
-        heading = {name: columns.get(name, _heading(name)) for name in template.fields(pattern)}
-        lines = [
-            template.render(pattern, heading),
-            *(template.render(pattern, row) for row in rows),
-        ]
-        _print_table([line.split("\t") for line in lines])
     else:
-        from swarm.docker import template
+        _print_with_template(rows, columns, form)
 
-        pattern = form.replace("\\t", "\t").replace("\\n", "\n")
+
+def _print_with_template(rows: Sequence[Row], columns: Mapping[str, str], form: str) -> None:
+    from swarm.docker import template  # only here, because it takes long to load
+
+    pattern = form.replace("\\t", "\t").replace("\\n", "\n")
+    if not is_table(form):
         for row in rows:
-            _echo(template.render(pattern, row))
+            _echo(template.render(pattern, _Listed(row)))
+        return
+    pattern = pattern.removeprefix("table").strip(" ")
+    heading = {name: columns.get(name, _heading(name)) for name in template.fields(pattern)}
+    unchanged = dict.fromkeys(_NOT_IN_HEADINGS, lambda text, *_: text)
+    texts = [
+        template.render(pattern, {**heading, "Label": _label_heading}, functions=unchanged),
+        *(template.render(pattern, _Listed(row)) for row in rows),
+    ]
+    _print_table([text.split("\t") for text in texts])
 
 
-def print_objects(objects: Sequence[Row], *, form: str) -> None:
-    """Print objects as a JSON array, or each of them with a template."""
+def is_table(form: str) -> bool:
+    return form.startswith("table")
+
+
+class Labels(str):
+    """The labels in a row, as ``a=1,b=2``. Templates get one of them with ``.Label "a"``."""
+
+    __slots__ = ("by_key",)
+    by_key: Mapping[str, str]
+
+    def __new__(cls, labels: Mapping[str, str]) -> Self:
+        self = super().__new__(cls, ",".join(f"{k}={v}" for k, v in sorted(labels.items())))
+        self.by_key = labels
+        return self
+
+
+class _Listed(dict[str, Any]):
+    """A row, as templates see it."""
+
+    def __missing__(self, key: str) -> Callable[[str], str]:
+        labels = self.get("Labels")
+        if key != "Label" or not isinstance(labels, Labels):
+            raise KeyError(key)
+        return lambda name: labels.by_key.get(name, "")
+
+
+def _label_heading(key: str) -> str:
+    return re.sub("[-_]", " ", key.rpartition(".")[2])
+
+
+def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
+    """Print objects as a JSON array, or each of them with a template; ``kind`` is for those of Docker's API."""
     if form in {"", "json"}:
         print(json.dumps(list(objects), indent=None if form else 4))
         return
     from swarm.docker import template
 
+    if kind:
+        from swarmctl.cli.go_types import typed
+
+        objects = [typed(kind, each) for each in objects]
     for each in objects:
         _echo(template.render(form, each))
 
@@ -99,8 +138,13 @@ def print_error(text: str) -> None:
     print(harmless(f"Error: {text}".encode()).decode(), file=sys.stderr)
 
 
+def print_warning(text: str) -> None:
+    print(f"Warning: {printable(text)}", file=sys.stderr)
+
+
 def _echo(text: str) -> None:
     """Print a text as it is, unless it could change the terminal."""
+    text = text.encode(errors="replace").decode()  # a template may cut a character in two
     print(harmless(text.encode()).decode() if sys.stdout.isatty() else text)
 
 
@@ -109,7 +153,7 @@ def _cell(value: object) -> str:
 
 
 def _heading(name: str) -> str:
-    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).upper()
+    return re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=TLS)", " ", name).upper()
 
 
 def _print_table(rows: Iterable[Iterable[str]]) -> None:
@@ -175,38 +219,61 @@ def since(nanoseconds: int) -> str:
 
 
 def show_ports(ports: Iterable[Row], mode: str) -> str:
-    """Return the ports that are published in a mode (``ingress`` or ``host``), in docker's form ``*:8080->80/tcp``.
+    """Return a service's ports in one mode (``ingress`` or ``host``), in docker's form ``*:8080->80/tcp``.
 
     Consecutive ports are shown as ranges. A port with ``Addresses`` has these in place of the asterisk.
     """
     by_address: dict[str, list[Row]] = {}
     for port in ports:
-        for address in port.get("Addresses", ["*"]) if port["PublishMode"] == mode else ():
-            by_address.setdefault(f"[{address}]" if ":" in address else address, []).append(port)
-    return ",".join(_show_ports(address, by_address[address]) for address in sorted(by_address))
-
-
-def _show_ports(address: str, ports: Iterable[Row]) -> str:
-    ranges: list[tuple[str, int, int, int]] = []
-    for protocol, published, target in sorted(
-        (_PROTOCOLS.index(port["Protocol"]), port.get("PublishedPort", 0), port["TargetPort"])
-        for port in ports
-    ):
-        name = _PROTOCOLS[protocol]
-        if ranges:
-            last, first_published, first_target, length = ranges[-1]
-            if (last, first_published + length, first_target + length) == (name, published, target):
-                ranges[-1] = (name, first_published, first_target, length + 1)
-                continue
-        ranges.append((name, published, target, 1))
-    return ",".join(
-        f"{address}:{_range(published, length)}->{_range(target, length)}/{protocol}"
-        for protocol, published, target, length in ranges
+        for address in _addresses(port) if port["PublishMode"] == mode else ():
+            by_address.setdefault(address, []).append(port)
+    return ", ".join(
+        f"{address}:{text}"
+        for address in sorted(by_address)
+        for text in _ranges(by_address[address])
     )
 
 
-def _range(first: int, length: int) -> str:
-    return f"{first}" if length == 1 else f"{first}-{first + length - 1}"
+def show_task_ports(ports: Iterable[Row]) -> str:
+    """Return the ports of a task on its host, for which docker has no ranges."""
+    return ",".join(
+        f"{address}:{port.get('PublishedPort', 0)}->{port['TargetPort']}/{port['Protocol']}"
+        for port in ports
+        for address in _addresses(port)
+    )
+
+
+def _addresses(port: Row) -> list[str]:
+    return [f"[{each}]" if ":" in each else each for each in port.get("Addresses", ["*"])]
+
+
+def _ranges(ports: Iterable[Row]) -> Iterator[str]:
+    """Join consecutive published ports whose targets are consecutive too, or the same."""
+    groups: list[tuple[str, list[int], list[int]]] = []
+    for protocol, published, target in sorted(
+        (port["Protocol"], port.get("PublishedPort", 0), port["TargetPort"]) for port in ports
+    ):
+        last, numbers, targets = groups[-1] if groups else ("", [0], [0])
+        steps = {0, 1} if targets[0] == targets[-1] else {1}
+        if last == protocol and published - numbers[-1] <= 1 and target - targets[-1] in steps:
+            numbers.append(published)
+            targets.append(target)
+        else:
+            groups.append((protocol, [published], [target]))
+    for protocol, numbers, targets in groups:
+        yield f"{_range(numbers)}->{_range(targets)}/{protocol}"
+
+
+def _range(numbers: Sequence[int]) -> str:
+    return f"{numbers[0]}" if numbers[0] == numbers[-1] else f"{numbers[0]}-{numbers[-1]}"
+
+
+def short_image(image: str) -> str:
+    """Return an image as docker's lists show it: with a tag, it loses its digest and the default registry."""
+    name = image.partition("@")[0]
+    if name.startswith("/") or ":" not in name.rpartition("/")[2]:
+        return image
+    return re.sub(r"^(?:(?:index\.)?docker\.io/)?(?:library/(?!.*/))?", "", name)
 
 
 class ProgressLine:
@@ -225,7 +292,7 @@ class ProgressLine:
             self._spinner.update(text)
 
     def warn(self, text: str) -> None:
-        print(f"Warning: {printable(text)}", file=sys.stderr)
+        print_warning(text)
 
     def __enter__(self) -> Self:
         if self._spinner is not None:

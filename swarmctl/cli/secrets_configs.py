@@ -20,9 +20,11 @@ from swarmctl.cli.options import (
     repeatable,
 )
 from swarmctl.cli.output import (
+    Labels,
     ListOptions,
     Row,
     columns,
+    go_time,
     harmless,
     natural,
     print_objects,
@@ -75,7 +77,7 @@ def _group(kind: str) -> Group:
     def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
         found = [api.get(path(f"{kind}s", name)) for name in names]
         if not pretty:
-            print_objects(found, form=form)
+            print_objects(found, form=form, kind=kind.title())
         for item in found if pretty else ():
             _print_pretty(item)
 
@@ -94,7 +96,7 @@ def _row(item: Row) -> Row:
         "ID": item["ID"],
         "Name": spec["Name"],
         "Driver": spec.get("Driver", {}).get("Name", ""),
-        "Labels": ",".join(f"{key}={value}" for key, value in sorted(spec["Labels"].items())),
+        "Labels": Labels(spec["Labels"]),
         **{key: f"{since(timestamp(item[key]))} ago" for key in ("CreatedAt", "UpdatedAt")},
     }
 
@@ -106,8 +108,8 @@ def _print_pretty(item: Row) -> None:
             ("ID", item["ID"]),
             ("Name", spec["Name"]),
             *(("Label", f"{key}={value}") for key, value in spec["Labels"].items()),
-            ("Created at", item["CreatedAt"]),
-            ("Updated at", item["UpdatedAt"]),
+            ("Created at", go_time(item["CreatedAt"])),
+            ("Updated at", go_time(item["UpdatedAt"])),
         ]
     )
     if data := base64.b64decode(spec.get("Data") or ""):

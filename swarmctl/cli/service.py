@@ -15,7 +15,7 @@ from swarmctl.cli.options import (
     list_options,
     pass_api,
 )
-from swarmctl.cli.output import ListOptions, Row, printable
+from swarmctl.cli.output import ListOptions, Row, print_warning
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.service_wait import wait_options, wait_until_converged
 from swarmctl.cli.views import list_services, list_tasks, show_services
@@ -56,10 +56,11 @@ def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
 @service.command()
 @_services_argument
 @list_options("id", "name", "node", "desired-state", no_trunc=True, quiet="Only display task IDs")
+@flag("--no-resolve", "Do not map IDs to Names")
 @pass_api
-def ps(api: Api, names: tuple[str, ...], options: ListOptions) -> None:
+def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool) -> None:
     """List the tasks of one or more services."""
-    list_tasks(api, names, options)
+    list_tasks(api, names, options, resolve=not no_resolve)
 
 
 @service.command()
@@ -129,7 +130,7 @@ def send_update(
 
 def print_warnings(answer: Row) -> None:
     for warning in answer.get("Warnings") or ():
-        click.echo(f"Warning: {printable(warning)}", err=True)
+        print_warning(warning)
 
 
 @service.command()

@@ -117,7 +117,7 @@ class _Prefixes:
             node = hostname(self._api.get(path("nodes", node_id))) or node_id
         with contextlib.suppress(NotFoundError):
             task = self._api.get(path("tasks", task_id))
-            name = f"{task['ServiceAnnotations']['Name']}.{task.get('Slot') or node_id}.{name}"
+            name = f"{task['ServiceAnnotations']['Name']}.{task.get('Slot', 0)}.{name}"
         return f"{name}@{node}    | "
 
 

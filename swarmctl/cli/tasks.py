@@ -10,9 +10,11 @@ from swarmctl.cli.output import (
     Row,
     columns,
     has_label,
+    is_table,
     matches,
     natural,
-    show_ports,
+    short_image,
+    show_task_ports,
     since,
     timestamp,
 )
@@ -25,39 +27,38 @@ ENDED: Final = frozenset({"shutdown", "failed", "rejected", "remove", "orphaned"
 """Desired states of tasks that do not run any more, or shall end."""
 
 
-def print_tasks(tasks: Iterable[Row], node_names: Mapping[str, str], options: ListOptions) -> None:
-    """Print tasks, the newest of each slot first and the previous ones below it."""
+def print_tasks(
+    tasks: Iterable[Row],
+    node_names: Mapping[str, str],
+    options: ListOptions,
+    *,
+    resolve: bool = True,
+) -> None:
+    """Print tasks, the newest of each slot first and the previous ones below it. Without ``resolve``, IDs replace names."""
     rows, seen = [], set()
-    for task in sorted(tasks, key=_order):
-        name = f"{_service_name(task)}.{task.get('Slot') or task.get('NodeID', '')}"
-        node = node_names.get(task.get("NodeID", ""), task.get("NodeID", ""))
-        is_previous = name in seen and options.form == "table"
-        seen.add(name)
-        if matches(options.filters, _filter_tests(task, name, node)):
-            rows.append(_row(task, f" \\_ {name}" if is_previous else name, node, options))
+    for task in sorted(tasks, key=lambda task: _order(task, _name(task, resolve=resolve))):
+        name, node_id = _name(task, resolve=resolve), task.get("NodeID", "")
+        node = node_names.get(node_id) or node_id
+        if matches(options.filters, _filter_tests(task, node)):
+            shown = f" \\_ {name}" if name in seen and is_table(options.form) else name
+            rows.append(_row(task, shown, node if resolve else node_id, options))
+            seen.add(name)
     options.print(rows, _COLUMNS)
 
 
-def _service_name(task: Row) -> str:
-    name: str = task["ServiceAnnotations"]["Name"]
-    return name
+def _name(task: Row, *, resolve: bool = True) -> str:
+    service = task["ServiceAnnotations"]["Name"] if resolve else task.get("ServiceID", "")
+    return f"{service}.{task.get('Slot') or task.get('NodeID', '')}"
 
 
-def _order(task: Row) -> tuple[Any, ...]:
-    slot = task.get("Slot", 0)
-    return (
-        natural(_service_name(task)),
-        slot,
-        "" if slot else task.get("NodeID", ""),
-        task["DesiredState"] in ENDED,
-        -timestamp(task["CreatedAt"]),
-    )
+def _order(task: Row, name: str) -> tuple[Any, ...]:
+    return natural(name), -timestamp(task["CreatedAt"]), task["DesiredState"] in ENDED
 
 
-def _filter_tests(task: Row, name: str, node: str) -> dict[str, Any]:
+def _filter_tests(task: Row, node: str) -> dict[str, Any]:
     return {
         "id": task["ID"].startswith,
-        "name": name.startswith,
+        "name": f"{_name(task)}.{task['ID']}".startswith,
         "node": {node, task.get("NodeID")}.__contains__,
         "label": has_label(task["ServiceAnnotations"]["Labels"]),
         "desired-state": lambda text: text == task["DesiredState"],
@@ -73,13 +74,14 @@ def _row(task: Row, name: str, node: str, options: ListOptions) -> dict[str, Any
     )
     if not options.no_trunc and len(error) > MAX_ERROR:
         error = f"{error[: MAX_ERROR - 1]}…"
+    image = task["Spec"].get("ContainerSpec", {}).get("Image", "")
     return {
         "ID": options.id(task["ID"]),
         "Name": name,
-        "Image": task["Spec"].get("ContainerSpec", {}).get("Image", ""),
+        "Image": image if options.no_trunc else short_image(image),
         "Node": node,
         "DesiredState": task["DesiredState"].capitalize(),
         "CurrentState": f"{state} {since(time).lower()} ago" if time > 0 else state,
         "Error": f'"{error}"' if error else "",
-        "Ports": show_ports(status["PortStatus"].get("Ports", ()), "host"),
+        "Ports": show_task_ports(status["PortStatus"].get("Ports", ())),
     }

@@ -14,12 +14,15 @@ from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX
 from swarm.features import REFUSED_PREFIX
 from swarmctl.cli.api import SWARM_INFO, Api, path
 from swarmctl.cli.output import (
+    Labels,
     ListOptions,
     Row,
     columns,
+    go_time,
     natural,
     print_objects,
     print_properties,
+    short_image,
     show_ports,
 )
 from swarmctl.cli.tasks import ENDED, print_tasks
@@ -62,14 +65,14 @@ def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
 
 def show_nodes(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
     if not pretty:
-        print_objects([find_node(api, name) for name in names], form=form)
+        print_objects([find_node(api, name) for name in names], form=form, kind="Node")
         return
     for each in [find_node(api, name, networks=1) for name in names]:
         print_properties(
             [
                 ("ID", each["ID"]),
                 ("Hostname", hostname(each)),
-                ("Joined at", each["CreatedAt"]),
+                ("Joined at", go_time(each["CreatedAt"])),
                 ("State", each["Status"]["State"].capitalize()),
                 ("Message", each["Status"].get("Message", "")),
                 ("Availability", each["Spec"]["Availability"].capitalize()),
@@ -134,8 +137,8 @@ def list_networks(api: Api, options: ListOptions = _DEFAULT) -> None:
             "IPv4": "true",
             "IPv6": str(each["EnableIPv6"]).lower(),
             "Internal": str(each["Internal"]).lower(),
-            "Labels": ",".join(f"{k}={v}" for k, v in sorted(each["Labels"].items())),
-            "CreatedAt": each["Created"],
+            "Labels": Labels(each["Labels"]),
+            "CreatedAt": go_time(each["Created"]),
         }
         for each in swarm_networks(api, options.filters)
     ]
@@ -144,7 +147,8 @@ def list_networks(api: Api, options: ListOptions = _DEFAULT) -> None:
 
 def show_networks(api: Api, names: Sequence[str], *, form: str = "", verbose: bool = False) -> None:
     query = {"scope": "swarm", "verbose": int(verbose)}
-    print_objects([api.get(path("networks", name, **query)) for name in names], form=form)
+    networks = [api.get(path("networks", name, **query)) for name in names]
+    print_objects(networks, form=form, kind="Network")
 
 
 def swarm_networks(api: Api, filters: Mapping[str, Sequence[str]]) -> list[Row]:
@@ -165,7 +169,7 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
             "Name": each["Spec"]["Name"],
             "Mode": _mode(each),
             "Replicas": _replicas(each),
-            "Image": _image(each),
+            "Image": short_image(_image(each)),
             "Ports": show_ports(
                 _with_addresses(each, each["Endpoint"].get("Ports", ())), "ingress"
             ),
@@ -175,7 +179,9 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
     options.print(rows, _SERVICE_COLUMNS)
 
 
-def list_tasks(api: Api, names: Sequence[str], options: ListOptions = _DEFAULT) -> None:
+def list_tasks(
+    api: Api, names: Sequence[str], options: ListOptions = _DEFAULT, *, resolve: bool = True
+) -> None:
     """Print the tasks of services."""
     tasks, nodes = api.get(path("tasks", filters={"service": names}), "/nodes")
     publishing = [each for each in tasks if each["Status"].get("PortStatus", {}).get("Ports")]
@@ -184,11 +190,12 @@ def list_tasks(api: Api, names: Sequence[str], options: ListOptions = _DEFAULT) 
         services = {each["ID"]: each for each in api.get(path("services", filters={"id": ids}))}
         for each in (task for task in publishing if task["ServiceID"] in services):
             _with_addresses(services[each["ServiceID"]], each["Status"]["PortStatus"]["Ports"])
-    print_tasks(tasks, {each["ID"]: hostname(each) for each in nodes}, options)
+    options = options._replace(no_trunc=options.no_trunc or options.quiet)  # as docker does
+    print_tasks(tasks, {each["ID"]: hostname(each) for each in nodes}, options, resolve=resolve)
 
 
 def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
-    services = [api.get(path("services", name)) for name in names]
+    services = [api.get(path("services", name, insertDefaults=1)) for name in names]
     ids = [each["ID"] for each in services]
     tasks, nodes = api.get(path("tasks", filters={"service": ids}), "/nodes")
     for each in services:
@@ -198,7 +205,7 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
         if placement := each["Spec"]["TaskTemplate"].get("Placement"):
             placement.setdefault("MaxReplicas", 0)  # the API omits it, but this command never has
     if not pretty:
-        print_objects(services, form=form)
+        print_objects(services, form=form, kind="Service")
         return
     networks = {each["Id"]: each["Name"] for each in swarm_networks(api, {})}
     for each in services:
@@ -238,16 +245,18 @@ def _addressing(labels: Mapping[str, str]) -> Iterable[tuple[str, str]]:
 def _replicas(service: Row) -> str:
     status, mode = service["ServiceStatus"], service["Spec"]["Mode"]
     text = f"{status['RunningTasks']}/{status['DesiredTasks']}"
-    if not _mode(service).endswith("-job"):
-        return text
-    total = mode.get("ReplicatedJob", {}).get("TotalCompletions", status["DesiredTasks"])
+    if not _mode(service).endswith(" job"):
+        most = service["Spec"]["TaskTemplate"].get("Placement", {}).get("MaxReplicas")
+        return f"{text} (max {most} per node)" if most and "Replicated" in mode else text
+    total = status["DesiredTasks"] + status["CompletedTasks"]
+    total = mode.get("ReplicatedJob", {}).get("TotalCompletions", total)
     return f"{text} ({status['CompletedTasks']}/{total} completed)"
 
 
 def _mode(service: Row) -> str:
-    """Return the mode as docker names it, such as ``replicated-job``; empty if there is none."""
+    """Return the mode as docker's list shows it, such as ``replicated job``; empty if there is none."""
     name = next(iter(service["Spec"]["Mode"]), "")
-    return re.sub("(?<=[a-z])(?=[A-Z])", "-", name).lower()
+    return re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower()
 
 
 def _image(service: Row) -> str:

@@ -200,7 +200,7 @@ def test_a_stack(hosts, tmp_path):
     (service,) = json.loads(cluster.swarm("m1", "service", "inspect", "shop_db"))
     assert service["Endpoint"]["Ports"][0]["Addresses"] == ["10.77.0.0/24", "fd77::/64"]
     assert "10.50.0.12" in cluster.swarm("m1", "service", "inspect", "--pretty", "shop_db")
-    assert "10.77.0.0/24:5432->80/tcp,[fd77::/64]:5432->80/tcp" in cluster.swarm(
+    assert "10.77.0.0/24:5432->80/tcp, [fd77::/64]:5432->80/tcp" in cluster.swarm(
         "m1", "service", "ls"
     )
     assert "127.0.0.1:9000->80/tcp" in cluster.swarm("m1", "service", "ps", "shop_admin")

@@ -33,7 +33,7 @@ def test_upgrade_and_go_back(tmp_path: Path) -> None:
             *("m1", "service", "create", "--name", "shop", "--network", "blue", "-p", "8080:8080"),
             *("--constraint", "node.hostname==w1", "--", *PROGRAM, "serve", "8080"),
         )
-        tasks = partial(cluster.swarm, "m1", "service", "ps", "-q", "shop")
+        tasks = partial(cluster.swarm, "m1", "service", "ps", "-q", "--no-trunc", "shop")
         task = tasks()
         pings = []
         with Writer(lab, MANAGERS, "new").running() as ledger:

@@ -41,7 +41,6 @@ def no_daemon(tmp_path: Path) -> str:
         (["node", "ls", "--filter", "color=red"], 125, "invalid filter 'color'"),
         (["network", "create", "n", "--gateway", "10.0.0.1"], 125, "is not in any --subnet"),
         (["attach", "--network", "n"], 1, "specify either --netns or --pid"),
-        (["node", "update", "n"], 1, "nothing to change"),
         (["node", "list"], 1, "cannot connect to the Swarm daemon"),
         (["network", "remove", "n"], 1, "cannot connect to the Swarm daemon"),
         (["network", "prune", "-f", "--filter", "until=soon"], 125, "is not a duration"),

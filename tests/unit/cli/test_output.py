@@ -7,6 +7,7 @@ import json
 import pytest
 
 from swarmctl.cli.output import (
+    Labels,
     ago,
     harmless,
     natural,
@@ -14,6 +15,7 @@ from swarmctl.cli.output import (
     print_objects,
     print_properties,
     rfc3339,
+    short_image,
     show_ports,
     timestamp,
 )
@@ -77,6 +79,25 @@ def test_templates(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == "NAME   NETWORK ID\nw2     abc\nw10    d\n"
 
 
+def test_tables_have_plain_headings_and_single_labels(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = [{"Name": "web", "Labels": Labels({"org.team-name": "a,b"})}]
+    print_list(rows, {}, form=r'table{{truncate .Name 2}}\t{{.Label "org.team-name"}}')
+    assert capsys.readouterr().out == "NAME   team name\nwe     a,b\n"
+
+
+@pytest.mark.parametrize(
+    ("image", "shown"),
+    [
+        ("docker.io/library/nginx:1@sha256:ab", "nginx:1"),
+        ("docker.io/library/a/b:1", "library/a/b:1"),
+        ("host:5000/a@sha256:ab", "host:5000/a@sha256:ab"),
+        ("/opt/a:b@c", "/opt/a:b@c"),
+    ],
+)
+def test_short_images(image: str, shown: str) -> None:
+    assert short_image(image) == shown
+
+
 def test_objects(capsys: pytest.CaptureFixture[str]) -> None:
     print_objects(ROWS, form="")
     assert json.loads(capsys.readouterr().out) == ROWS
@@ -131,6 +152,6 @@ def test_consecutive_ports_are_shown_as_a_range() -> None:
             ("tcp", 9, 9, "host"),
         )
     ]
-    assert show_ports(ports, "ingress") == "*:8000-8002->80-82/tcp,*:53->53/udp"
+    assert show_ports(ports, "ingress") == "*:8000-8002->80-82/tcp, *:53->53/udp"
     assert show_ports(ports, "host") == "*:9->9/tcp"
     assert show_ports((), "host") == ""

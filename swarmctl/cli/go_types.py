@@ -1,0 +1,155 @@
+"""Gives an object of the API the Go types that ``docker inspect --format`` sees.
+
+JSON omits empty fields and has no times or durations, so a template would otherwise fail or print other values.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from google.protobuf.descriptor import FieldDescriptor
+
+from swarm.api.docker.swarmkit import objects_pb2
+from swarm.docker.go_format import NIL, Nil, Stringer, Struct
+from swarm.docker.json_fields import FORMS
+from swarmctl.text import go_time
+
+_UNITS: Final = ((10**9, "s"), (10**6, "ms"), (10**3, "µs"), (1, "ns"))
+_OPTIONAL_DURATIONS: Final = frozenset({"ContainerSpec", "RestartPolicy"})
+"""Forms whose durations are pointers."""
+_OTHER_ZEROS: Final[Mapping[str, dict[str, Any]]] = {
+    "Service": {"ServiceStatus": NIL},
+    "TaskSpec": {"Runtime": "", "PluginSpec": NIL},
+}
+"""Fields of Docker's types that SwarmKit's messages lack."""
+
+
+class _Time(Stringer, str):
+    __slots__ = ()
+
+    def text(self) -> str:
+        return go_time(self)
+
+
+class _Duration(Stringer, int):
+    def text(self) -> str:
+        minutes, rest = divmod(abs(self), 60 * 10**9)
+        size, unit = _UNITS[0] if minutes else next((u for u in _UNITS if rest >= u[0]), _UNITS[0])
+        fraction = str(size + rest % size)[1:].rstrip("0")
+        hours = f"{minutes // 60}h" if minutes >= 60 else ""
+        larger = f"{hours}{minutes % 60}m" if minutes else ""
+        return f"{'-' * (self < 0)}{larger}{rest // size}{'.' * bool(fraction)}{fraction}{unit}"
+
+
+class _Version(Stringer, Struct):
+    def text(self) -> str:
+        return str(self.get("Index", 0))
+
+
+class _Map(dict[str, Any]):
+    def __missing__(self, key: str) -> None:
+        """Go prints ``<no value>`` for it."""
+
+
+class _NilMap(Nil, _Map):
+    pass
+
+
+class _NilSlice(Nil, list[Any]):
+    pass
+
+
+class _Network(dict[str, Any]):
+    def __missing__(self, key: str) -> Any:
+        """Its JSON and its Go type spell the id differently, and JSON may omit the others."""
+        return {"ID": self["Id"], "Peers": _NilSlice(), "Services": _NilMap()}[key]
+
+
+def typed(kind: str, value: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return an object for templates; ``kind`` is ``Node``, ``Service``, ``Network``, ``Secret`` or ``Config``."""
+    if kind != "Network":
+        return _struct(kind, "", value)
+    ipam = value.get("IPAM") or {}
+    return _Network(
+        {
+            **value,
+            **{key: _map(value.get(key)) for key in ("Labels", "Options", "Containers")},
+            "IPAM": {**ipam, "Options": _map(ipam.get("Options"))},
+            "Created": _Time(value["Created"]),
+        }
+    )
+
+
+def _map(value: Mapping[str, Any] | None) -> _Map:
+    return _NilMap() if value is None else _Map(sorted(value.items()))
+
+
+def _fields(form: str, message: str = "") -> Iterator[tuple[str, FieldDescriptor | None, str]]:
+    """Yield the keys of a form with their fields and entries; for a group of fields, with None and its form."""
+    pool = objects_pb2.DESCRIPTOR.pool
+    descriptor = pool.FindMessageTypeByName(f"docker.swarmkit.v1.{message or form}")
+    by_name = {field.name.replace("_", ""): field for field in descriptor.fields}
+    for entry in FORMS[form].split():
+        key, _, name = entry.rstrip("!~?").partition("=")
+        if ":" in key:
+            key, _, group = key.partition(":")
+            yield key, None, group
+            continue
+        field = by_name[(name or key).lstrip("*").replace("_", "").lower()]
+        if key.startswith("*") and field.message_type is not None:
+            yield from _fields(field.message_type.name)
+        else:
+            yield key, field, entry
+
+
+def _struct(form: str, message: str, value: Mapping[str, Any]) -> Struct:
+    """Convert the keys that Docker has; ours stay as they are."""
+    result = _Version(value) if form == "Version" else Struct(value)
+    result.zeros = dict(_zeros(form, message)) | _OTHER_ZEROS.get(form, {})
+    for key, field, entry in _fields(form, message):
+        if value.get(key) is None:
+            continue
+        if field is None:
+            result[key] = _struct(entry, message or form, value[key])
+        elif _is_map(field):
+            result[key] = _map(value[key])
+        elif isinstance(value[key], list):
+            result[key] = [_element(field, entry, item) for item in value[key]]
+        else:
+            result[key] = _element(field, entry, value[key])
+    if isinstance(limits := result.get("Limits"), Struct):  # only limits have it
+        limits.zeros = {"NanoCPUs": 0, "MemoryBytes": 0, "Pids": 0}
+    return result
+
+
+def _element(field: FieldDescriptor, entry: str, value: Any) -> Any:
+    kind = field.message_type.name if field.message_type else ""
+    if isinstance(value, dict):
+        return _struct(kind, "", value) if kind in FORMS else value
+    if kind in {"Timestamp", "Duration"}:
+        return _Time(value) if kind == "Timestamp" else _Duration(value)
+    is_base64 = field.type == field.TYPE_BYTES and "~" not in entry
+    return base64.b64decode(value) if is_base64 else value
+
+
+def _zeros(form: str, message: str) -> Iterator[tuple[str, Any]]:
+    for key, field, entry in _fields(form, message):
+        if field is None:
+            yield key, NIL
+        elif field.is_repeated or (field.type == field.TYPE_BYTES and "~" not in entry):
+            yield key, _NilMap() if _is_map(field) else _NilSlice()
+        elif field.message_type is not None and field.message_type.name in FORMS and "!" in entry:
+            yield key, _struct(field.message_type.name, "", {})
+        elif field.message_type is not None:
+            is_duration = field.message_type.name == "Duration"
+            yield key, _Duration(0) if is_duration and form not in _OPTIONAL_DURATIONS else NIL
+        elif field.enum_type is not None or "~" in entry:
+            yield key, ""
+        else:
+            yield key, field.default_value
+
+
+def _is_map(field: FieldDescriptor) -> bool:
+    return field.message_type is not None and field.message_type.GetOptions().map_entry
