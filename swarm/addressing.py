@@ -9,6 +9,9 @@
 =======================================  =============================================================
 
 Lists are separated by commas. No label names a network: subnets never overlap, so an address identifies its network.
+
+Release 0.1.0 allowed any label. One whose key is unknown, or whose value is not even of the right kind, such as
+``overswarm.vip=gold``, is therefore no setting and is ignored.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ _PROTOCOL: Final = "(?:/(tcp|udp|sctp))?"
 _PUBLISH_KEY: Final = re.compile(rf"{re.escape(PUBLISH)}(?:\.([1-9][0-9]{{0,4}}){_PROTOCOL})?")
 _ADDRESS_KEY: Final = re.compile(rf"{re.escape(ADDRESS)}\.([1-9][0-9]{{0,6}})")
 _SRV_KEY: Final = re.compile(rf"{re.escape(SRV)}\.([a-z][a-z0-9-]{{0,61}}){_PROTOCOL}")
+_ADDRESS_LIKE: Final = re.compile(r"\s*(?:\d+\.\d+\.\d|\[?[\da-fA-F]*:[\da-fA-F]*:)")
 _EVERYWHERE: Final = frozenset({ip_network("0.0.0.0/0"), ip_network("::/0")})
 
 
@@ -86,25 +90,52 @@ def port_key(port: PortConfig) -> tuple[int, str]:
     return port.published_port or port.target_port, port.protocol.name.lower()
 
 
+def is_address_like(value: str) -> bool:
+    """Return whether a label's value begins like an IP address, valid or not."""
+    return bool(_ADDRESS_LIKE.match(value))
+
+
+def is_publish_key(key: str) -> bool:
+    return bool(_PUBLISH_KEY.fullmatch(key))
+
+
 def own_labels(labels: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    """Return the labels that this module reads, in order."""
-    return tuple(sorted(item for item in labels.items() if item[0].startswith(FAMILIES)))
+    """Return the labels that are settings of this module, in order. Their values may still be invalid."""
+    candidates = (item for item in labels.items() if item[0].startswith(FAMILIES))
+    return tuple(sorted(item for item in candidates if _is_setting(*item)))
 
 
-def parse(labels: Mapping[str, str]) -> Addressing:
+def _is_setting(key: str, value: str) -> bool:
+    if key == DISCOVERY:
+        return value in {"early", "healthy"}
+    if _SRV_KEY.fullmatch(key):
+        return value.isdecimal()
+    has_addresses = key == VIP or _ADDRESS_KEY.fullmatch(key) or is_publish_key(key)
+    return bool(has_addresses) and is_address_like(value)
+
+
+def parse(labels: Mapping[str, str], *, has_ports: bool = True) -> Addressing:
     """Parse the labels of a service.
 
     Raises:
-        InvalidArgumentError: a label has an invalid key or value.
+        InvalidArgumentError: a setting has an invalid value, or a restriction of published ports cannot be read.
     """
     own = own_labels(labels)
+    for key, value in labels.items() if has_ports else ():
+        if key.startswith(PUBLISH) and (is_publish_key(key) or is_address_like(value)):
+            check_setting(key, value)
     return _parse(own) if own else NONE
 
 
+def check_setting(key: str, value: str) -> None:
+    """Raise InvalidArgumentError unless a label is a valid setting."""
+    _parse(((key, value),))
+
+
 def parse_lenient(labels: Mapping[str, str]) -> Addressing:
-    """Parse labels that no manager may have checked; invalid ones are ignored, all together. Never publish by it."""
+    """Parse labels that no manager may have checked; invalid settings are ignored, all together. Never publish by it."""
     try:
-        return parse(labels)
+        return parse(labels, has_ports=False)
     except InvalidArgumentError:
         return NONE
 

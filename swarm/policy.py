@@ -45,6 +45,7 @@ ANY_ADDRESS: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network(":
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][-_.a-zA-Z0-9]{0,252}", re.ASCII)
 _PORTS: Final = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?", re.ASCII)
+_RULE_LIKE: Final = re.compile(r"^(?:none|audit|enforce)$|\s(?:from|to)\s", re.IGNORECASE)
 _T = TypeVar("_T")
 
 
@@ -270,17 +271,20 @@ def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None
         )
 
 
-def is_policy_label(key: str) -> bool:
-    """Return whether a key is one of these labels, or probably a misspelling of one."""
+def is_policy_label(key: str, value: str) -> bool:
+    """Return whether a label is meant to set a mode or rules, even if its key is misspelt or misplaced."""
     family, _, rest = key.lower().partition(".")
-    word = rest.partition(".")[0]
     words = ("policy", "allow", "outbound")
-    return family == "overswarm" and bool(difflib.get_close_matches(word, words, cutoff=0.75))
+    return (
+        family == "overswarm"
+        and bool(_RULE_LIKE.search(value.strip()))
+        and bool(difflib.get_close_matches(rest.partition(".")[0], words, cutoff=0.75))
+    )
 
 
-def _check_keys(labels: Iterable[str], valid: set[str], owner: str) -> None:
-    for key in labels:
-        if key not in valid and is_policy_label(key):
+def _check_keys(labels: Mapping[str, str], valid: set[str], owner: str) -> None:
+    for key, value in labels.items():
+        if key not in valid and is_policy_label(key, value):
             raise InvalidArgumentError(
                 f"{owner} has no label {key!r:.80}: services and containers have {ALLOW} and"
                 f" {OUTBOUND}, networks {MODE} and {ALLOW}.NAME"

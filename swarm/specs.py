@@ -127,9 +127,12 @@ def parse_placement(data: bytes | None) -> Placement:
 def _resources(data: bytes | None) -> ResourceRequirements:
     message = parse(types_pb2.ResourceRequirements(), data)
     has_swappiness = message.HasField("memory_swappiness")
+    reserved = message.reservations  # a negative amount would enlarge the node
+    reserved.nano_cpus = max(reserved.nano_cpus, 0)
+    reserved.memory_bytes = max(reserved.memory_bytes, 0)
     return ResourceRequirements(
         limits=codec.decode(Resources, message.limits),
-        reservations=codec.decode(Resources, message.reservations),
+        reservations=codec.decode(Resources, reserved),
         swap_bytes=message.swap_bytes.value if message.HasField("swap_bytes") else None,
         memory_swappiness=message.memory_swappiness.value if has_swappiness else None,
     )
@@ -140,12 +143,13 @@ def _restart_policy(data: bytes | None) -> RestartPolicy:
     if data is None:
         return RestartPolicy()
     message = parse(specs_pb2.RestartPolicy(), data)
+    delay = message.delay.ToNanoseconds() if message.HasField("delay") else DEFAULT_RESTART_DELAY
     return RestartPolicy(
         after_failure=message.condition != specs_pb2.RESTART_CONDITION_NONE,
         after_success=message.condition == specs_pb2.RESTART_CONDITION_ANY,
-        delay=message.delay.ToNanoseconds() if message.HasField("delay") else DEFAULT_RESTART_DELAY,
+        delay=max(delay, 0),
         max_attempts=message.max_attempts,
-        window=message.window.ToNanoseconds(),
+        window=max(message.window.ToNanoseconds(), 0),
     )
 
 

@@ -89,7 +89,7 @@ def check_supported(task: Task, spec: specs_pb2.ContainerSpec, engine: EngineVer
     """
     if spec.privileges.credential_spec.WhichOneof("source"):
         raise UnimplementedError("a credential spec needs a Windows node")
-    if spec.isolation != specs_pb2.ISOLATION_DEFAULT:
+    if spec.isolation not in {specs_pb2.ISOLATION_DEFAULT, specs_pb2.ISOLATION_PROCESS}:
         raise UnimplementedError("an isolation other than 'default' needs a Windows node")
     for mount in spec.mounts:
         if mount.type == specs_pb2.MOUNT_TYPE_NPIPE:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from difflib import get_close_matches
 from ipaddress import ip_network
 from typing import Final
 
@@ -20,9 +21,8 @@ from swarm.contract import (
     MAX_SUBNETS,
     MTU_OPTION,
     PREDEFINED_LABEL,
-    VNI_OPTION,
 )
-from swarm.docker.network_options import WITHOUT_EFFECT
+from swarm.docker.network_options import OVERLAY_OPTIONS, is_overlay_option
 from swarm.errors import (
     InvalidArgumentError,
     PermissionDeniedError,
@@ -55,15 +55,6 @@ MIN_MTU: Final = {4: 576 + 76, 6: 1280 + 76}
 MAX_MTU: Final = 65535
 
 NO: Final = frozenset({"false", "0", "no", "off"})
-
-OVERLAY_OPTIONS: Final = (ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION, LAYER2_OPTION, "dsr", *OPTIONS)
-"""``dsr`` makes Docker engines keep the address of a service's client, which our nodes always do."""
-
-WINDOWS_OPTIONS: Final = "com.docker.network.windowsshim."
-"""Prefix of the options that Docker engines on Windows read."""
-
-SERIAL_OPTION: Final = "com.docker.network.ipam.serial"
-"""The only IPAM option: addresses are allocated in order, which is always so in a swarm."""
 
 
 def driver_of(spec: NetworkSpec) -> str:
@@ -102,14 +93,19 @@ def check_platform(network: Network, node: Node) -> None:
 
 
 def canonical(spec: NetworkSpec) -> NetworkSpec:
-    """Return a spec with the overlay driver's options in lower case, and subnets without host bits."""
+    """Return a spec with the overlay driver's options in lower case, and subnets without host bits.
+
+    An overlay network has the same configuration on all nodes, so it loses its ``--config-from``.
+    """
     driver = spec.driver_config
+    if driver_of(spec) == OVERLAY:
+        spec = replace(spec, network=None)
     if driver is not None and driver_of(spec) == OVERLAY:
-        options: dict[str, str] = {}
+        options = dict(driver.options)
         for key, value in driver.options.items():
-            name = key.lower() if key.lower() in OVERLAY_OPTIONS else key
-            if options.setdefault(name, value) != value:
-                raise InvalidArgumentError(f"option {name} is given twice, with different values")
+            name = key.lower()
+            if name != key and name in OVERLAY_OPTIONS and options.setdefault(name, value) == value:
+                del options[key]
         spec = replace(spec, driver_config=replace(driver, options=options))
     if spec.ipam is not None:
         configs = tuple(map(canonical_subnet, spec.ipam.configs))
@@ -137,11 +133,6 @@ def check_network_spec(spec: NetworkSpec) -> None:
     check_name(name)
     _check_size("labels", labels)
     check_labels(labels)
-    for key in labels:
-        if key.startswith(OPTIONS):
-            raise InvalidArgumentError(
-                f"{key[:128]} is a driver option, not a label: use --opt, or driver_opts in a stack file"
-            )
     policy.check_network_labels(labels)
     if policy.mode_of(labels) is not policy.Mode.OPEN and (spec.ingress or is_local(spec)):
         raise InvalidArgumentError(
@@ -167,28 +158,18 @@ def check_network_spec(spec: NetworkSpec) -> None:
         raise UnimplementedError(f"ingress network driver must be {OVERLAY}")
     elif driver_of(spec) == "host":
         raise PermissionDeniedError('only one instance of "host" network is allowed')
-    if spec.network:
+    if spec.network and is_local(spec):
         _check_config_from(spec)
     if spec.ipam is not None:
         driver = spec.ipam.driver or Driver()
         if driver.name not in {"", "default"}:
             raise InvalidArgumentError(f"ipam driver {driver.name} not found")
         _check_size("IPAM options", driver.options)
-        for option in driver.options.items():
-            if option != (SERIAL_OPTION, "true"):
-                raise InvalidArgumentError(
-                    f"the IPAM option {'='.join(option)[:128]!r} is not supported: remove it"
-                )
         check_subnets(spec.ipam.configs)
 
 
 def _check_config_from(spec: NetworkSpec) -> None:
     """Check a network whose settings each node takes from a config-only network of its own."""
-    if not is_local(spec):
-        raise InvalidArgumentError(
-            "an overlay network has the same configuration on all nodes, so it cannot use"
-            " --config-from: give its subnets and options directly"
-        )
     if spec.ipv6_enabled or spec.annotations.labels or (spec.ipam and spec.ipam.configs):
         raise PermissionDeniedError(
             "user specified configurations are not supported if the network depends on a"
@@ -222,12 +203,7 @@ def _check_driver(driver: Driver | None) -> None:
 def _check_overlay_options(spec: NetworkSpec) -> None:
     """Reject option values here, because nodes would only fail on them later."""
     options = spec.driver_config.options if spec.driver_config else {}
-    for key in options:
-        if key not in (*OVERLAY_OPTIONS, *WITHOUT_EFFECT) and not key.startswith(WINDOWS_OPTIONS):
-            raise InvalidArgumentError(
-                f"overlay networks have no option {key[:128]!r}: remove it, or use one of"
-                f" {ENCRYPTED_OPTION}, {MTU_OPTION}, {', '.join(OPTIONS)} and {VNI_OPTION}"
-            )
+    _check_unknown_options(options)
     parse_options(options)
     if text := options.get(MTU_OPTION, ""):
         minimum = MIN_MTU[6 if spec.ipv6_enabled else 4]
@@ -241,6 +217,25 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
         raise UnimplementedError(
             f"{LAYER2_OPTION}: bridged networks are not supported yet, all networks are routed"
         )
+
+
+def _check_unknown_options(options: Mapping[str, str]) -> None:
+    """Refuse an option that is meant to protect the network, but would have no effect."""
+    is_plain = options.get(ENCRYPTED_OPTION, "false").lower() in NO
+    for key, value in options.items():
+        if is_overlay_option(key):
+            continue
+        name = key.lower()
+        if policy.is_policy_label(key, value):
+            raise InvalidArgumentError(
+                f"{key[:128]} is a label, not a driver option: use --label, or labels in a stack file"
+            )
+        encrypts = "encrypt" in name or get_close_matches(name, [ENCRYPTED_OPTION], cutoff=0.75)
+        if encrypts and is_plain and value.lower() not in NO:
+            raise InvalidArgumentError(
+                f"overlay networks have no option {key[:128]!r}, so this one would not be"
+                f" encrypted: use --opt {ENCRYPTED_OPTION}"
+            )
 
 
 def check_subnets(configs: tuple[IPAMConfig, ...]) -> None:

@@ -29,11 +29,12 @@ def requirements(spec: ServiceSpec | NetworkSpec) -> Iterator[tuple[Feature, str
 def check_service_policy(spec: ServiceSpec, networks: Iterable[Network]) -> None:
     """Check the rules of a service on these networks."""
     policy.check_labels(spec.annotations.labels)
-    for key in filter(policy.is_policy_label, container_of(spec.task).labels):
-        raise InvalidArgumentError(
-            f"{key!r:.80} must be a label of the service, not of its containers: in a stack file,"
-            " move it to deploy.labels"
-        )
+    for key, value in container_of(spec.task).labels.items():
+        if policy.is_policy_label(key, value):
+            raise InvalidArgumentError(
+                f"{key!r:.80} must be a label of the service, not of its containers: in a stack"
+                " file, move it to deploy.labels"
+            )
     if policy.OUTBOUND in spec.annotations.labels:
         local = [is_local(network.spec) for network in networks]
         if any(local) or not (local or needs_ingress(spec)):

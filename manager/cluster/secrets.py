@@ -98,10 +98,9 @@ def check_files_exist(tx: Transaction, task: TaskSpec) -> None:
     tables: dict[str, Table[Any]] = {"secret": tx.secrets, "config": tx.configs}
     for kind, table in tables.items():
         missing = [
-            each.name
+            each.name or each.id
             for each in files_of(task)
-            if each.kind == kind
-            and (each.id not in table or table.require(each.id).spec.annotations.name != each.name)
+            if each.kind == kind and each.id not in table
         ]
         if missing:
             raise InvalidArgumentError(

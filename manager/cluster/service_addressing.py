@@ -9,13 +9,12 @@ from typing import Final
 
 from manager.store import parse_address
 from swarm import addressing, specs
-from swarm.addressing import ADDRESS, DISCOVERY, FAMILIES, PUBLISH, SRV, VIP, Addressing
+from swarm.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP, Addressing
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.ip import IPNetwork
 from swarm.model import EndpointResolutionMode, PortConfig, PublishMode, ServiceSpec, Task
 
-_NAMESPACE: Final = "overswarm."
 _SIMILARITY: Final = 0.8
 """From this ratio on, the second part of a key counts as a misspelling of ours."""
 
@@ -35,9 +34,10 @@ def addressing_of(spec: ServiceSpec) -> Addressing:
 
 def check_addressing(spec: ServiceSpec) -> None:
     """Check the labels of a service against the rest of its spec."""
-    _check_keys(spec)
-    settings = addressing.parse(spec.annotations.labels)
-    _check_ports(spec, settings)
+    has_ports = bool(spec.endpoint and spec.endpoint.ports)
+    settings = addressing.parse(spec.annotations.labels, has_ports=has_ports)
+    if has_ports:
+        _check_restrictions(spec, settings)
     for address, count in Counter(address for address, _ in settings.fixed()).items():
         if count > 1:
             raise InvalidArgumentError(f"the labels give the address {address} more than once")
@@ -59,23 +59,17 @@ def check_addressing(spec: ServiceSpec) -> None:
             )
 
 
-def _check_keys(spec: ServiceSpec) -> None:
-    """Refuse labels that would have no effect. A port would then be open on all addresses."""
-    names = [family.removeprefix(_NAMESPACE) for family in FAMILIES]
-    for key in spec.annotations.labels:
-        if key.lower().startswith(_NAMESPACE) and not key.startswith(FAMILIES):
-            for name in get_close_matches(key.lower().split(".")[1], names, 1, _SIMILARITY):
-                raise InvalidArgumentError(
-                    f"label {key[:80]} is unknown: did you mean {_NAMESPACE}{name}?"
-                )
-    for key, _ in addressing.own_labels(specs.container_of(spec.task).labels):
-        raise InvalidArgumentError(
-            f"{key[:80]} is a label of the service, not of its containers: set it with --label, or"
-            " under deploy.labels in a stack file"
-        )
-
-
-def _check_ports(spec: ServiceSpec, settings: Addressing) -> None:
+def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
+    """Refuse a restriction of published ports that would have no effect, and so leave a port open on all addresses."""
+    for key, value in spec.annotations.labels.items():
+        if _is_restriction(key, value) and not addressing.is_publish_key(key):
+            raise InvalidArgumentError(f"label {key[:80]} is unknown: did you mean {PUBLISH}?")
+    for key, value in specs.container_of(spec.task).labels.items():
+        if _is_restriction(key, value):
+            raise InvalidArgumentError(
+                f"{key[:80]} is a label of the service, not of its containers: set it with --label,"
+                " or under deploy.labels in a stack file"
+            )
     ports = [addressing.port_key(port) for port in (spec.endpoint.ports if spec.endpoint else ())]
     known = {key for port in ports for key in (port, (port[0], ""), (0, ""))}
     for number, protocol in sorted(settings.publish.keys() - known):
@@ -83,9 +77,17 @@ def _check_ports(spec: ServiceSpec, settings: Addressing) -> None:
         raise InvalidArgumentError(
             f"label {PUBLISH}.{port}: the service does not publish port {port}; name the published"
             " port, or remove the label"
-            if number
-            else f"label {PUBLISH}: the service publishes no port; remove the label"
         )
+
+
+def _is_restriction(key: str, value: str) -> bool:
+    """Return whether a label is meant to restrict published ports, even if its key is misspelt."""
+    family, _, rest = key.lower().partition(".")
+    return (
+        family == "overswarm"
+        and addressing.is_address_like(value)
+        and bool(get_close_matches(rest.partition(".")[0], ["publish"], cutoff=_SIMILARITY))
+    )
 
 
 def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:

@@ -90,26 +90,15 @@ def _check_health(health: Any) -> None:
 
 def _check_files(kind: str, references: Any) -> None:
     """Check the references to secrets or configs."""
-    targets: dict[str, str] = {}
     for reference in references:
-        name = getattr(reference, f"{kind}_name")
-        if not name or not getattr(reference, f"{kind}_id"):
+        if not getattr(reference, f"{kind}_id"):
             raise InvalidArgumentError(f"malformed {kind} reference")
         if reference.WhichOneof("target") is None:
             raise InvalidArgumentError(f"malformed {kind} reference, no target provided")
-        if not reference.HasField("file"):
-            continue
-        target = reference.file.name
-        if not target:
+        if reference.HasField("file") and not reference.file.name:
             raise InvalidArgumentError(
                 f"malformed file {kind} reference, invalid target file name provided"
             )
-        if target in targets:
-            raise InvalidArgumentError(
-                f"{kind} references '{targets[target]:.256}' and '{name:.256}' have a conflicting"
-                f" target: '{target:.256}'"
-            )
-        targets[target] = name
 
 
 def _check_credential_spec(container: Any) -> None:

@@ -1,6 +1,7 @@
 """Validation of service and task specs. Nothing here reads the store.
 
-Source: SwarmKit ``manager/controlapi/service.go``; the size limits are ours.
+Source: SwarmKit ``manager/controlapi/service.go``; the size limits are ours. What SwarmKit refuses, but an earlier release
+ran, is accepted (``docs/compatibility.md``), and :mod:`swarmctl.spec_warnings` warns if it has no effect.
 """
 
 from __future__ import annotations
@@ -65,9 +66,7 @@ def check_service_spec(spec: ServiceSpec) -> None:
 
 def _check_task(service: ServiceSpec) -> None:
     spec = service.task
-    resources = specs.resources_of(spec)
-    _check_resources(resources.limits)
-    _check_resources(resources.reservations)
+    _check_limits(specs.resources_of(spec).limits, has_image=spec.container is not None)
     policy = specs.restart_policy_of(spec)
     for name, duration in (("delay", policy.delay), ("window", policy.window)):
         _check_duration(f"restart-{name}", duration)
@@ -77,13 +76,12 @@ def _check_task(service: ServiceSpec) -> None:
         check_container(spec, service.annotations)
     if spec.generic is not None:
         check_generic(spec.generic)
-    if spec.resource_references:
-        raise UnimplementedError("TaskSpec: resource references are not supported")
     check_networks(spec.networks)
 
 
-def _check_resources(resources: Resources) -> None:
-    if 0 != resources.nano_cpus < MIN_NANO_CPUS:
+def _check_limits(resources: Resources, *, has_image: bool) -> None:
+    """Refuse limits that nodes cannot set. For a service without an image, they round a CPU limit up."""
+    if has_image and 0 != resources.nano_cpus < MIN_NANO_CPUS:
         raise InvalidArgumentError(
             f"invalid cpu value {resources.nano_cpus / 1e9:g}: Must be at least 0.001"
         )
@@ -91,9 +89,6 @@ def _check_resources(resources: Resources) -> None:
         raise InvalidArgumentError(
             f"invalid memory value {resources.memory_bytes}: Must be at least 4MiB"
         )
-    for resource in resources.generic:
-        if resource.discrete_resource_spec and resource.discrete_resource_spec.value < 0:
-            raise InvalidArgumentError("the number of a generic resource cannot be negative")
 
 
 def _check_update(config: specs.UpdateConfig) -> None:

@@ -14,8 +14,6 @@ from manager.ca.certificates import sign_node_certificate
 from manager.cluster.cluster import check_cluster_spec
 from manager.cluster.network_spec import (
     OVERLAY,
-    OVERLAY_OPTIONS,
-    WINDOWS_OPTIONS,
     canonical,
     canonical_subnet,
     check_network_spec,
@@ -37,6 +35,7 @@ from swarm.api.docker.swarmkit import objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import backup_pb2, store_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.jobs import take_literally
+from swarm.docker.network_options import is_overlay_option
 from swarm.errors import InvariantError, SwarmError, UnimplementedError, WireError
 from swarm.identity.authority import new_key_and_csr
 from swarm.model import (
@@ -251,14 +250,14 @@ class _Conversion:
             return
         if driver is not None and driver_of(spec) == OVERLAY:
             # Docker stores any option, and cannot remove one from a network that is in use.
-            kept = {key: text for key, text in driver.options.items() if _is_known(key)}
+            kept = {key: text for key, text in driver.options.items() if is_overlay_option(key)}
             if ignored := sorted(driver.options.keys() - kept.keys()):
                 self._note(
                     Code.DIFFERENT,
                     "network",
                     network.id,
                     spec.annotations.name,
-                    f"these options have no effect, and new networks cannot have them: {', '.join(ignored)}",
+                    f"these options have no effect: {', '.join(ignored)}",
                     "remove them from the scripts and stack files that create this network",
                 )
             # The driver of Docker's own ingress network has no name.
@@ -392,10 +391,6 @@ class _Conversion:
                 "its last file is shorter than Docker creates it, so recent changes may be missing",
                 "nothing if Docker has repaired it after a crash; otherwise use another manager",
             )
-
-
-def _is_known(option: str) -> bool:
-    return option in OVERLAY_OPTIONS or option.startswith(WINDOWS_OPTIONS)
 
 
 def _is_stopping(task: Any) -> bool:

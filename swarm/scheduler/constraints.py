@@ -45,8 +45,13 @@ def parse(text: str) -> tuple[str, bool, str]:
 
 
 def check_constraints(placement: bytes | None) -> None:
-    """Raise InvalidArgumentError for the constraints that Docker refuses; it accepts unknown keys."""
+    """Raise InvalidArgumentError for a constraint that no node can satisfy, if Docker refuses it too.
+
+    Docker accepts unknown keys, but fewer characters than we do.
+    """
     for text in parse_placement(placement).constraints:
+        if (found := _FORM.fullmatch(text)) and is_key(found[1]):
+            continue
         key, operator, value = text.partition("==" if "==" in text else "!=")
         if not operator:
             raise InvalidArgumentError("constraint expected one operator from ==, !=")

@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 
 from swarmctl.cli.options import BOOLEANS, SIZE, csv_fields, put
+from swarmctl.cli.output import print_warning
 
 _PROPAGATIONS: Final = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
 
@@ -68,9 +69,9 @@ def mount(text: str) -> dict[str, Any]:
         raise _invalid(text, "the source of a bind mount must be an absolute path")
     if kind == "tmpfs" and source:
         raise _invalid(text, "a tmpfs mount takes no source")
-    for other in {"bind", "volume", "tmpfs"} - {kind}:
-        if f"{other.title()}Options" in result:
-            raise _invalid(text, f"{other}-* options do not apply to a {kind} mount")
+    for other in ("bind", "volume", "tmpfs"):
+        if other != kind and result.pop(f"{other.title()}Options", None):
+            print_warning(f"--mount {text}: {other}-* options have no effect on a {kind} mount")
     return result
 
 

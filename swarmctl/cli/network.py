@@ -23,7 +23,7 @@ from swarmctl.cli.options import (
     pass_api,
     repeatable,
 )
-from swarmctl.cli.output import ListOptions, has_label, timestamp
+from swarmctl.cli.output import ListOptions, has_label, print_warning, timestamp
 from swarmctl.cli.views import list_networks, show_networks, swarm_networks
 
 _DSR_NOTE: Final = (
@@ -101,6 +101,8 @@ def create(api: Api, name: str, **flags: Any) -> None:
         },
     }
     answer = api.call("POST", "/networks/create", spec)
+    if answer.get("Warning"):
+        print_warning(answer["Warning"])
     if "dsr" in options:
         click.echo(_DSR_NOTE, err=True)
     click.echo(answer["Id"])

@@ -53,6 +53,9 @@ def apply_addressing(spec: Json, flags: Mapping[str, Any], suffix: str) -> None:
         changes[VIP] = ",".join(flags["--vip"])
     if flags["--discovery"]:
         changes[DISCOVERY] = "early" if flags["--discovery"] == "early" else ""
+    for key, value in changes.items():
+        if value:  # managers would only warn of a label that is no setting
+            addressing.check_setting(key, value)
     _change_labels(spec, changes)
 
 
@@ -109,9 +112,7 @@ def published_on(labels: Mapping[str, str], port: Mapping[str, Any]) -> list[str
 
 def _drop_unused_labels(spec: Json, ports: Sequence[Port]) -> None:
     used = {key for port in ports for key in (PUBLISH, _label(port), _label(port).split("/")[0])}
-    unused = (
-        key for key in spec.get("Labels") or () if key.startswith(PUBLISH) and key not in used
-    )
+    unused = set(filter(addressing.is_publish_key, spec.get("Labels") or ())) - used
     _change_labels(spec, dict.fromkeys(unused, ""))
 
 

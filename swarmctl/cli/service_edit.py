@@ -20,6 +20,7 @@ from swarmctl.cli.options import (
     repeatable,
     switch,
 )
+from swarmctl.cli.output import print_warning
 from swarmctl.cli.policy_flags import policy_options
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.service import print_warnings, send_update
@@ -105,7 +106,7 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
 
 @click.command()
 @click.argument("name", metavar="SERVICE")
-@option("--image", "Image to run", default=None)
+@option("--image", "Image to run", callback=lambda _ctx, _param, image: image or None)
 @option(
     "--args",
     "Arguments of the image, or the whole command of a service without one",
@@ -120,17 +121,17 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
 def update(
     api: Api, name: str, rollback: bool | None, wait: bool, quiet: bool, **values: Any
 ) -> None:
-    """Update a service."""
+    """Update a service.
+
+    Without options, it resumes a paused update, or runs a job again.
+    """
     flags = _by_option(values)
-    given = [option for option, value in flags.items() if is_given(value)]
-    if rollback and given:
-        raise click.UsageError(f"{given[0]} cannot be combined with --rollback")
     if rollback:
+        for each in (option for option, value in flags.items() if is_given(value)):
+            print_warning(f"{each} has no effect with --rollback")
         send_update(api, api.get(path("services", name)), rollback="previous")
-    elif given:
-        _update(api, name, flags)
     else:
-        raise click.UsageError("nothing to change: use at least one option")
+        _update(api, name, flags)
     click.echo(name)
     if wait:
         wait_until_converged(api, name, quiet=quiet, is_rollback=bool(rollback))

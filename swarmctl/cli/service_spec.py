@@ -13,6 +13,7 @@ import click
 from swarm.contract import PROCESS_KIND
 from swarmctl.cli.inputs import env_file
 from swarmctl.cli.options import put
+from swarmctl.cli.output import print_warning
 from swarmctl.cli.policy_flags import edit_rules
 from swarmctl.cli.service import set_replicas
 from swarmctl.cli.service_addressing import apply_addressing, edit_ports
@@ -97,10 +98,15 @@ class _Editor:
         self._set_capabilities()
         for setting in SETTINGS:
             name = setting.names.split()[-1]
-            if (value := self._flags[name]) is not None:
-                if setting.path.startswith(("UpdateConfig", "RollbackConfig")):
-                    self._spec.setdefault(setting.path.partition(".")[0], {"Parallelism": 1})
-                self.set(name, setting.path, value)
+            value = self._flags[name]
+            if value is None or (name.startswith("--health-") and self._flags["--no-healthcheck"]):
+                continue
+            if not value and self._needs_image(setting.path):
+                print_warning(f"{name} has no effect on a service without an image")
+                continue
+            if setting.path.startswith(("UpdateConfig", "RollbackConfig")):
+                self._spec.setdefault(setting.path.partition(".")[0], {"Parallelism": 1})
+            self.set(name, setting.path, value)
         for collection in sorted(COLLECTIONS, key=lambda each: each.path == PORTS):  # after --label
             name = collection.names.split()[-1]
             added, removed = self._flags[name + suffix], self._flags.get(f"{name}-rm", ())
@@ -125,11 +131,16 @@ class _Editor:
             value = (value or {}).get(key)
         return value
 
+    def _needs_image(self, path: str) -> bool:
+        """Return whether a field is only for services with an image, and this service has none."""
+        first, *rest = path.split(".")
+        return not self._has_image and (
+            rest[:1] == ["LogDriver"] or (first == "Container" and rest[0] not in PROCESS_FIELDS)
+        )
+
     def _keys(self, option: str, path: str) -> list[str]:
         first, *rest = path.split(".")
-        if not self._has_image and (
-            rest[:1] == ["LogDriver"] or (first == "Container" and rest[0] not in PROCESS_FIELDS)
-        ):
+        if self._needs_image(path):
             raise click.UsageError(
                 f"{option} applies only to services that were created with --image"
             )
@@ -186,7 +197,7 @@ class _Editor:
             if name.startswith("--health-") and value is not None
         ]
         disable, path = self._flags["--no-healthcheck"], "Container.Healthcheck"
-        if disable and given:
+        if disable and any(self._flags[name] for name in given):
             raise click.UsageError("--no-healthcheck conflicts with --health-* options")
         if disable:
             self.set("--no-healthcheck", path, {"Test": ["NONE"]})
@@ -199,6 +210,8 @@ class _Editor:
 
     def _set_log_options(self) -> None:
         driver, options = self._flags["--log-driver"], dict(self._flags["--log-opt"])
+        if not (self._has_image or driver or options):
+            return
         if driver is not None and driver != self._get("--log-driver", "Task.LogDriver.Name"):
             self.set("--log-driver", "Task.LogDriver", {})  # another driver has other options
         if options:

@@ -12,7 +12,7 @@ from swarmctl.cli.options import csv_fields
 Json = dict[str, Any]
 
 _NODE_KEY: Final = re.compile(
-    r"node\.(id|hostname|ip|role|platform\.(os|arch))|(node|engine)\.labels\.[^\s=]+", re.IGNORECASE
+    r"node\.(id|hostname|ip|role|platform\.(os|arch))|(node|engine)\.labels\.[^=]+", re.IGNORECASE
 )
 _FILE_FIELDS: Final = frozenset({"source", "src", "target", "uid", "gid", "mode"})
 

@@ -18,7 +18,6 @@ from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
-from swarm.docker.network_options import WITHOUT_EFFECT
 from swarm.docker.predefined import PREDEFINED
 from swarm.lookup import lookup
 from swarm.policy import is_policy_label
@@ -28,6 +27,7 @@ from swarmctl.engineapi.objects import is_node_local, network_json, network_spec
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call, answer, warn_of_other_keys
 from swarmctl.engineapi.versions import check_connect, translate_network
+from swarmctl.spec_warnings import network_warnings
 
 ENGINE_DRIVER: Final = "overswarm"
 """Driver of the networks through which an engine's containers join those of the swarm."""
@@ -125,7 +125,9 @@ async def create(call: Call) -> web.Response:
     is_ours = values.get("driver") == "overlay" or values.get("scope") == "swarm"
     if values.get("configonly") or not is_ours:
         labels = values.get("labels")
-        if isinstance(labels, dict) and any(map(is_policy_label, labels)):
+        if isinstance(labels, dict) and any(
+            is_policy_label(key, str(value)) for key, value in labels.items()
+        ):
             raise RefusedError(400, "only overlay networks can have a policy: use --driver overlay")
         translate_network(await call.gap(), body)
         if (name := values.get("name")) in await _swarm_names(call):
@@ -150,11 +152,9 @@ async def create(call: Call) -> web.Response:
             raise RefusedError(403, error.detail) from error
         raise
     warnings = warn_of_other_keys("NetworkCreate", body, _CREATE_KEYS)
-    warnings += [
-        f"the option {key} has no effect: {flag} decides"
-        for key, flag in WITHOUT_EFFECT.items()
-        if key in request.spec.driver_config.options and not is_node_local(made.network)
-    ]
+    warnings += network_warnings(request.spec)
+    if values.get("enableipv4") is False:
+        warnings.append("--ipv4=false has no effect: a swarm's networks always have IPv4")
     return answer({"Id": made.network.id, "Warning": "; ".join(warnings)}, status=201)
 
 

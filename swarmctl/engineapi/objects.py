@@ -227,8 +227,6 @@ def network_spec(values: Mapping[str, Any]) -> specs_pb2.NetworkSpec:
         InvalidArgumentError: a value is invalid.
     """
     ipam = fields(values.get("ipam"), "IPAM")
-    if values.get("enableipv4") is False:
-        raise InvalidArgumentError("IPv4 cannot be disabled in a Swarm scoped network")
     spec = from_json(
         specs_pb2.NetworkSpec,
         {

@@ -12,6 +12,7 @@ import structlog
 from aiohttp import web
 from google.protobuf.message import Message
 
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import Json, fields, from_json, unknown_keys
 from swarm.untrusted import json_untrusted
 from swarmctl.engineapi.daemon import Daemon
@@ -19,6 +20,7 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.host import VERSION, HostEngine
 from swarmctl.engineapi.parameters import is_true, parse_filters
 from swarmctl.engineapi.versions import VersionGap, text
+from swarmctl.spec_warnings import service_warnings
 
 MAX_BODY: Final = 4 << 20
 """Largest body of a request that is answered here, in bytes; a config has at most 1 MB, in base64."""
@@ -140,11 +142,13 @@ class Call:
 
 
 def read_spec(kind: type[M], data: object) -> tuple[M, list[str]]:
-    """Return the spec in a request, and a warning for each key that Docker's API does not have; they are logged, too.
+    """Return the spec in a request, and a warning for each part that has no effect; they are logged, too.
 
-    Such keys are not refused, because dockerd ignores them and clients send their own bookkeeping along.
+    Unknown keys are not refused, because dockerd ignores them and clients send their own bookkeeping along.
     """
-    return from_json(kind, data), _warnings(kind.DESCRIPTOR.name, unknown_keys(kind, data))
+    spec = from_json(kind, data)
+    warnings = _warnings(kind.DESCRIPTOR.name, unknown_keys(kind, data))
+    return spec, warnings + (service_warnings(spec) if isinstance(spec, ServiceSpec) else [])
 
 
 def warn_of_other_keys(request: str, body: Json, known: Collection[str]) -> list[str]:

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
+import shlex
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,7 +20,9 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL, SWARM_HOST
 from swarm.net.sockets import listen_unix
 from swarm.scheduler import TaskPlacement, connect_local
+from swarm.specs import resources_of, restart_policy_of
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.main import invoke
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
 
@@ -80,7 +85,7 @@ async def test_create_show_change_and_remove(swarm: Any, cli: Cli) -> None:
         f"{'ID':<15}{'NAME':<7}{'MODE':<13}{'REPLICAS':<11}{'IMAGE':<8}PORTS",
         (
             f"{service_id[:12]:<15}{'web':<7}{'replicated':<13}{'0/3':<11}{'sleep':<8}"
-            "*:8080->80/tcp,*:30000->53/udp"
+            "*:8080->80/tcp, *:30000->53/udp"
         ),
     ]
     assert (await cli("ls", "-q", "--filter", "label=team=blue")).strip() == service_id[:12]
@@ -181,7 +186,7 @@ async def test_tasks_are_listed_with_their_history(swarm: Any, cli: Cli) -> None
         (("inspect", "nothing"), 1, "service nothing not found"),
         (("rm", "nothing"), 1, "service nothing not found"),
         (("scale", "nothing"), 1, "SERVICE=REPLICAS"),
-        (("update", "nothing"), 1, "nothing to change"),
+        (("update", "nothing"), 1, "service nothing not found"),
     ],
 )
 async def test_refusals_are_one_line(
@@ -195,6 +200,74 @@ async def test_refusals_are_one_line(
     assert err.startswith("Error: ")
     assert text in err
     assert err.count("\n") == 1
+
+
+IDLE = "service create --replicas 0"
+ACCEPTED = (
+    (f"{IDLE} --constraint node.labels.city==München true", ""),
+    (f"{IDLE} --constraint node.labels.example.org/a==b@c true", ""),
+    (f"{IDLE} --reserve-memory 1m --reserve-cpu 0.0001 --limit-cpu 0.0001 true", ""),
+    (f"{IDLE} --image a --hostname db_ --no-healthcheck --health-retries 0", ""),
+    (f"{IDLE} -l overswarm.address=berlin -p 80 true", "overswarm.address has no effect"),
+    (f"{IDLE} -l overswarm.vip=gold true", "'gold' is not an IP address"),
+    (f"{IDLE} -l overswarm.discovery=consul true", "'early' or 'healthy'"),
+    (f"{IDLE} -l overswarm.srv.name=web true", "not a port number"),
+    (f"{IDLE} -l overswarm.publisher=acme -p 80 true", "overswarm.publisher has no effect"),
+    (f"{IDLE} -l overswarm.publish=yes true", "publishes no port"),
+    (f"{IDLE} -l overswarm.policy=gold true", "no such setting"),
+    (f"{IDLE} --image a --container-label overswarm.vip=10.0.0.9", "the container label"),
+    (f"{IDLE} --mount type=tmpfs,target=/a,volume-nocopy true", "volume-* options have no effect"),
+    (f"{IDLE} --stop-signal '' true", "without an image"),
+    ("service create --name web --image a --replicas 0", ""),
+    ("service update web", ""),
+    ("service update --image '' --env-add A=1 web", ""),
+    ("service update --rollback --replicas 5 web", "--replicas has no effect with --rollback"),
+    ("network create --opt com.docker.network.enable_ipv6=false n1", "--ipv6 decides"),
+    ("network create --opt colour=red --opt encryption=false n2", "colour has no effect"),
+    ("network create --opt encrypted=true --opt Encrypted=false n3", "encrypted decides"),
+    ("network create --ipam-opt colour=red n4", "IPAM option colour"),
+    ("network create --label overswarm.multicast=swarm n5", "set it with --opt"),
+    ("network create --label overswarm.policies=gold n6", "no such setting"),
+)
+"""Commands that an earlier release or Docker runs, each with a part of its warning."""
+
+
+@pytest.mark.long
+async def test_commands_that_once_ran_are_accepted(
+    swarm: Any, api: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv(SWARM_HOST, f"unix://{swarm.run_dir / MANAGER_SOCKET}")
+    for number, (line, warning) in enumerate(ACCEPTED):
+        words = shlex.split(line.replace(IDLE, f"{IDLE} --name s{number}"))
+        status = await asyncio.to_thread(invoke, words)
+        printed = re.findall("^(?:Warning|Error): .*", capsys.readouterr().err, re.MULTILINE)
+        assert (status, len(printed)) == (0, bool(warning)), (line, printed)
+        assert warning in "".join(printed), line
+    assert swarm.view.services.find("web").spec.replicated.replicas == 0
+
+
+@pytest.mark.long
+async def test_requests_that_once_ran_are_accepted(swarm: Any, api: None) -> None:
+    post = partial(asyncio.to_thread, Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}").call, "POST")
+    secret = await post("/secrets/create", {"Name": "key", "Data": "eA=="})
+    reference = {"SecretID": secret["ID"], "File": {"Name": "key"}}
+    task = {
+        "ContainerSpec": {"Image": "a", "Secrets": [reference, reference]},
+        "RestartPolicy": {"Delay": -1},
+        "Resources": {"Reservations": {"MemoryBytes": -1}},
+    }
+    made = await post("/services/create", {"TaskTemplate": task, "Mode": {"Global": {}}})
+    assert made["Warnings"] == [
+        "a negative restart delay counts as 0",
+        "a negative reservation counts as 0",
+        "2 secrets have the target 'key': only the last one is used",
+    ]
+    stored = swarm.view.services.require(made["ID"]).spec.task
+    assert restart_policy_of(stored).delay == resources_of(stored).reservations.memory_bytes == 0
+    network = {"Driver": "overlay", "EnableIPv4": False, "ConfigFrom": {"Network": "other"}}
+    made = await post("/networks/create", {"Name": "blue", **network})
+    assert re.fullmatch("--config-from has no .*; --ipv4=false has no .*", made["Warning"])
+    assert swarm.view.networks.find("blue").spec.network is None
 
 
 @pytest.mark.long

@@ -188,11 +188,11 @@ def test_variables_come_from_files_options_and_the_environment(run, tmp_path, mo
 @pytest.mark.parametrize(
     "option",
     [
-        "--health-retries 0",
+        "--health-retries 1",
         "--no-healthcheck",
         "--tty",
         "--cap-add X",
-        "--stop-grace-period 0",
+        "--stop-grace-period 1s",
         "--secret a",
         "--log-opt a=b",
         "--with-registry-auth",
@@ -220,7 +220,8 @@ def test_commands_refuse_what_only_images_support(run, option):
         ("create --placement-pref pack=node.labels.zone", "is not spread=KEY"),
         ("create --mode global --replicas 0", "replicated or replicated-job"),
         ("create --max-concurrent 0", "replicated-job"),
-        ("update web --rollback --replicas 0", "cannot be combined"),
+        ("create --vip gold", "not an IP address"),
+        ("create --slot-address 0=10.0.0.5", "unknown label"),
     ],
 )
 def test_invalid_values_are_refused(run, line, text):
@@ -256,7 +257,6 @@ def test_mounts_have_dockers_syntax():
         ("colour=red,target=/b", "colour"),
         ("type=tmpfs,source=/a,target=/b", "no source"),
         ("target=/b,readonly=perhaps", "perhaps"),
-        ("target=/b,tmpfs-size=1m", "do not apply to a volume"),
         ("", "target is required"),
     ],
 )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from manager.cluster.addresses import allocate_addresses
-from manager.cluster.network_spec import check_network_spec
 from manager.cluster.networks import create_network
 from manager.cluster.subnets import add_subnets
 from swarm.contract import AGENT_VERSION_LABEL
@@ -43,7 +42,6 @@ def create(replicas, options, *configs, driver="overlay", **more):
     [
         ({"multicast": "true"}, "'local', 'swarm' or 'off'"),
         ({"multicast": ""}, "'local', 'swarm' or 'off'"),
-        ({"multicats": "swarm"}, "no option 'overswarm.multicats'"),
         ({"multicast.rate": "0"}, "from 1 to"),
         ({"multicast.rate": str(MAX_RATE + 1)}, "from 1 to"),
         ({"multicast.rate": "1; flush ruleset"}, "from 1 to"),
@@ -79,12 +77,6 @@ def test_invalid_values_are_refused(replicas, options, error):
 def test_other_kinds_of_networks_refuse_the_options(replicas, kind):
     with pytest.raises(InvalidArgumentError, match="only for overlay networks"):
         create(replicas, {"multicast": "swarm"}, **kind)
-
-
-def test_an_option_is_refused_as_a_label():
-    spec = NetworkSpec(annotations=Annotations(name="a", labels={"overswarm.multicast": "swarm"}))
-    with pytest.raises(InvalidArgumentError, match="is a driver option, not a label"):
-        check_network_spec(spec)
 
 
 def test_floating_addresses_bring_multicast_to_all_nodes_unless_the_user_says_otherwise():

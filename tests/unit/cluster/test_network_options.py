@@ -52,12 +52,12 @@ def test_options_match_in_any_case(replicas, options, encrypted):
     ("fields", "message"),
     [
         ({"driver_config": overlay(encrypt="true")}, "no option 'encrypt'"),
-        ({"driver_config": overlay(encrypted="true", Encrypted="false")}, "given twice"),
-        ({"ipam": IPAMOptions(driver=Driver(options={"a": "b"}))}, "IPAM option 'a=b'"),
-        ({"network": "settings"}, "cannot use --config-from"),
+        ({"driver_config": overlay(encypted="")}, "would not be encrypted"),
+        ({"driver_config": overlay(encrypted="false", Encrypted="true")}, "would not be encrypted"),
+        ({"driver_config": overlay(**{"overswarm.policy": "enforce"})}, "is a label"),
     ],
 )
-def test_what_would_have_no_effect_is_refused(replicas, fields, message):
+def test_protection_that_would_have_no_effect_is_refused(replicas, fields, message):
     with pytest.raises(InvalidArgumentError, match=message):
         create(replicas, **fields)
 

@@ -139,7 +139,6 @@ def virtual_ips(service):
         ({"published": "127.0.0.1"}, "unknown label"),
         ({"publlish.8080": "127.0.0.1"}, "did you mean overswarm.publish"),
         ({"Publish": "127.0.0.1"}, "did you mean overswarm.publish"),
-        ({"address.0": "10.1.0.5"}, "unknown label"),
         ({"address.1": "10.1.0.5/28"}, "is not an IP address"),
         ({"address.1": "10.1.0.5", "vip": "10.1.0.5"}, "10.1.0.5 more than once"),
         ({"address.1": "10.1.0.5,10.1.0.6"}, "one address for each network and IP version"),
@@ -147,7 +146,6 @@ def virtual_ips(service):
         ({"vip": "10.0.0.99"}, "not in a network of the service"),
         ({"vip": "10.1.0.1"}, "label overswarm.vip: .* in use by the gateway"),
         ({"address.2": "10.1.0.15"}, "label overswarm.address.2: .* the broadcast address"),
-        ({"discovery": "yes"}, "'early' or 'healthy'"),
         ({"srv.http": "0"}, "not a port number"),
         ({f"srv.p{n}": "1" for n in range(65)}, "at most 64"),
     ],
@@ -158,7 +156,7 @@ def test_invalid_labels_are_refused(swarm, labels, error):
 
 
 def test_labels_that_the_rest_of_the_spec_contradicts_are_refused():
-    slot, plain = {"address.1": "10.1.0.5"}, make_spec("db")
+    slot, plain = {"address.1": "10.1.0.5"}, spec({})
     container = specs_pb2.ContainerSpec(image="a", labels={"overswarm.publish": "127.0.0.1"})
     misplaced = replace(plain, task=replace(plain.task, container=container.SerializeToString()))
     dnsrr = model.EndpointSpec(mode=model.EndpointResolutionMode.DNSRR)
@@ -166,7 +164,6 @@ def test_labels_that_the_rest_of_the_spec_contradicts_are_refused():
         (spec(slot, base=make_spec("db", "global")), "only replicated services"),
         (spec(slot, base=make_spec("db", revision=Revision(start_first=True))), "stop-first"),
         (replace(spec({"vip": "10.1.0.5"}), endpoint=dnsrr), "has no virtual address"),
-        (spec({"publish": "127.0.0.1"}, ports=()), "publishes no port"),
         (misplaced, "deploy.labels"),
     ):
         with pytest.raises(InvalidArgumentError, match=error):

@@ -169,6 +169,7 @@ ELSEWHERE = {
     "container.secrets": "TaskFiles",
     "container.configs": "TaskFiles",
     "container.mounts.consistency": "has no meaning on Linux; Docker drops it, too",
+    "container.isolation": "Linux isolates processes; hyperv is refused",
     "attachment": "not a service task",
     "generic": "agent.tasks.process",
     "resources.reservations": "the scheduler",
