@@ -154,7 +154,7 @@ def _change_role(api: Api, names: tuple[str, ...], role: str, message: str) -> i
     def change(name: str) -> str:
         found = find_node(api, name)
         if found["Spec"]["Role"] == role:
-            return f"Node {name} is already a {role}."
+            return f"Node {found['ID']} is already a {role}."
         _update(api, found, Role=role)
         return f"Node {name} {message} in the swarm."
 

@@ -127,7 +127,7 @@ def update(
     """
     flags = _by_option(values)
     if rollback:
-        for each in (option for option, value in flags.items() if is_given(value)):
+        for each in (key for key, value in flags.items() if is_given(value)):
             print_warning(f"{each} has no effect with --rollback")
         send_update(api, api.get(path("services", name)), rollback="previous")
     else:

@@ -52,7 +52,7 @@ def test_options_match_in_any_case(replicas, options, encrypted):
     ("fields", "message"),
     [
         ({"driver_config": overlay(encrypt="true")}, "no option 'encrypt'"),
-        ({"driver_config": overlay(encypted="")}, "would not be encrypted"),
+        ({"driver_config": overlay(ancrypted="")}, "would not be encrypted"),
         ({"driver_config": overlay(encrypted="false", Encrypted="true")}, "would not be encrypted"),
         ({"driver_config": overlay(**{"overswarm.policy": "enforce"})}, "is a label"),
     ],
