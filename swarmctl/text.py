@@ -15,8 +15,10 @@ def go_time(text: str) -> str:
     return text.replace("T", " ").replace("Z", " +0000 UTC")
 
 
-def natural(text: str) -> list[tuple[int, int | str]]:
-    """Return a sort key that puts ``w2`` before ``w10``."""
+def natural(text: str) -> list[tuple[int, int | str, int]]:
+    """Return a sort key that puts ``w2`` before ``w10``, as docker does."""
     return [
-        (0, int(part)) if part.isdigit() else (1, part) for part in re.split(r"(\d+)", text) if part
+        (0, int(part), len(part)) if part.isdecimal() else (1, part, 0)
+        for part in re.split(r"(\d+)", text)
+        if part
     ]

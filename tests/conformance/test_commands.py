@@ -48,7 +48,12 @@ SETUP = (
     "swarm service create --name fail --restart-max-attempts 1 --restart-delay 0s -- sh -c 'exit 3'",
 )
 SERVICES = "web10 web9 Zed talk done fail"
-SETTLED = ["Complete", *["Failed"] * 2, *["Pending"] * 4, "Running"]
+SETTLED = [
+    *("Complete/Complete", "Complete/Pending", "Complete/Pending"),
+    *("Running/Pending", "Running/Pending", "Running/Running"),
+    *("Shutdown/Failed", "Shutdown/Failed"),
+]
+"""The desired and current states of all tasks, once they no longer change."""
 
 LISTS = {
     "config ls": ("", "name=pa", "label=a=1"),
@@ -176,7 +181,7 @@ def both():
         both = Both(lambda *words: lab.run("m1", *words, stdin="text"))
         for line in SETUP:
             both.one(f"docker {line}" if line.startswith("service") else line)
-        states = f"docker service ps --format {{{{.CurrentState}}}} {SERVICES}"
+        states = "docker service ps --format {{.DesiredState}}/{{.CurrentState}} " + SERVICES
         eventually(lambda: sorted(both.one(states).split()[::2]), SETTLED)
         eventually(lambda: both.one("docker service logs --raw talk"), "hello\n")
         yield both
