@@ -198,7 +198,7 @@ def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:
     found: list[local_pb2.RemoteEndpoint] = []
     for key, endpoint in local.remote.by_key.items():
         record = local.record(key)
-        if record is not None or not local.remote.is_stale(key):
+        if not local.is_silent(key):
             found.append(
                 local_pb2.RemoteEndpoint(
                     endpoint_id=key,

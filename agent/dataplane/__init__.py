@@ -27,6 +27,7 @@ container. There is no bridge: each container has a host route, so there is no p
   with the tables of :mod:`agent.nft`. ``paths`` probes the paths to other nodes, and ``mtu`` derives the MTU.
 - ``plan``: kernel objects as values (``objects``), those that a network needs (``wanted``, with ``firewall``, ``multicast``
   and ``gateways``), and the ``planner``. ``examination`` and ``delivery`` explain where packets are lost.
+  ``roll_call`` is the packet that tells an absent agent from a dead host.
 - ``host``: ``encryption`` keeps encrypted networks inside IPsec, ``senders`` accepts VXLAN packets from cluster members
   only, and ``outbound`` connects containers with the world outside the overlay.
 - ``kernel``: ``kernel`` manages the routers' namespaces and keeps :mod:`agent.fastpath` in step. ``runner`` runs plans

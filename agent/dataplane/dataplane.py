@@ -74,6 +74,7 @@ class Dataplane:
         paths = self._paths = Paths(settings, self._worker, self._repairs.check)
         self.check, self.run_in_router = self._repairs.check, self._worker.run_in_router
         self.probe_paths, self.examine_tunnels, self.peers = paths.probe, paths.examine, paths.peers
+        self.answering = paths.answering
         self._attach_seconds = 0.0
         self.problem = ""
 

@@ -32,6 +32,8 @@ PROBE_INTERVAL: Final = (60.0, 600.0)
 answered, a tenth of it."""
 SILENT_AFTER: Final = 2
 """Probes without an answer after which a path counts as cut."""
+ROLL_CALLS: Final = 3
+"""How often in a second a node is asked whether its kernel is there, because packets get lost."""
 
 log = structlog.get_logger(component="agent.dataplane")
 
@@ -145,19 +147,33 @@ class Paths:
     async def peers(self) -> tuple[PeerFacts, ...]:
         """Return what the paths to other nodes carry."""
         vteps = await self._worker.call(Reconciler.vteps)
+        received = await self._received(vteps)
+        return tuple(
+            PeerFacts(
+                vtep=str(vtep),
+                silent=self._unanswered[vtep] >= SILENT_AFTER,
+                received_bytes=received[vtep],
+            )
+            for vtep in vteps
+        )
+
+    async def answering(self, vteps: Collection[IPAddress]) -> set[IPAddress]:
+        """Return the nodes whose kernels send anything through the tunnel within a second, if they are asked to."""
+        before = await self._received(vteps)
+        for _ in range(ROLL_CALLS):
+            await self._worker.call(Reconciler.call_roll, vteps)
+            await asyncio.sleep(1 / ROLL_CALLS)
+        after = await self._received(vteps)
+        return {vtep for vtep in vteps if after[vtep] > before[vtep]}
+
+    async def _received(self, vteps: Collection[IPAddress]) -> dict[IPAddress, int]:
+        """Return the bytes that have arrived from each node."""
         table = await self._worker.run_in_router(
             HOST, lambda nft: nft.list_table("inet", names.TUNNEL_TABLE)
         )
         received = firewall.received_bytes(table)
         bypassed = await self._worker.call(lambda _: self._worker.kernel.fast_received_bytes(vteps))
-        return tuple(
-            PeerFacts(
-                vtep=str(vtep),
-                silent=self._unanswered[vtep] >= SILENT_AFTER,
-                received_bytes=received.get(str(vtep), 0) + bypassed[vtep],
-            )
-            for vtep in vteps
-        )
+        return {vtep: received.get(str(vtep), 0) + bypassed[vtep] for vtep in vteps}
 
     async def _open_prober(self, others: Collection[IPAddress] = ()) -> PathProber | None:
         device = await self._worker.call(Reconciler.open_probe_device, others)

@@ -7,6 +7,7 @@ change is undone and nothing is remembered. A caller that is cancelled only lose
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Literal, TypeVar
@@ -19,7 +20,7 @@ from agent.dataplane.host.senders import Senders
 from agent.dataplane.host.underlay import Underlay
 from agent.dataplane.kernel import preflight
 from agent.dataplane.kernel.kernel import Kernel
-from agent.dataplane.kernel.path_probe import PathResult, ProbeDevice
+from agent.dataplane.kernel.path_probe import PathResult, ProbeDevice, send_vxlan
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import (
     DataplaneSettings,
@@ -34,7 +35,7 @@ from agent.dataplane.model import (
     WantedState,
 )
 from agent.dataplane.names import HOST
-from agent.dataplane.plan import examination, multicast
+from agent.dataplane.plan import examination, multicast, roll_call
 from agent.dataplane.plan.objects import (
     MESH,
     ContainerInterface,
@@ -66,6 +67,9 @@ MAX_REFUSED: Final = 16
 
 MAX_EXAMINED: Final = 1024
 """Nodes without endpoints on our networks whose paths can be probed."""
+
+ROLL_CALL_NETWORKS: Final = 3
+"""Networks on which one node is asked for an answer."""
 
 T = TypeVar("T")
 
@@ -423,6 +427,17 @@ class Reconciler:
     def vteps(self) -> frozenset[IPAddress]:
         """Return the tunnel endpoints of all other nodes with endpoints on our networks."""
         return frozenset[IPAddress]().union(*(each.vteps for each in self._networks.values()))
+
+    def call_roll(self, vteps: Collection[IPAddress]) -> None:
+        """Ask the kernels of some nodes for an answer, each on the oldest networks that it shares with this node."""
+        asked: Counter[IPAddress] = Counter()
+        for network_id, network in self._networks.items():
+            is_ingress = self._mesh is not None and self._mesh[0] == network_id
+            for vtep in network.vteps.intersection(vteps):
+                packet = roll_call.packet(network, vtep, is_ingress=is_ingress)
+                if packet is not None and asked[vtep] < ROLL_CALL_NETWORKS:
+                    asked[vtep] += 1
+                    send_vxlan(self._settings, packet, vtep, encrypted=network.requested.encrypted)
 
     def open_probe_device(self, others: Collection[IPAddress] = ()) -> ProbeDevice | None:
         """Return the device for path probes; None without an underlay.

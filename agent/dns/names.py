@@ -40,6 +40,7 @@ class NameRecord:
         disabled: the task is shutting down. Its own names are gone; those of its slot and its service stay
             until it is removed.
         starting: the task is not healthy yet. It has its own names, but the service's name does not lead to it.
+        silent: its node's agent does not respond. Its names count only while nothing else has them.
         ports: name, protocol and number of the ports that SRV records can be requested for.
         weight: the task's share of the connections.
     """
@@ -53,6 +54,7 @@ class NameRecord:
     task_aliases: tuple[str, ...] = ()
     disabled: bool = False
     starting: bool = False
+    silent: bool = False
     ports: tuple[tuple[str, str, int], ...] = ()
     weight: int = 1
 
@@ -95,7 +97,7 @@ class _Network:
     tasks: _Names = field(default_factory=dict)
     """Names that return all tasks: ``tasks.NAME``, and services without a virtual address."""
     standby: _Names = field(default_factory=dict)
-    """Names of services and slots whose tasks start or shut down; used only while nothing else has the name."""
+    """Names of services and slots whose tasks start, shut down or are silent; used only while nothing else has the name."""
     members: dict[str, Counter[NameRecord]] = field(default_factory=dict)
     """The records of each service's tasks, by each of its names."""
     containers: _Pointers = field(default_factory=dict)
@@ -126,7 +128,8 @@ class _Network:
             services = []
         slots = {f"{name}.{slot}" for name in services} if (slot := record.slot) else set()
         # With start-first, a slot has two tasks. Its name belongs to the one that serves.
-        preferred = self.standby if record.disabled or record.starting else self.direct
+        direct, tasks = (self.standby,) * 2 if record.silent else (self.direct, self.tasks)
+        preferred = self.standby if record.disabled or record.starting else direct
         for address in record.addresses:
             for name in slots:
                 yield preferred, name, ("", address)
@@ -134,12 +137,12 @@ class _Network:
             own = {fold(name) for name in (record.name, *record.task_aliases) if name} - slots
             for address in record.addresses:
                 for name in own:
-                    yield self.direct, name, ("", address)
+                    yield direct, name, ("", address)
                 for name in services:
                     yield self.members, name, record
-                    yield self.tasks, TASKS_PREFIX + name, (service_id, address)
+                    yield tasks, TASKS_PREFIX + name, (service_id, address)
                     if not record.virtual_ips and not record.starting:
-                        yield self.tasks, name, (service_id, address)
+                        yield tasks, name, (service_id, address)
                 if record.name:
                     yield self.containers, address, fold(record.name)
         for address in record.virtual_ips:

@@ -11,7 +11,9 @@ from agent.gossip.records import EndpointRecord
 from swarm.ip import IPAddress
 
 
-def name_record(record: EndpointRecord, virtual_ip: IPAddress | None) -> NameRecord:
+def name_record(
+    record: EndpointRecord, virtual_ip: IPAddress | None, *, silent: bool = False
+) -> NameRecord:
     """Return the names of an endpoint; ``virtual_ip`` is that of the record, if it is a possible one."""
     return NameRecord(
         name=record.name,
@@ -23,6 +25,7 @@ def name_record(record: EndpointRecord, virtual_ip: IPAddress | None) -> NameRec
         task_aliases=record.task_aliases,
         disabled=record.service_disabled and not record.starting,
         starting=record.starting,
+        silent=silent,
         ports=tuple(
             (port.name, port.protocol.name.lower(), port.target_port) for port in record.named_ports
         ),
@@ -43,6 +46,7 @@ def follow(names: NameTable, endpoints: EndpointTable) -> None:
         if endpoint is None:
             names.remove(network_id, key)
         else:
-            names.put(network_id, key, name_record(endpoint.record, endpoint.vip))
+            record = name_record(endpoint.record, endpoint.vip, silent=endpoint.silent)
+            names.put(network_id, key, record)
 
     endpoints.watch(changed)

@@ -21,6 +21,7 @@ import structlog
 
 from agent.gossip import status
 from agent.gossip.config import GossipConfig
+from agent.gossip.networkdb.nodes import NodeRecordState
 from agent.gossip.networkdb.tables import TableChange
 from agent.gossip.node import GossipNode, random_name
 from agent.gossip.rejects import GossipReject
@@ -29,7 +30,6 @@ from agent.gossip.streams import GossipStreams
 from agent.gossip.swim import security
 from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.transport import Packet, StreamRequest
-from agent.gossip.swim.wire import MemberState
 from agent.watched import Wakeup
 from swarm.errors import HostError, InvariantError
 
@@ -195,10 +195,10 @@ class Gossip:
         """Return the addresses of all living members."""
         return {ip_address(member.addr) for member in self._node.swim.members.living()}
 
-    def state_of(self, name: str) -> MemberState | None:
-        """Return the state of a member, None if there is none with this name."""
-        member = self._node.swim.members.get(name)
-        return None if member is None else member.state
+    def failed_host(self, name: str) -> str | None:
+        """Return the address of a member that has failed, and has neither returned, left nor been replaced since."""
+        node = self._node.db.state.nodes.get(name)
+        return node.host if node is not None and node.state is NodeRecordState.FAILED else None
 
     def members(self) -> tuple[GossipMember, ...]:
         return status.members(self._node)

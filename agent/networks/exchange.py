@@ -4,30 +4,50 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Container, Mapping
+from dataclasses import dataclass
 from typing import Final
 
 import structlog
 
-from agent.gossip import LAN, ChangeKind, Gossip, MemberState, TableChange
+from agent.dataplane import Dataplane
+from agent.gossip import LAN, ChangeKind, Gossip, TableChange
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
 from agent.networks.attachment import Attachment
 from agent.networks.network import LocalNetwork
 from agent.networks.records import addresses_by_key, endpoint_records, peer_records
 from agent.networks.routes import CLAIM_TABLE
+from agent.watched import Wakeup
+from swarm.errors import SwarmError
 from swarm.ip import IPAddress
 
 NAME_EXPIRY: Final = 5.0
 PEER_EXPIRY: Final = LAN.tombstone_age
 INGRESS_PEER_EXPIRY: Final = 60.0
 """Seconds for which the entries of a dead node are used: names, remote endpoints, and remote endpoints on the
-ingress network.
+ingress network. They count from the last answer of its kernel, but no entry stays for longer than ``PEER_EXPIRY``.
 
 Its containers may still run, for example while its agent restarts. Gossip itself restores the entries if the
 node returns within ``tombstone_age``. On the ingress network, clients that connected through the dead node can
 connect through another one only after its endpoint has been removed.
 """
 
+RETRY: Final = 1.0
+
 log = structlog.get_logger(component="networks")
+
+
+@dataclass(slots=True)
+class _Kept:
+    """An entry of a dead node, with the times of the death and of the last sign of life in the event loop's seconds."""
+
+    owner: str
+    expiry: float
+    died: float
+    heard: float
+
+    @property
+    def deadline(self) -> float:
+        return min(self.heard + self.expiry, self.died + PEER_EXPIRY)
 
 
 class EndpointExchange:
@@ -40,17 +60,17 @@ class EndpointExchange:
         gossip: None while gossip does not run.
     """
 
-    def __init__(self, networks: Mapping[str, LocalNetwork], vtep: IPAddress) -> None:
+    def __init__(
+        self, networks: Mapping[str, LocalNetwork], vtep: IPAddress, dataplane: Dataplane
+    ) -> None:
         self.gossip: Gossip | None = None
         self._networks = networks
         self._vtep = vtep
+        self._dataplane = dataplane
         self._removed: frozenset[str] = frozenset()
         """Addresses of nodes that are no longer in the cluster."""
-        self._expiry: dict[tuple[str, str, str], asyncio.TimerHandle] = {}
-
-    def close(self) -> None:
-        for timer in self._expiry.values():
-            timer.cancel()
+        self._kept: dict[tuple[str, str, str], _Kept] = {}
+        self._wake = Wakeup()
 
     # -- endpoints on this node ----------------------------------------------------------------
 
@@ -95,17 +115,17 @@ class EndpointExchange:
         if network is None or (self.gossip is not None and change.owner == self.gossip.node_name):
             return
         entry = (change.network, change.table, change.key)
-        if (timer := self._expiry.pop(entry, None)) is not None:
-            timer.cancel()
+        self._kept.pop(entry, None)
         if change.kind is not ChangeKind.DELETE:
             network.put_entry(change.table, change.key, change.value, change.owner)
-        elif self._is_dead(change.owner) and not self._is_removed(change.owner):
+        elif self._may_return(change.owner):
             network.mark_stale(change.table, change.key)
             delay = NAME_EXPIRY
             if change.table in {PEER_TABLE, CLAIM_TABLE}:
                 delay = INGRESS_PEER_EXPIRY if network.network.spec.ingress else PEER_EXPIRY
-            loop = asyncio.get_running_loop()
-            self._expiry[entry] = loop.call_later(delay, self._expire, *entry)
+            now = asyncio.get_running_loop().time()
+            self._kept[entry] = _Kept(change.owner, delay, now, now)
+            self._wake.set()
         else:
             network.remove_entry(change.table, change.key)
 
@@ -129,26 +149,51 @@ class EndpointExchange:
     def nodes_removed(self, addresses: frozenset[str]) -> None:
         """Drop the entries of dead nodes that will not return; ``addresses`` has all nodes removed lately."""
         self._removed = addresses
-        for entry, timer in tuple(self._expiry.items()):
-            network_id, table, key = entry
+        self._wake.set()
+
+    # -- entries of dead nodes -----------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Remove the entries of dead nodes, unless only their agents are absent, until cancelled."""
+        loop = asyncio.get_running_loop()
+        while True:
+            self._expire(loop.time())
+            if hosts := self._hosts():
+                try:
+                    answering = await self._dataplane.answering(set(hosts.values()))
+                except SwarmError as error:
+                    log.warning("hosts.unasked", reason=str(error))
+                    await asyncio.sleep(RETRY)
+                    continue
+                for entry, vtep in hosts.items():
+                    if vtep in answering and entry in self._kept:
+                        self._kept[entry].heard = loop.time()
+            else:
+                deadlines = [each.deadline - loop.time() for each in self._kept.values()]
+                await self._wake.take(min(deadlines, default=None))
+
+    def _hosts(self) -> dict[tuple[str, str, str], IPAddress]:
+        """Return the tunnel addresses for the entries that an answer would keep."""
+        found = {}
+        for (network_id, table, key), kept in self._kept.items():
+            if kept.expiry < PEER_EXPIRY and self._may_return(kept.owner):
+                remote = self._networks[network_id].remote
+                peer = remote.by_key.get(key.partition("@")[0])  # a claim begins with its holder
+                if peer is not None and remote.get(peer.ip) is peer:  # nobody else has its address
+                    found[network_id, table, key] = peer.vtep
+        return found
+
+    def _expire(self, now: float) -> None:
+        for (network_id, table, key), kept in tuple(self._kept.items()):
             network = self._networks.get(network_id)
-            cached = None if network is None else network.cache.entries.get((table, key))
-            if cached is not None and self._is_removed(cached.owner):
-                timer.cancel()
-                self._expire(*entry)
+            if network is None or kept.deadline <= now or self._host(kept.owner) in self._removed:
+                del self._kept[network_id, table, key]
+                if network is not None:
+                    network.remove_entry(table, key)
 
-    def _is_dead(self, owner: str) -> bool:
-        return self.gossip is not None and self.gossip.state_of(owner) is MemberState.DEAD
+    def _may_return(self, owner: str) -> bool:
+        """Return whether a member is dead, and its node is still in the cluster."""
+        return (host := self._host(owner)) is not None and host not in self._removed
 
-    def _is_removed(self, owner: str) -> bool:
-        """Return whether a dead member's node was removed from the cluster."""
-        if not self._removed or self.gossip is None:
-            return False
-        return any(
-            each.name == owner and each.host in self._removed for each in self.gossip.members()
-        )
-
-    def _expire(self, network_id: str, table: str, key: str) -> None:
-        del self._expiry[network_id, table, key]
-        if (network := self._networks.get(network_id)) is not None:
-            network.remove_entry(table, key)
+    def _host(self, owner: str) -> str | None:
+        return None if self.gossip is None else self.gossip.failed_host(owner)

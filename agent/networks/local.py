@@ -64,7 +64,7 @@ class LocalNetworks:
         self.error = ""
         self.policy = Policies(session, dataplane, files.policies)
         self.service_names = ServiceNames(session, names)
-        self.exchange = EndpointExchange(self.by_id, vtep)
+        self.exchange = EndpointExchange(self.by_id, vtep, dataplane)
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
         self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
 
@@ -72,6 +72,7 @@ class LocalNetworks:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._routes.run())
+            group.create_task(self.exchange.run())
             while True:
                 refused = any(network.remote.changed for network in self.by_id.values())
                 await self._changed.take(REMOTE_RETRY if refused else None)

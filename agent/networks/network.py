@@ -84,6 +84,11 @@ class LocalNetwork:
         endpoint = self.endpoints.rows.get(key)
         return None if endpoint is None else endpoint.record
 
+    def is_silent(self, key: str) -> bool:
+        """Tell whether a remote endpoint is only known from a node that does not respond."""
+        endpoint = self.endpoints.rows.get(key)
+        return self.remote.is_stale(key) if endpoint is None else endpoint.silent
+
     def owner(self, key: str) -> str:
         """Return the name of the gossip member that has a remote endpoint."""
         return self.cache.entries[PEER_TABLE, key].owner

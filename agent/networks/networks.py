@@ -147,7 +147,6 @@ class Networks:
                 await self._local.run()
             finally:
                 self._operations.group = None
-                self.exchange.close()
 
     async def ready(self) -> None:
         """Wait until the endpoints of an earlier agent have been taken over."""

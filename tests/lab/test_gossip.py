@@ -139,7 +139,11 @@ def test_names_of_a_dead_host_are_removed_until_it_returns(five: Cluster) -> Non
     expected = probes(five)
     await_names(five, expected, 20)
     five.lab.kill("w4")
-    took = await_names(five, expected | {"probe-w4": []}, DETECTION_SECONDS, HOSTS[:-1])
+    five.lab.set_faults(partition(HOSTS[:-1], ("w4",)))
+    try:
+        took = await_names(five, expected | {"probe-w4": []}, DETECTION_SECONDS, HOSTS[:-1])
+    finally:
+        five.lab.set_faults([])
     report(f"names removed {took:.1f} s after the death")
     five.lab.start("w4")
     await_names(five, expected, 30)

@@ -21,7 +21,7 @@ from agent.dataplane.model import (
 )
 from agent.dataplane.names import HOST
 from agent.dns.names import NameTable
-from agent.gossip import ChangeKind, GossipMember, MemberState, TableChange
+from agent.gossip import ChangeKind, MemberState, TableChange
 from agent.gossip.records import (
     ENDPOINT_TABLE,
     PEER_TABLE,
@@ -169,14 +169,8 @@ class FakeGossip:
     joined: set[str] = field(default_factory=set)
     entries: dict[tuple[str, str, str], bytes] = field(default_factory=dict)
 
-    def state_of(self, name: str) -> MemberState | None:
-        return self.states.get(name)
-
-    def members(self) -> tuple[GossipMember, ...]:
-        return tuple(
-            GossipMember(name=name, host="192.0.2.1", port=7946, state=state)
-            for name, state in self.states.items()
-        )
+    def failed_host(self, name: str) -> str | None:
+        return "192.0.2.1" if self.states.get(name) is MemberState.DEAD else None
 
     def join_network(self, network: str) -> None:
         if network not in self.joined:
@@ -209,6 +203,14 @@ class FakeDataplane:
     kernel: set[str] = field(default_factory=set)
     wanted: WantedState | None = None
     unrepaired: str = ""
+    alive: set[IPAddress] = field(default_factory=set)
+    """The nodes whose kernels answer."""
+    roll_calls: int = 0
+
+    async def answering(self, vteps: set[IPAddress]) -> set[IPAddress]:
+        await asyncio.sleep(0.001)
+        self.roll_calls += 1
+        return vteps & self.alive
 
     def _check(self, step: str) -> None:
         if self.errors.get(step):

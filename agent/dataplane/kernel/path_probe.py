@@ -12,8 +12,10 @@ well as outside, and an echo service behind it. Docker engines do not answer, so
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import os
+import secrets
 import socket
 import time
 from collections.abc import Collection
@@ -128,6 +130,18 @@ class ProbeDevice:
         self.netlink.results([rtnetlink.delete_link_group(names.DEVICE_GROUP)])
         for each in (self.netlink, self.echo, self.offloaded, self.plain):
             each.close()
+
+
+def send_vxlan(
+    settings: DataplaneSettings, packet: bytes, vtep: IPAddress, *, encrypted: bool
+) -> None:
+    """Send a packet from the host as a VXLAN device would: its source port selects IPsec. It may be lost."""
+    first, last = names.ENCRYPTED_SOURCE_PORTS if encrypted else names.PLAIN_SOURCE_PORTS
+    with contextlib.suppress(OSError), _open_socket(vtep.version) as sock:
+        if vtep.version == 4:  # NAT cannot correct a checksum that is encrypted
+            _disable_checksum(sock, 4)
+        sock.bind((str(settings.source), first + secrets.randbelow(last - first)))
+        sock.sendto(packet, (str(vtep), settings.port))
 
 
 def _open_socket(version: int) -> socket.socket:

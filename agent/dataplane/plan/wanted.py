@@ -50,6 +50,7 @@ _SYSCTLS: Final = (
     ("net/ipv4/conf/all/accept_redirects", "0"),
     # The kernel uses the larger value of "all" and the interface: 0 here, 1 on each port.
     ("net/ipv4/conf/all/rp_filter", "0"),
+    ("net/ipv4/conf/all/arp_ignore", "0"),  # inherited from the host; see roll_call
     ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", str(HALF_CLOSE_TIMEOUT)),
     # A late or reordered segment would otherwise pass untranslated, and make its receiver reset the connection.
     ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
@@ -232,7 +233,7 @@ class WantedNetwork:
         yield VxlanDevice.create(self.settings, vni, self.mtu, encrypted=self.requested.encrypted)
         # Docker's engines route between the subnets of a network before they send, so a frame of one subnet
         # may have a source address of another. A strict reverse path filter would drop it.
-        for key in ("rp_filter", "proxy_arp"):
+        for key in ("rp_filter", "proxy_arp", "arp_ignore"):
             yield Sysctl(path=f"net/ipv4/conf/{name}/{key}", value="0", ifname=name)
         if not self.checksum_offload:
             yield ChecksumOffload(ifname=name, enabled=False)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from support.ingress import CLIENT, PORTS, Ingress
+from support.waiting import eventually
 
 from agent.gossip.records import EndpointRecord
 from swarmctl.lab.processes import wait_until
@@ -124,3 +125,10 @@ def test_a_half_closed_connection_is_tracked_for_an_hour(nodes: Any) -> None:
         nodes.balance(nodes.one, "count_connections", nodes.net.id, [ipaddress.ip_address(TASK)])
         == 1
     )
+
+
+@pytest.mark.long
+def test_a_host_without_tasks_or_agent_answers_on_the_ingress_network(ingress: Ingress) -> None:
+    one, two = ingress.pair.one, ingress.pair.two
+    two.stop()
+    eventually(lambda: one.plane("answering", {two.vtep}), {two.vtep})

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from support.checksums import partial_checksum
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]
 
@@ -105,3 +106,15 @@ def test_a_device_with_wrong_checksums_is_found(world: Any, network: Any) -> Non
     assert not site.two.plane("stats").software_checksums
     assert site.a.call("udp_from", "10.0.1.2", "10.0.1.3")
     assert site.one.plane("check").drift == 0
+
+
+@pytest.mark.parametrize("v6", [False, True])
+def test_a_host_answers_without_its_agent_until_it_loses_its_routers(
+    world: Any, network: Any, v6: bool
+) -> None:
+    site = Site(world, network, v6=v6)
+    other = site.two.vtep
+    site.two.stop()
+    eventually(lambda: site.one.plane("answering", {other}), {other})
+    site.two.in_router(network(1), "ip link del vx-001010")
+    eventually(lambda: site.one.plane("answering", {other}), set())

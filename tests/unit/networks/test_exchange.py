@@ -131,7 +131,7 @@ async def test_entries_of_a_removed_node_are_dropped_when_it_is_dead(
         if dies_first:
             remove()
         await until(lambda: not world.dataplane.peers)
-        assert not networks.exchange._expiry
+        assert not networks.exchange._kept
 
 
 async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
@@ -159,8 +159,8 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
             networks.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
         assert not remote_endpoints(kept)
         await until(lambda: {net for net, _ in world.dataplane.peers} == {ordinary})
-        (timer,) = networks.exchange._expiry.values()
-        left = timer.when() - asyncio.get_running_loop().time()
+        (entry,) = networks.exchange._kept.values()
+        left = entry.deadline - asyncio.get_running_loop().time()
         assert left == pytest.approx(LAN.tombstone_age, abs=30)
 
 
@@ -193,6 +193,48 @@ async def test_backends_of_dead_nodes_are_the_last_choice(world: World) -> None:
         networks.exchange.entry_changed(record_change("k2", "10.0.1.10", "third"))
         networks.exchange.entry_changed(record_change("k1", "10.0.1.9", "other"))
         assert slots() == {"10.0.1.9", "10.0.1.10"}
+
+
+@pytest.mark.parametrize("end", ["host dies", "replaced", "removed", "address reused", "too long"])
+async def test_names_of_an_absent_agent_stay_while_its_host_answers(
+    world: World, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    def resolved() -> list[str]:
+        return list(map(str, world.names.lookup([network().id], "db", "A") or ()))
+
+    monkeypatch.setattr("agent.networks.exchange.NAME_EXPIRY", 0.01)
+    world.dataplane.alive.add(ipaddress.ip_address("192.0.2.20"))
+    changes = [peer_change("k1", "10.0.1.9/24"), name_change("k1", "db", "10.0.1.9")]
+    async with world.start() as networks:
+        await networks.attach(request())
+        for change in changes:
+            networks.exchange.entry_changed(change)
+        world.gossip.states["other"] = MemberState.DEAD
+        for change in changes:
+            networks.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
+        await until(lambda: world.dataplane.roll_calls > 15)
+        assert resolved() == ["10.0.1.9"]
+        assert not remote_endpoints(networks.find("backend1"))
+
+        networks.exchange.entry_changed(name_change("k2", "db", "10.0.1.10"))
+        assert resolved() == ["10.0.1.10"]
+        world.gossip.states["third"] = MemberState.ALIVE
+        deleted = name_change("k2", "db", "10.0.1.10", kind="delete")
+        networks.exchange.entry_changed(replace(deleted, owner="third"))
+        assert resolved() == ["10.0.1.9"]
+
+        match end:
+            case "host dies":
+                world.dataplane.alive.clear()
+            case "replaced":
+                world.gossip.states["other"] = MemberState.LEFT
+            case "removed":
+                networks.exchange.nodes_removed(frozenset({"192.0.2.1"}))
+            case "address reused":
+                networks.exchange.entry_changed(peer_change("k3", "10.0.1.9/24", owner="third"))
+            case "too long":
+                monkeypatch.setattr("agent.networks.exchange.PEER_EXPIRY", 0.02)
+        await until(lambda: not resolved())
 
 
 async def test_entries_of_a_node_that_returns_stay(world: World) -> None:
