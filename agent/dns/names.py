@@ -100,6 +100,8 @@ class _Network:
     """Names of services and slots whose tasks start, shut down or are silent; used only while nothing else has the name."""
     members: dict[str, Counter[NameRecord]] = field(default_factory=dict)
     """The records of each service's tasks, by each of its names."""
+    known: dict[str, Counter[str]] = field(default_factory=dict)
+    """The ids of the services with each name, whether they have tasks or not."""
     containers: _Pointers = field(default_factory=dict)
     services: _Pointers = field(default_factory=dict)
 
@@ -126,6 +128,8 @@ class _Network:
         services = [fold(name) for name in (record.service_name, *record.aliases) if name]
         if not service_id:
             services = []
+        for name in services:
+            yield self.known, name, service_id
         slots = {f"{name}.{slot}" for name in services} if (slot := record.slot) else set()
         # With start-first, a slot has two tasks. Its name belongs to the one that serves.
         direct, tasks = (self.standby,) * 2 if record.silent else (self.direct, self.tasks)
@@ -209,6 +213,16 @@ class NameTable:
                     rng.shuffle(matching)
                 return tuple(matching)
         return None
+
+    def names_a_service(self, networks: Sequence[str], name: str) -> bool:
+        """Tell whether a name is ``[tasks.]SERVICE[.SLOT].NETWORK`` for a service that exists, with or without tasks."""
+        name = fold(name)
+        for network, label in self._candidates(networks, name):
+            service, _, slot = label.rpartition(".")
+            forms = {label, label.removeprefix(TASKS_PREFIX), service if is_slot(slot) else label}
+            if label != name and any(each in network.known for each in forms):
+                return True
+        return False
 
     def service_records(self, networks: Sequence[str], name: str) -> list[ServiceRecord] | None:
         """Return an SRV record for each task of a service; None if the service or its port is unknown.

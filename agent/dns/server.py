@@ -187,7 +187,7 @@ def answer(
 
     A known name is never forwarded, whatever type of record is requested. Neither is an unknown name of
     a single label, which can only mean a container, unless an engine has further containers
-    (``forward_labels``). The reply has at most ``limit`` bytes.
+    (``forward_labels``), nor that of a service's absent tasks on a network. The reply has at most ``limit`` bytes.
     """
     kind = query.question.rdtype
     if query.question.rdclass != dns.rdataclass.IN:
@@ -210,7 +210,7 @@ def answer(
         return messages.reply_addresses(query, found, names.ttl, limit)
     if found is not None or (query.name[:1] == "_" and names.service_records(networks, query.name)):
         return messages.reply_code(query, dns.rcode.NOERROR, limit)
-    if _is_label(query) and not forward_labels:
+    if (_is_label(query) and not forward_labels) or names.names_a_service(networks, query.name):
         return messages.reply_code(query, dns.rcode.NXDOMAIN, limit)
     return None
 

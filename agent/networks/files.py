@@ -5,6 +5,7 @@
 ``networks/<id>``           the network as the manager described it
 ``memory/<id>``             the gossip entries of other nodes, one line for each change
 ``policies``                the network policies, which :mod:`agent.policy` saves
+``service-names``           the services on these networks, with or without tasks
 ==========================  ==================================================================
 
 They survive a restart of the agent, not of the host, so nothing is synced to disk.
@@ -45,6 +46,7 @@ class NetworkFiles:
         self._networks = run_dir / "networks"
         self._memory = run_dir / "memory"
         self.policies = run_dir / "policies"
+        self.service_names = run_dir / "service-names"
 
     def prepare(self) -> None:
         for path in (self._attachments, self._networks, self._memory):
@@ -54,6 +56,7 @@ class NetworkFiles:
         for path in (self._attachments, self._networks, self._memory):
             shutil.rmtree(path, ignore_errors=True)
         self.policies.unlink(missing_ok=True)
+        self.service_names.unlink(missing_ok=True)
 
     def save_attachment(self, attachment: Attachment) -> None:
         path = self._attachments / f"{attachment.endpoint_id}.json"

@@ -63,7 +63,7 @@ class LocalNetworks:
         self._changed = Wakeup()
         self.error = ""
         self.policy = Policies(session, dataplane, files.policies)
-        self.service_names = ServiceNames(session, names)
+        self.service_names = ServiceNames(session, names, files.service_names)
         self.exchange = EndpointExchange(self.by_id, vtep, dataplane)
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
         self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
@@ -204,6 +204,7 @@ class LocalNetworks:
         for local in self.by_id.values():
             local.restore_entries()
             self.policy.add_network(local.id, local.endpoints, adopted=True)
+        self.service_names.restore()
         gone = await self._reconcile()
         self.policy.restored()
         await self.ingress.update()

@@ -1,23 +1,29 @@
 """The names of services that have no task. Proxies such as nginx refuse to start if a name is unknown.
 
-Gossip knows a service only through its running tasks, so these names come from a manager.
+Gossip knows a service only through its running tasks, so these names come from a manager. They are saved, so that they also
+resolve while the agent restarts.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 import grpc
 import structlog
+from google.protobuf.message import DecodeError
 
 from agent.dns.names import NameRecord, NameTable
 from agent.session.service import Session
 from agent.watched import wait_for
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.api.overswarm.v1.networks_pb2_grpc import ServiceNamesStub
-from swarm.errors import SwarmError
+from swarm.errors import HostError, SwarmError
+from swarm.files import replace_file
 
 FIRST_LIST_SECONDS: Final = 1.0
 """How long the first container on a network waits for its service names."""
@@ -28,23 +34,29 @@ log = structlog.get_logger(component="networks")
 class ServiceNames:
     """Keeps the service names of this node's networks in the name table."""
 
-    def __init__(self, session: Session, names: NameTable) -> None:
+    def __init__(self, session: Session, names: NameTable, path: Path) -> None:
         self._session = session
+        self._path = path
         self._names = names
-        self._keys: dict[str, set[str]] = {}  # of the records, by network
+        self._services: dict[str, dict[str, pb.ServiceName]] = {}  # by network and id
         self._changed = asyncio.Event()
         self._current = asyncio.Event()  # nothing is on its way
         self._current.set()
         self._following = False
 
     def add_network(self, network_id: str) -> None:
-        self._keys[network_id] = set()
+        self._services[network_id] = {}
         self._changed.set()
         if self._following:
             self._current.clear()
 
     def remove_network(self, network_id: str) -> None:
-        self._keys.pop(network_id, None)
+        self._services.pop(network_id, None)
+
+    def restore(self) -> None:
+        """Use the names that an earlier agent has saved for the networks that were added."""
+        for service in saved(self._path):
+            self._put(service)
 
     async def current(self) -> None:
         """Wait briefly for the names of networks that were just added, if a manager is going to send them."""
@@ -60,7 +72,7 @@ class ServiceNames:
                 following.cancel()
 
     async def _follow(self) -> None:
-        if self._keys:
+        if self._services:
             await self._session.follow(self._read, self._ended)
         await self._session.active()
         self._following = True
@@ -71,36 +83,55 @@ class ServiceNames:
         self._current.set()
 
     async def _read(self, channel: grpc.aio.Channel) -> None:
-        request = pb.WatchServiceNamesRequest(network_ids=self._keys)
+        request = pb.WatchServiceNamesRequest(network_ids=self._services)
         self._following = first = True
         async for message in ServiceNamesStub(channel).WatchServiceNames(request):
             if first:
                 self._forget_all()
             for service in message.services:
                 self._put(service)
+            self._save()
             if first and not self._changed.is_set():
                 self._current.set()
             first = False
 
     def _forget_all(self) -> None:
-        for network_id, keys in self._keys.items():
-            while keys:
-                self._names.remove(network_id, keys.pop())
+        for network_id, services in self._services.items():
+            for service_id in tuple(services):
+                self._put(pb.ServiceName(network_id=network_id, service_id=service_id))
 
     def _put(self, service: pb.ServiceName) -> None:
-        keys, key = self._keys.get(service.network_id), f"service {service.service_id}"
-        if keys is None:
-            return
-        try:
-            virtual_ips = tuple(map(ipaddress.ip_address, service.virtual_ips))
-        except ValueError:
-            log.info("service.name.rejected", service=service.service_id)
-            virtual_ips = ()
-        if not virtual_ips:
-            keys.discard(key)
-            self._names.remove(service.network_id, key)
-            return
-        keys.add(key)
+        if (services := self._services.get(service.network_id)) is not None:
+            services[service.service_id] = service
+            if not (service.name or service.virtual_ips):
+                del services[service.service_id]
+            put(self._names, service)
+
+    def _save(self) -> None:
+        services = (each for known in self._services.values() for each in known.values())
+        content = pb.WatchServiceNamesResponse(services=services).SerializeToString()
+        with contextlib.suppress(HostError):  # the next agent gets them from a manager
+            replace_file(self._path, content)
+
+
+def saved(path: Path) -> Sequence[pb.ServiceName]:
+    """Return the names in a file; none if it is missing or damaged."""
+    try:
+        return pb.WatchServiceNamesResponse.FromString(path.read_bytes()).services
+    except (OSError, DecodeError):
+        return ()
+
+
+def put(names: NameTable, service: pb.ServiceName) -> None:
+    """Enter a service in a name table, or remove one that has neither a name nor an address."""
+    key = f"service {service.service_id}"
+    names.remove(service.network_id, key)
+    try:
+        virtual_ips = tuple(map(ipaddress.ip_address, service.virtual_ips))
+    except ValueError:
+        log.info("service.name.rejected", service=service.service_id)
+        return
+    if service.name or virtual_ips:
         record = NameRecord(
             name="",
             addresses=(),
@@ -110,4 +141,4 @@ class ServiceNames:
             aliases=tuple(service.aliases),
             disabled=True,  # a container or running service of the same name comes first
         )
-        self._names.put(service.network_id, key, record)
+        names.put(service.network_id, key, record)

@@ -34,7 +34,7 @@ class ServiceNames:
                 name
                 for network in networks.values()
                 for service in view.services.by_network(network)
-                if (name := service_name(service, network)).virtual_ips
+                if (name := service_name(service, network)).service_id
             ]
         )
         try:
@@ -52,10 +52,13 @@ class ServiceNames:
 
 
 def service_name(service: Service, network: Network) -> pb.ServiceName:
-    """Return what a service is called on a network."""
+    """Return what a service is called on a network; nothing if it is not on it."""
     targets = {network.id, network.spec.annotations.name}
     configs = service.spec.task.networks or service.spec.networks
     virtual_ips = () if service.endpoint is None else service.endpoint.virtual_ips
+    attached = any(config.target in targets for config in configs)
+    if not attached and all(vip.network_id != network.id for vip in virtual_ips):
+        return pb.ServiceName()
     return pb.ServiceName(
         network_id=network.id,
         service_id=service.id,
@@ -79,8 +82,8 @@ def _changed_names(
             service_name(service, network) if isinstance(service, Service) else pb.ServiceName()
             for service in (old, new)
         )
-        if after.virtual_ips:
+        if after.service_id:
             if after != before:
                 yield after
-        elif before.virtual_ips:
+        elif before.service_id:
             yield pb.ServiceName(network_id=network.id, service_id=before.service_id)

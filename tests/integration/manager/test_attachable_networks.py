@@ -38,12 +38,13 @@ async def test_a_worker_learns_the_services_on_its_own_networks(swarm: Any) -> N
     await engine.register()
     await engine.attach("blue")
 
-    async def create(name: str, network_id: str) -> Any:
+    async def create(name: str, network_id: str, *, round_robin: bool = False) -> Any:
         request = control_pb2.CreateServiceRequest()
         request.spec.annotations.name = name
         request.spec.task.container.image = "nginx"
         request.spec.task.networks.add(target=network_id, aliases=[f"{name}-alias"])
         request.spec.replicated.replicas = 0
+        request.spec.endpoint.mode = int(round_robin)
         return (await swarm.control.CreateService(request)).service
 
     async def names() -> list[tuple[str, list[str], list[str]]]:
@@ -59,4 +60,6 @@ async def test_a_worker_learns_the_services_on_its_own_networks(swarm: Any) -> N
     await create("also-hidden", secret.id)
     await swarm.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=db.id))
     assert await names() == [("", [], [])]
+    await create("peers", blue.id, round_robin=True)
+    assert await names() == [("peers", ["peers-alias"], [])]
     stream.cancel()

@@ -16,8 +16,9 @@ from agent.dns.names import NameTable
 from agent.dns.records import name_record
 from agent.dns.server import answer
 from agent.gossip.records import EndpointRecord, decode_endpoint_untrusted
-from agent.networks import Attachment, ServiceConfig, Stage
+from agent.networks import Attachment, ServiceConfig, Stage, service_names
 from agent.networks.records import endpoint_records
+from swarm.api.overswarm.v1.networks_pb2 import ServiceName
 
 SERVICE = ServiceConfig(
     service_id="s",
@@ -133,3 +134,17 @@ def test_only_missing_answers_truncate_an_srv_reply(table):
     for slot in range(13, 20):
         add(table, slot, slot)
     assert ask(table, "db", "SRV", limit=512).flags & dns.flags.TC
+
+
+@pytest.mark.parametrize("vips", [[], ["10.0.0.99"]])
+def test_names_of_absent_tasks_are_not_forwarded(table, vips):
+    service = ServiceName(network_id="n", service_id="s", name="db", virtual_ips=vips)
+    service_names.put(table, service)
+    absent = ["db.1.blue", "tasks.DB.blue", *([] if vips else ["db.blue"])]
+    for name in absent:
+        for kind in ("A", "AAAA", "SRV"):
+            assert ask(table, name, kind).rcode() == dns.rcode.NXDOMAIN
+    for name in ("web.1.blue", "tasks.web.blue", "db.x.blue", "tasks.db.red"):
+        assert ask(table, name) is None
+    service_names.put(table, ServiceName(network_id="n", service_id="s"))
+    assert all(ask(table, name) is None for name in absent)
