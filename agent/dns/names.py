@@ -39,7 +39,7 @@ class NameRecord:
         task_aliases: additional names of this container.
         disabled: the task is shutting down. Its own names are gone; those of its slot and its service stay
             until it is removed.
-        starting: the task is not healthy yet. It has its own names, but the service's name does not lead to it.
+        starting: the task does not serve yet. It has its own names, but the service's name does not lead to it.
         silent: its node's agent does not respond. Its names count only while nothing else has them.
         ports: name, protocol and number of the ports that SRV records can be requested for.
         weight: the task's share of the connections.

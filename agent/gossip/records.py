@@ -56,7 +56,7 @@ class EndpointRecord:
         balancing: None for the default; engines neither write nor read it.
         restricted_ports: further ingress ports, which nodes that do not know this field leave closed.
         named_ports: for SRV records.
-        starting: the task is not healthy yet, but has names; ``service_disabled`` is set too.
+        starting: the task does not serve yet, but has names; ``service_disabled`` is set too.
     """
 
     name: str

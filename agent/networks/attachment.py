@@ -49,7 +49,7 @@ class ServiceConfig:
         prefer_local: prefer backends on the client's own node.
         ipv4_only: the command does not listen on IPv6, so its IPv6 address is not a backend for published ports.
         slot: the number of the task's slot; 0 if it has none.
-        early: the task's names are announced while it is starting.
+        early: the task's names are announced while it is starting: it is healthy, or its service asks for that.
         named_ports: for SRV records, as ``NAME:PORT/PROTOCOL``.
     """
 

@@ -372,6 +372,20 @@ class Networks:
                 self._save(changed)
                 self._announce(changed)
 
+    def announce_names(self, container_id: str) -> None:
+        """Give a healthy task its names although it does not listen yet. Only load balancers wait for that."""
+        attachments = self.attachments(container_id)
+        services = [(each, each.service) for each in attachments if each.service is not None]
+        if not any(service.virtual_ips or service.ports for _, service in services):
+            self.set_stage(container_id, Stage.SERVING)
+            return
+        for attachment, service in services:
+            if not service.early and not self._networks[attachment.network_id].ingress:
+                early = dataclasses.replace(service, early=True)
+                changed = dataclasses.replace(attachment, service=early)
+                self._save(changed)
+                self._announce(changed)
+
     # -- detach --------------------------------------------------------------------------------
 
     @_operation

@@ -255,7 +255,7 @@ class ServiceTask:
     # -- running -------------------------------------------------------------------------------
 
     async def _announce(self, ended: asyncio.Future[None]) -> None:
-        """Announce a healthy task as a backend as soon as it listens, and report that it runs."""
+        """Announce the names of a healthy task, make it a backend as soon as it listens, and report that it runs."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timing.listen
 
@@ -263,13 +263,13 @@ class ServiceTask:
             observed = self.container.observed
             return observed is not None and not (observed.state.over or observed.unhealthy)
 
-        while is_well() and not ended.done() and not self._should_stop:
-            if self._stage() is not Stage.STARTING:
-                break
+        is_new = self._stage() is Stage.STARTING
+        while is_new and self._stage() and is_well() and not ended.done() and not self._should_stop:
             versions = await asyncio.to_thread(listening_versions, self._netns)
             if versions or loop.time() > deadline:
                 self._networks.set_stage(self._id, Stage.SERVING, ipv4_only=versions == {4})
                 break
+            self._networks.announce_names(self._id)
             await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
         if is_well() and not ended.done():
             self.report_container()

@@ -17,6 +17,7 @@ from support.networks import (
     published,
     request,
     service_endpoint,
+    service_request,
 )
 from support.waiting import until
 
@@ -30,6 +31,7 @@ from agent.networks import Stage
 from swarm.errors import (
     HostError,
 )
+from swarm.model import NetworkAttachment
 
 
 async def test_without_a_dns_server_a_service_endpoint_is_removed(world: World) -> None:
@@ -148,3 +150,23 @@ async def test_a_record_with_an_invalid_virtual_ip_is_no_backend(world: World, v
             )
         )
         assert world.balancer.vips(network(1).id) == ()
+
+
+@pytest.mark.parametrize("vips", [(str(VIP),), ()])
+async def test_a_task_has_its_names_before_it_is_a_backend(
+    world: World, vips: tuple[str, ...]
+) -> None:
+    def resolved(name: str) -> list[str]:
+        return list(map(str, world.names.lookup([network(1).id], name, "A") or ()))
+
+    wanted = service_request()
+    wanted = replace(wanted, service=replace(wanted.service, virtual_ips=vips))
+    assigned = NetworkAttachment(network=network(1), addresses=("10.0.1.7/24",))
+    async with world.start() as networks:
+        await networks.attach_task(wanted, "t1", assigned)
+        assert not resolved("tasks.web")
+        networks.announce_names(wanted.container_id)
+        assert resolved("tasks.web") == resolved("web.1.t1") == ["10.0.1.7"]
+        assert resolved("web") == list(vips or ["10.0.1.7"])
+        assert published(world).endpoint_ip == "10.0.1.7"
+        assert not world.balancer.has_backends(network(1).id, VIP)

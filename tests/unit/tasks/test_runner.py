@@ -97,6 +97,7 @@ class FakeNetworks:
     error: Exception | None = None
     busy: int = 0
     alone: bool = False
+    named: bool = False
 
     async def attach_task(
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
@@ -124,6 +125,9 @@ class FakeNetworks:
         if self.held:
             self.events.append("detach")
         self.held.clear()
+
+    def announce_names(self, container_id: str) -> None:
+        self.named = True
 
     def set_stage(self, container_id: str, stage: Stage, *, ipv4_only: bool = False) -> None:
         for index, each in enumerate(self.held):
@@ -264,6 +268,17 @@ async def test_a_task_runs_and_is_announced_once_it_listens(world: World) -> Non
         container = world.session.log[-1].container
         assert container is not None
         assert (container.container_id, container.pid) == (ID, 42)
+
+
+async def test_a_task_that_does_not_listen_yet_has_only_its_names(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "listening_versions", lambda _: set())
+    monkeypatch.setitem(globals(), "FAST", replace(FAST, listen=3600))
+    async with world.start():
+        world.assign(task())
+        await until(lambda: world.networks.named)
+        assert "serving" not in world.events
 
 
 async def test_a_task_that_never_listens_is_announced_after_a_while(
