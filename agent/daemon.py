@@ -31,6 +31,7 @@ from agent.api.server import ApiServer
 from agent.api.service import LocalService
 from agent.diagnostics.answers import Answers
 from agent.diagnostics.listener import listen
+from agent.dns.keeper import Keeper
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN
@@ -91,7 +92,7 @@ async def serve(
     redirect = Redirect(options.engine or DOCKER, run_dir / DOCKER_SOCKET)
     replacing = options.replace_docker_socket and not _has_only_podman(options, redirect)
     engine = redirect.engine if replacing else options.engine
-    dns = DnsService(NameTable(), rng=random.SystemRandom())
+    dns = DnsService(NameTable(), rng=random.SystemRandom(), keeper=Keeper(run_dir))
     runtime = Runtime(run_dir, shared=tuple(map(str, options.share)))
     hostname = options.hostname or socket.gethostname()
     settings = replace(

@@ -10,9 +10,9 @@ import asyncio
 import socket
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from random import Random
 from typing import Final
@@ -67,6 +67,12 @@ class Upstream:
             return cls(str(ip_address(host)), port)
         except ValueError as error:
             raise InvalidArgumentError(f"{text!r} is not the address of a DNS server") from error
+
+
+def parse_upstreams(texts: Iterable[str], netns: str) -> tuple[Upstream, ...]:
+    """Parse the servers of the container with a network namespace; raises like :meth:`Upstream.parse`."""
+    parsed = map(Upstream.parse, texts)
+    return tuple(replace(u, netns=netns) if u.host == redirect.ADDRESS else u for u in parsed)
 
 
 class Forwarder:

@@ -14,7 +14,7 @@ first answer. So queries to other addresses can be translated, too.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from typing import Final
 
@@ -37,7 +37,7 @@ _MARK: Final = 0x6F76646E
 
 
 def open_sockets(
-    netns: str, others: Iterable[str] = ()
+    netns: str, others: Iterable[str] = (), inherited: Sequence[socket.socket] = ()
 ) -> tuple[socket.socket, socket.socket, Table]:
     """Return a UDP and a TCP socket that receive the queries of a container, and the table that leads to them.
 
@@ -47,20 +47,27 @@ def open_sockets(
     Args:
         netns: path of the container's network namespace, which the sockets keep alive.
         others: IPv4 addresses of name servers in whose place this one answers, too.
+        inherited: the UDP and the TCP socket of an earlier daemon. They are closed unless the redirect leads to them.
 
     Raises:
         NotFoundError: the namespace does not exist.
         InvalidArgumentError: the path is not a network namespace.
         HostError: the sockets or the redirect cannot be created.
     """
-    with in_netns(netns), ExitStack() as cleanup:
+    with ExitStack() as cleanup:
+        for sock in inherited:
+            cleanup.enter_context(sock)
         try:
-            loopback_up()
-            with Nftables() as nft:
+            with in_netns(netns), Nftables() as nft:
+                loopback_up()
                 listing = nft.list_table(*_TABLE.split())
-                udp_port, tcp_port = _ports(listing or [])
-                udp = cleanup.enter_context(_bind(socket.SOCK_DGRAM, udp_port))
-                tcp = cleanup.enter_context(_bind(socket.SOCK_STREAM, tcp_port))
+                ports = _ports(listing or [])
+                if ports == [sock.getsockname()[1] for sock in inherited]:
+                    udp, tcp = inherited
+                else:
+                    cleanup.close()
+                    udp = cleanup.enter_context(_bind(socket.SOCK_DGRAM, ports[0]))
+                    tcp = cleanup.enter_context(_bind(socket.SOCK_STREAM, ports[1]))
                 table = _table(udp.getsockname()[1], tcp.getsockname()[1], others)
                 if listing is None:  # a deletion would look like damage
                     nft.run("\n".join(change_commands(None, table, {}, {})))

@@ -6,17 +6,19 @@ import asyncio
 import importlib
 import socket
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 import structlog
 
 from agent.dns import redirect
+from agent.dns.keeper import Keeper, Parked
 from agent.dns.names import NameTable
 from agent.nft import Table
-from agent.nft.keeper import Keeper
+from agent.nft import keeper as nft
+from agent.watched import Wakeup
 from swarm.errors import PreconditionError, SwarmError
 
 if TYPE_CHECKING:
@@ -24,46 +26,91 @@ if TYPE_CHECKING:
     from agent.dns.forwarder import Forwarder
     from agent.dns.server import Server
 
+PARK_DELAY: Final = 0.2
+"""Seconds in which changes are collected for the keeper, so that no attach waits for it."""
+
 log = structlog.get_logger(component="dns")
+
+
+@dataclass(slots=True)
+class _Served:
+    """A container's server and redirect, and the data plane that has been asked to keep the redirect."""
+
+    parked: Parked
+    server: Server
+    table: Table
+    dataplane: Dataplane | None = None
 
 
 class DnsService:
     """Runs a DNS server for every container.
 
-    Cancelling :meth:`run` closes all sockets, but leaves the redirects in the containers: the next agent
-    uses the same ports again, so that clients with a long-lived socket keep working.
+    Cancelling :meth:`run` leaves the redirects in the containers, and the sockets to the keeper. If that is lost, the next
+    agent uses the same ports again, so that clients with a long-lived socket keep working.
 
     Args:
         names: the name table; the caller keeps it up to date.
         rng: must be :class:`random.SystemRandom` except in tests.
+        keeper: answers between two daemons.
     """
 
-    def __init__(self, names: NameTable, *, rng: Random) -> None:
+    def __init__(self, names: NameTable, *, rng: Random, keeper: Keeper | None = None) -> None:
         self.names = names
         self.ready = asyncio.Event()
         """Set while :meth:`serve` may be called."""
         self._rng = rng
+        self._keeper = keeper
         self._forwarder: Forwarder | None = None
         self._group: asyncio.TaskGroup | None = None
-        self._served: dict[str, tuple[str, Server, Table]] = {}
-        """Network namespace, server and redirect of each container."""
+        self._served: dict[str, _Served] = {}
+        self._inherited: dict[str, Parked] = {}
+        self._restored = False
+        self._changed = Wakeup()
         self.dataplane: Dataplane | None = None
         """Restores the redirects that are served after it was set, if another program changes them."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def run(self) -> None:
         """Run the servers until cancelled."""
+        if self._keeper is not None:
+            self._inherited = await asyncio.to_thread(self._keeper.take_over)
         async with asyncio.TaskGroup() as group:
             self._group = group
             self.ready.set()
             try:
-                await asyncio.get_running_loop().create_future()
+                while True:
+                    await self._changed.take()
+                    await asyncio.sleep(PARK_DELAY)
+                    self._park()
             finally:
                 self.ready.clear()
                 self._group = None
-                for _, server, _ in self._served.values():
-                    server.close()
+                self._park()
+                if self._keeper is not None:
+                    self._keeper.leave()
+                for served in self._served.values():
+                    served.server.close()
                 self._served.clear()
+                self._close_inherited()
+
+    def restored(self) -> None:
+        """Take the place of the earlier daemon's keeper: all containers that still exist are served."""
+        self._restored = True
+        self._close_inherited()
+        self._park()
+        if self._keeper is not None:
+            self._keeper.relieve()
+
+    def _close_inherited(self) -> None:
+        while self._inherited:
+            self._inherited.popitem()[1].close()
+
+    def _park(self) -> None:
+        try:
+            if self._keeper is not None and self._restored:
+                self._keeper.park([each.parked for each in self._served.values()])
+        except OSError as error:
+            log.warning("dns.keeper.unavailable", reason=str(error))
 
     async def serve(
         self,
@@ -96,24 +143,22 @@ class DnsService:
             # dnspython takes 4 MiB, which a node without containers does not need.
             if self._forwarder is None:
                 await asyncio.to_thread(importlib.import_module, "agent.dns.server")
-            from agent.dns.forwarder import Forwarder, Upstream
+            from agent.dns.forwarder import Forwarder, parse_upstreams
             from agent.dns.server import Server
 
             self._forwarder = self._forwarder or Forwarder(rng=self._rng)
-            parsed = tuple(
-                replace(upstream, netns=netns_path)
-                if upstream.host == redirect.ADDRESS
-                else upstream
-                for upstream in map(Upstream.parse, upstreams)
-            )
+            parsed = parse_upstreams(upstreams, netns_path)
             self._require_group()
-            known_path, server, table = self._served.get(key, (None, None, None))
-            if server is not None and table is not None and known_path == netns_path:
-                server.networks, server.upstreams = networks, parsed
-                self._keep(netns_path, table)
+            served = self._served.get(key)
+            if served is not None and served.parked.netns == netns_path:
+                served.server.networks, served.server.upstreams = networks, parsed
+                served.parked = served.parked._replace(networks=networks, upstreams=upstreams)
+                self._keep(served)
                 return
             await self._close(key)
-            udp, tcp, table = await _open_sockets(netns_path, replaces)
+            udp, tcp, table = await _open_sockets(
+                netns_path, replaces, self._inherited.pop(key, None)
+            )
             try:
                 server = Server(
                     names=self.names,
@@ -128,8 +173,9 @@ class DnsService:
                 udp.close()
                 tcp.close()
                 raise
-            self._served[key] = netns_path, server, table
-            self._keep(netns_path, table)
+            parked = Parked(key, netns_path, networks, upstreams, udp, tcp)
+            served = self._served[key] = _Served(parked, server, table)
+            self._keep(served)
         log.info("dns.started", container=key, networks=networks, upstreams=upstreams)
 
     async def stop(self, key: str) -> None:
@@ -150,26 +196,31 @@ class DnsService:
             raise PreconditionError("the DNS service is not running")
         return self._group
 
-    def _keep(self, netns_path: str, table: Table) -> None:
-        if self.dataplane is not None:
-            self.dataplane.keep_table(netns_path, table)
+    def _keep(self, served: _Served) -> None:
+        """Have the sockets parked, and the redirect repaired."""
+        self._changed.set()
+        if self.dataplane is not None and served.dataplane is not self.dataplane:
+            served.dataplane = self.dataplane
+            self.dataplane.keep_table(served.parked.netns, served.table)
 
     async def _close(self, key: str) -> str | None:
         """Close a container's server, if there is one, and return the namespace."""
-        netns_path, server, _ = self._served.pop(key, (None, None, None))
-        if server is not None:
-            server.close()
-        if netns_path is not None and self.dataplane is not None:
+        if (served := self._served.pop(key, None)) is None:
+            return None
+        served.server.close()
+        self._changed.set()
+        if served.dataplane is not None:
             with suppress(PreconditionError):  # it has stopped
-                await self.dataplane.tables(Keeper.forget, netns_path)
-        return netns_path
+                await served.dataplane.tables(nft.Keeper.forget, served.parked.netns)
+        return served.parked.netns
 
 
 async def _open_sockets(
-    netns_path: str, replaces: tuple[str, ...]
+    netns_path: str, replaces: tuple[str, ...], inherited: Parked | None
 ) -> tuple[socket.socket, socket.socket, Table]:
+    sockets = () if inherited is None else (inherited.udp, inherited.tcp)
     opening = asyncio.get_running_loop().run_in_executor(
-        None, redirect.open_sockets, netns_path, replaces
+        None, redirect.open_sockets, netns_path, replaces, sockets
     )
     try:
         return await asyncio.shield(opening)

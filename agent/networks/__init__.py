@@ -23,7 +23,7 @@ containers' addresses.
 
 For container engines, ``gate`` provides the networks while they are running, ``leases`` holds addresses that have no
 endpoint yet, and ``expected`` holds the endpoints of tasks that are about to start. ``service_names`` adds services
-without tasks to the name table. ``networks`` defines :class:`Networks`.
+without tasks to the name table, and ``saved_names`` builds that table without an agent. ``networks`` defines :class:`Networks`.
 """
 
 from agent.networks.attachment import Attachment, AttachRequest, ServiceConfig, Stage

@@ -39,9 +39,13 @@ log = structlog.get_logger(component="networks")
 
 
 class NetworkFiles:
-    """The networks' part of the run directory. Writing raises HostError."""
+    """The networks' part of the run directory. Writing raises HostError.
 
-    def __init__(self, run_dir: Path) -> None:
+    With ``tidy``, reading removes damaged files and unfinished replacements.
+    """
+
+    def __init__(self, run_dir: Path, *, tidy: bool = True) -> None:
+        self._tidy = tidy
         self._attachments = run_dir / "attachments"
         self._networks = run_dir / "networks"
         self._memory = run_dir / "memory"
@@ -67,7 +71,9 @@ class NetworkFiles:
 
     def attachments(self) -> list[Attachment]:
         """Read every endpoint, in the order they were attached."""
-        found = _read_each(self._attachments, lambda path: from_json(Attachment, read_json(path)))
+        found = self._read_each(
+            self._attachments, lambda path: from_json(Attachment, read_json(path))
+        )
         return sorted(found, key=lambda attachment: attachment.order)
 
     def save_network(self, network: Network) -> None:
@@ -79,11 +85,22 @@ class NetworkFiles:
 
     def networks(self) -> list[Network]:
         return list(
-            _read_each(self._networks, lambda path: codec.loads(Network, path.read_bytes()))
+            self._read_each(self._networks, lambda path: codec.loads(Network, path.read_bytes()))
         )
 
     def gossip_cache(self, network_id: str) -> GossipCache:
         return GossipCache(self._memory / network_id)
+
+    def _read_each(self, directory: Path, read: Callable[[Path], T]) -> Iterator[T]:
+        for path in sorted(directory.glob("*")):
+            try:
+                if not path.name.startswith("."):
+                    yield read(path)
+                    continue
+            except (SwarmError, OSError, TypeError, ValueError) as error:
+                log.warning("state.file.damaged", path=str(path), detail=str(error))
+            if self._tidy:
+                path.unlink(missing_ok=True)
 
 
 class CachedEntry(NamedTuple):
@@ -152,16 +169,3 @@ class GossipCache:
 def _line(table: str, key: str, entry: CachedEntry | None) -> str:
     value = None if entry is None else base64.b64encode(entry.value).decode("ascii")
     return json.dumps([table, key, value, "" if entry is None else entry.owner]) + "\n"
-
-
-def _read_each(directory: Path, read: Callable[[Path], T]) -> Iterator[T]:
-    """Read each file of a directory; remove damaged ones and unfinished replacements."""
-    for path in sorted(directory.iterdir()):
-        if path.name.startswith("."):
-            path.unlink(missing_ok=True)
-            continue
-        try:
-            yield read(path)
-        except (SwarmError, OSError, TypeError, ValueError) as error:
-            log.warning("state.file.damaged", path=str(path), detail=str(error))
-            path.unlink(missing_ok=True)

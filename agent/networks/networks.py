@@ -569,8 +569,15 @@ class Networks:
                 self._allocations.report(
                     attachment.attachment_id, TaskState.RUNNING, attachment.container_id
                 )
-        for container_id in {attachment.container_id for attachment in running}:
-            self._operations.start(self.refresh_dns(container_id))
+        self._operations.start(self._restore_dns({each.container_id for each in running}))
+
+    async def _restore_dns(self, container_ids: Iterable[str]) -> None:
+        results = await asyncio.gather(
+            *map(self.refresh_dns, container_ids), return_exceptions=True
+        )
+        for error in filter(None, results):
+            log.warning("dns.update.failed", reason=str(error))
+        self._dns.restored()
 
     async def refresh_dns(self, container_id: str) -> None:
         """Start a container's DNS server if its namespace has just appeared."""

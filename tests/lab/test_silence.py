@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
+
 import pytest
 from support.cluster import PROGRAM, Cluster
+from support.waiting import eventually
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -15,36 +17,42 @@ SECONDS = 110
 
 
 def test_traffic_goes_on_while_an_agent_is_dead(cluster: Cluster) -> None:
-    """Datagrams to its container, by an address learnt before: each answered; nobody lists it meanwhile."""
+    """Datagrams to its container and to a virtual address: each is answered; nobody lists them meanwhile."""
     lab = cluster.lab
     cluster.network("silence")
     cluster.swarm(
         "w1", "run", "-d", "--name", "echo", "--network", "silence", "--", *PROGRAM, "echo", "9001"
     )
     address = cluster.address("w1", "echo")
+    placed = ("--network", "silence", "--constraint", "node.hostname==w1")
+    cluster.swarm(
+        "m1", "service", "create", "--name", "only", *placed, "--", *PROGRAM, "echo", "9001"
+    )
     cluster.swarm(
         "w2", "run", "-d", "--name", "client", "--network", "silence", "--", "sleep", "600"
     )
-    wait_until(
-        lambda: (
-            cluster.attempt("w2", "exec", "client", *PROGRAM, "probe", address, "9001").returncode
-            == 0
-        ),
-        seconds=20,
-        what=lambda: "no way to the container",
-    )
+    for target in (address, "only"):
+        probe = ("exec", "client", *PROGRAM, "probe", target, "9001")
+        eventually(lambda words=probe: cluster.attempt("w2", *words).returncode, 0)
     lab.kill("w1")
     try:
-        words = ("measure-loss", address, "9001", str(SECONDS))
-        told = lab.run("w2", "swarm", "exec", "client", *PROGRAM, *words, timeout=SECONDS + 60)
+        measure = shlex.join((*PROGRAM, "measure-loss"))
+        both = "".join(f'echo "$({measure} {to} 9001 {SECONDS})" & ' for to in (address, "only"))
+        told = lab.run(
+            "w2", "swarm", "exec", "client", "sh", "-c", f"{both}wait", timeout=SECONDS + 60
+        )
+        resolved = cluster.attempt("w2", "exec", "client", *PROGRAM, "resolve", "echo")
         with lab.client("w2") as client:
             shown = client.local.ListEndpoints(local_pb2.ListEndpointsRequest(), timeout=10)
     finally:
         lab.start("w1")
-    sent, answered = (int(word) for word in told.stdout.split())
-    assert sent == answered > SECONDS
+    direct, balanced = (tuple(map(int, line.split())) for line in told.stdout.splitlines())
+    for sent, answered in (direct, balanced):
+        assert sent == answered > SECONDS
+    assert address in resolved.stdout
     assert address not in {each.address.split("/")[0] for each in shown.remote}
     lab.await_ready("m1", 3)
+    cluster.swarm("m1", "service", "rm", "only")
     cluster.remove("w1", "echo")
     cluster.remove("w2", "client")
     cluster.remove_network("silence")

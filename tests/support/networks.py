@@ -322,6 +322,9 @@ class FakeDns:
         self.served[key] = networks
         self.upstreams[key] = upstreams
 
+    def restored(self) -> None:
+        """There is no keeper."""
+
     async def stop(self, key: str) -> None:
         self.served.pop(key, None)
         self.log.append(("stop_dns",))
