@@ -156,6 +156,8 @@ class _Form:
                     yield from self.inner[name].unknown_keys(value, f"{path}{key}.")
                 elif value and name not in self.readers and name not in self._other_keys:
                     yield f"{path}{key}"
+                elif value and f"{path}{key}".lower().endswith("reservations.pids"):
+                    yield f"{path}{key}"  # limits have the same form, but only they have this key
 
 
 @functools.cache
@@ -439,8 +441,6 @@ def _parse_task_spec(message: specs_pb2.TaskSpec, values: Json) -> None:
     if runtime and runtime not in {"container", PROCESS_KIND}:
         raise UnimplementedError(f"services of the runtime {runtime!r} are not supported")
     resources = fields(values.get("resources"))
-    if fields(resources.get("reservations")).get("pids"):
-        raise InvalidArgumentError("Pids can be limited, but not reserved")
     pids = int(fields(resources.get("limits")).get("pids") or 0)
     if values.get("processspec") is not None:
         process = from_json(scheduler_pb2.Process, values["processspec"])

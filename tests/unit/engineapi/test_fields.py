@@ -89,10 +89,16 @@ def service(template):
 
 def test_unknown_keys_are_found_at_every_depth():
     container = {"Image": "i", "Usr": "7", "Empty": "", "Mounts": [{"Target": "/a", "RO": True}]}
-    body = {**service({"ContainerSpec": container}), "Id": "x", "Labels": {"any": "key"}}
+    resources = {"Limits": {"Pids": 5}, "Reservations": {"Pids": 5}}
+    body = {
+        **service({"ContainerSpec": container, "Resources": resources}),
+        "Id": "x",
+        "Labels": {"any": "key"},
+    }
     assert unknown_keys(specs_pb2.ServiceSpec, body) == [
         "TaskTemplate.ContainerSpec.Usr",
         "TaskTemplate.ContainerSpec.Mounts.RO",
+        "TaskTemplate.Resources.Reservations.Pids",
         "Id",
     ]
 
@@ -102,7 +108,6 @@ def test_unknown_keys_are_found_at_every_depth():
     [
         ({"PluginSpec": {"Remote": "a"}}, "runtime 'plugin'"),
         ({"ContainerSpec": {"Mounts": [{"ImageOptions": {"Subpath": "a"}}]}}, "ImageOptions"),
-        ({"ContainerSpec": {}, "Resources": {"Reservations": {"Pids": 5}}}, "not reserved"),
         ({"ContainerSpec": {}, "Resources": {"Limits": {"Pids": "many"}}}, "invalid tasktemplate"),
         ({"ContainerSpec": {"Image": "a"}, "ProcessSpec": {"Args": ["b"]}}, "disagree"),
         ({"Runtime": "process"}, "mismatched Runtime"),
