@@ -82,7 +82,7 @@ async def create(call: Call) -> web.Response:
 async def update(call: Call) -> web.Response:
     service = await call.daemon.find("service", call.name)
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
-    current = service.spec.task.container.image
+    current = to_json(service.spec.task).get("ContainerSpec", {}).get("Image", "")  # or a program
     if spec.task.container.image == f"{current}:latest":  # the docker command adds it
         spec.task.container.image = current
     if not restore_unchanged(spec, service.spec):  # gRPC clients may have stored names of networks

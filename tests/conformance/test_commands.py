@@ -38,7 +38,7 @@ SETUP = (
         f" --constraint node.role==worker --placement-pref spread=node.labels.a nginx:1{DIGEST}"
     ),
     f"{CREATE} web9 --mode replicated-job --replicas 2 busybox{DIGEST}",
-    "swarm service create --name idle --replicas 0 --image busybox:1",  # only CHANGES uses it
+    "swarm service create --name idle --replicas 0 -- true",  # only CHANGES uses it
     "swarm service create --name Zed --replicas 0 --image docker.io/library/busybox:1",
     (
         "swarm service create --name talk --mode global -p mode=host,published=81,target=81"
