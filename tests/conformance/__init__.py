@@ -8,6 +8,7 @@ write only the commands, and review what was recorded::
     @fast                     runs in "make test"; all others run in "make test-all"
     @hosts 3                  a manager and two workers; the default is 1
     @outside                  the hosts start outside of a swarm
+    @remapped                 one host, whose engine runs with userns-remap
 
     $ docker service ls       a command for bash on the manager; variables and files last until the scenario ends
     > --quiet                 its next line
@@ -24,7 +25,7 @@ the text after the field's name, and the step's output must contain the text aft
     @refuses SecretSpec.driver --driver => not supported       it is refused, with all fields in it
 
 ``test_coverage`` checks the claims. It also requires a command for every flag in the docker command's help, every key of a
-stack file, every field of a spec and every documented difference.
+stack file, every field of a spec and every documented difference. A new number or duration also belongs in ``zeros.txt``.
 
 Every scenario gets a new swarm. ``shell.sh`` has the variables and functions that commands can use, and ``normal`` removes
 what differs from run to run. The recorded swarm, and the engines beside our daemons, are Docker 28.5 with the containerd

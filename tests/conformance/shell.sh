@@ -80,3 +80,19 @@ pick() { "$PYTHON" -IS "$SUITE/tools.py" pick "$@"; }
 
 # spec SERVICE PATH...: parts of a service's spec.
 spec() { api GET "/services/$1" | "$PYTHON" -IS "$SUITE/tools.py" pick --below Spec "${@:2}"; }
+
+# put PATH: update an object, such as /swarm, with the spec on standard input.
+put() { "$PYTHON" -IS "$SUITE/tools.py" put "$@"; }
+
+# resend PATH: update an object with the spec that it has, and print which of its parts have changed.
+resend() { "$PYTHON" -IS "$SUITE/tools.py" resend "$@"; }
+
+# numbers SPEC: the paths of all numbers and durations in a ServiceSpec or ClusterSpec.
+numbers() { "$PYTHON" "$SUITE/numeric_fields.py" "$@"; }
+
+# vary zero|absent PATH...: the JSON on standard input, with these numbers changed.
+vary() { "$PYTHON" -IS "$SUITE/tools.py" vary "$@"; }
+
+# sweep service|swarm PATH...: send the spec on standard input with each number as given, zero and absent, and print what
+# comes back; after "or", what comes back with insertDefaults.
+sweep() { "$PYTHON" -IS "$SUITE/tools.py" sweep "$@"; }

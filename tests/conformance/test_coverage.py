@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from conformance import swarms
+from conformance.numeric_fields import SPECS, numeric_paths
 from conformance.scenario import load_all
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.json_fields import FORMS
@@ -150,6 +151,18 @@ def test_every_field_has_a_claim():
         if not inner_message(field) or users[inner_message(field)] > 1
     }
     assert not wanted - claimed
+
+
+def test_every_number_is_tried_as_zero_and_as_absent():
+    """The steps for the JSON take their list from the protos; those for the behaviour must name each number."""
+    (scenario,) = (each for each in SCENARIOS if each.path.stem == "zeros")
+    named = set()
+    for step in scenario.steps:
+        for words in re.findall(r"\bpair [^;\n]*", step.command.replace("\\\n", " ")):
+            for word in words.split():
+                start, _, endings = word.removesuffix("}").partition("{")
+                named |= {start + ending for ending in endings.split(",")}
+    assert not {path for spec in SPECS for path in numeric_paths(spec)} - named
 
 
 def json_key(name):
