@@ -203,7 +203,7 @@ async def test_a_listen_port_in_use_is_reported_before_the_swarm_is_created(
         said = await process.said()
         code, errors = await process.ended()
     assert code == 1
-    assert said.removeprefix("STATUS=") == errors.strip().splitlines()[-1]
+    assert said.splitlines() == [f"STATUS={errors.strip().splitlines()[-1]}", "ERRNO=5"]
     assert f"cannot listen on {process.address}" in said
     assert not (process.directory / "s" / "raft" / "raft.db").exists()
     await process.start()
