@@ -361,9 +361,11 @@ class Swarm:
             await self._channel.close()
         if self._task is not None:
             self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
-            self._task = None
+            try:
+                with contextlib.suppress(asyncio.CancelledError):
+                    await self._task
+            finally:
+                self._task = None
 
     async def failure(self) -> BaseException:
         """Wait until the manager stops by itself; return the error."""

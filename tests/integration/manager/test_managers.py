@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import time
@@ -392,8 +393,9 @@ async def test_a_demoted_manager_does_not_reach_raft(
     three: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("manager.rpc.access.CLOCK_SKEW", 0)  # its certificate is new
-    leader, node = three.leader(), node_id(three.followers[0])
-    credentials = KeyStore(three.followers[0].state_dir / "certificates").load()
+    leader, demoted = three.leader(), three.followers[0]
+    node = node_id(demoted)
+    credentials = KeyStore(demoted.state_dir / "certificates").load()
     dialer = leader.engine("other", ours=True).dialer(credentials)
 
     async def reaches_raft() -> bool:
@@ -411,6 +413,8 @@ async def test_a_demoted_manager_does_not_reach_raft(
     await set_role(leader, node, NodeRole.WORKER)
     await until(lambda: leader.view.nodes.require(node).role is NodeRole.WORKER)
     assert not await reaches_raft()
+    with contextlib.suppress(RemovedError):  # it may have learned of its removal
+        await demoted.stop()
 
 
 @pytest.mark.long
