@@ -244,7 +244,7 @@ def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
 
 
 def _security_options(privileges: specs_pb2.Privileges) -> list[str]:
-    options = ["no-new-privileges"] if privileges.no_new_privileges else []
+    options = ["no-new-privileges=true"] if privileges.no_new_privileges else []
     linux = privileges.selinux_context
     if linux.disable:
         options.append("label=disable")

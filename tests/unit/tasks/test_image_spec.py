@@ -97,7 +97,7 @@ def test_limits_mounts_and_checks_reach_the_engine() -> None:
         {"Type": "volume", "Source": "data-2", "Target": "/data", "ReadOnly": True}
     ]
     assert host["ReadonlyRootfs"] is True
-    assert host["SecurityOpt"] == ["no-new-privileges"]
+    assert host["SecurityOpt"] == ["no-new-privileges=true"]
     assert request["Healthcheck"] == {"Test": ["CMD-SHELL", "true"], "Interval": 5_000_000_000}
     assert (request["User"], request["StopSignal"]) == ("7:8", "SIGQUIT")
 
