@@ -119,7 +119,7 @@ def load_all() -> list[Scenario]:
 
 def _directives(lines: list[str]) -> dict[str, str]:
     found = dict(line[1:].partition(" ")[::2] for line in lines if line.startswith("@"))
-    if unknown := found.keys() - {"fast", "hosts", "outside", *CLAIMS}:
+    if unknown := found.keys() - {"fast", "hosts", "outside", "remapped", *CLAIMS}:
         raise ValueError(f"unknown directives: {unknown}")
     return found
 

@@ -19,7 +19,7 @@ from support.mixed import engine_lab
 from conformance.normal import normal
 from conformance.scenario import Scenario, Step
 from swarmctl.lab.cluster import Lab
-from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
+from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 
 SUITE = Path(__file__).parent
 ROLES = ("MANAGER", "WORKER1", "WORKER2")
@@ -143,17 +143,31 @@ class Hosts:
 
 
 @contextlib.contextmanager
-def hosts(count: int, *, docker: bool) -> Iterator[Hosts]:
-    """Provide hosts with an engine each; with ``docker``, they have no daemon of ours."""
+def hosts(count: int, *, docker: bool, remapped: bool = False) -> Iterator[Hosts]:
+    """Provide hosts with an engine each; with ``docker``, they have no daemon of ours.
+
+    With ``remapped``, there is one host, whose engine runs with ``userns-remap``.
+    """
     names = ("d1", "d2", "d3")[:count] if docker else ("m1", "w1", "w2")[:count]
-    with engine_lab("conf") as lab:
+    with engine_lab("remap" if remapped else "conf") as lab:
         lab.build(["m1"] if docker else names)  # a lab cannot be empty
         for name in names if docker else ():
             lab.add_bare(name)
-        engines = start_engines(lab, names)
+        engines = {names[0]: DockerEngine(lab, names[0])} if remapped else start_engines(lab, names)
         try:
             for engine in engines.values():
+                if remapped:
+                    _start_remapped(engine)
                 engine.docker("tag", IMAGE, "busybox")
             yield Hosts(lab, names, docker)
         finally:
             destroy_engines(engines.values())
+
+
+def _start_remapped(engine: DockerEngine) -> None:
+    ranges = engine.folder / "ranges"
+    engine.folder.mkdir(parents=True)
+    ranges.write_text("nobody:500000:65536\nnogroup:500000:65536\n")
+    for path in ("/etc/subuid", "/etc/subgid"):  # in the engine's own mount namespace
+        subprocess.run(engine.within(["mount", "--bind", str(ranges), path]), check=True)
+    engine.start("--userns-remap", "nobody:nogroup")

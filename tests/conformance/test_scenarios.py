@@ -11,6 +11,8 @@ from conformance import swarms
 from conformance.scenario import load_all
 
 RECORD = os.environ.get("RECORD", "")
+ON_DOCKER = RECORD not in {"", "overswarm"}
+SCENARIOS = load_all()
 
 pytestmark = [
     pytest.mark.lab,
@@ -28,7 +30,7 @@ def hosts(request):
         assert swarms.has_current_engines(), swarms.NEEDS_ENGINES
     usable = swarms.has_current_engines()
     count = max((each.hosts for each in scenarios if usable or each.has("fast")), default=1)
-    with swarms.hosts(count, docker=RECORD not in {"", "overswarm"}) as hosts:
+    with swarms.hosts(count, docker=ON_DOCKER) as hosts:
         yield hosts
 
 
@@ -36,12 +38,28 @@ def hosts(request):
     "scenario",
     [
         pytest.param(each, id=each.path.stem, marks=() if each.has("fast") else pytest.mark.long)
-        for each in load_all()
+        for each in SCENARIOS
+        if not each.has("remapped")
     ],
 )
 def test_scenario(hosts, scenario, tmp_path):
     if not scenario.has("fast") and not swarms.has_current_engines():
         pytest.skip(swarms.NEEDS_ENGINES)
+    compare(hosts, scenario, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "scenario", [each for each in SCENARIOS if each.has("remapped")], ids=lambda one: one.path.stem
+)
+def test_scenario_with_remapped_users(scenario, tmp_path):
+    if not swarms.has_current_engines():
+        pytest.skip(swarms.NEEDS_ENGINES)
+    with swarms.hosts(1, docker=ON_DOCKER, remapped=True) as hosts:
+        compare(hosts, scenario, tmp_path)
+
+
+def compare(hosts, scenario, tmp_path):
     results = hosts.play(scenario, tmp_path)
     if RECORD:
         for step, output in results:
@@ -50,7 +68,7 @@ def test_scenario(hosts, scenario, tmp_path):
             elif step.topic:
                 step.overswarm = output
         scenario.save()
-    if RECORD not in {"", "overswarm"}:
+    if ON_DOCKER:
         broken = [
             step.command
             for step, output in results
