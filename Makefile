@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution record check soak bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution record check soak endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -23,6 +23,7 @@ help:
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
+	@echo "  make endure          real daemons and engines under random operations and faults: MINUTES=30 SEED=1 (ARGS=--help)"
 	@echo "  make bench           measurements against a baseline: ONLY='traffic encrypted' selects some"
 	@echo
 	@echo "  make package         build a Debian package in dist/"
@@ -31,7 +32,7 @@ help:
 	@echo "  make lock            update the locked library versions"
 	@echo "  make clean           remove what make created in this directory"
 	@echo
-	@echo "demo, test and bench create network namespaces and need root."
+	@echo "demo, test, endure and bench create network namespaces and need root."
 
 $(STAMP): pyproject.toml deploy/requirements.txt deploy/build_stubs.py deploy/prepare.sh deploy/packages.sh $(shell find proto -name '*.proto')
 	@PYTHON=$(PYTHON) VENV=$(VENV) bash deploy/prepare.sh
@@ -99,6 +100,13 @@ CORES ?=
 
 soak: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m support.managers.soak --seeds $(SEEDS) --first $(FIRST) $(if $(CORES),--cores) $(if $(SCHEDULER),--scheduler)
+
+MINUTES ?= 30
+SEED ?= 1
+
+endure: $(STAMP) $(PROGRAMS)
+	@bash deploy/packages.sh engine test
+	$(WITH_ENGINES) $(BIN)/python -m tests.endurance --minutes $(MINUTES) --seed $(SEED) $(ARGS)
 
 ONLY ?=
 

@@ -155,6 +155,11 @@ class DockerEngine:
     def running(self) -> bool:
         return self._dockerd is not None and self._dockerd.poll() is None
 
+    @property
+    def proc(self) -> Path:
+        """The ``/proc`` of the engine's PID namespace, in which its process ids are valid."""
+        return Path(f"/proc/{self._init_pid()}/root/proc")
+
     # Start and stop
 
     def launch(self, *flags: str) -> None:
@@ -279,7 +284,7 @@ class DockerEngine:
     def process_directory(self, container: str) -> Path:
         """Return the ``/proc`` directory of a container's first process, which exists only while it runs."""
         pid = self.docker("inspect", "--format", "{{.State.Pid}}", container).strip()
-        return Path(f"/proc/{self._init_pid()}/root/proc/{pid}")
+        return self.proc / pid
 
     def run_in(
         self, container: str, *argv: str, timeout: float = 60

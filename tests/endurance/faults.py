@@ -1,0 +1,171 @@
+"""What goes wrong. A fault is a context manager: it begins on entry, and is repaired on exit."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Literal
+
+from support.waiting import wait_until
+
+from endurance.testbed import COMMAND_SECONDS, HOSTS, Testbed
+from swarmctl.lab.faults import PacketLoss, Partition
+from swarmctl.lab.processes import send_signal, start_time
+
+DURATIONS = (2, 8, 18)
+"""Seconds. The longest is enough for gossip to give up on a node, but not for the managers."""
+
+LOSS_PERCENT = 15
+
+
+class NoProcessError(Exception):
+    """The target of a fault does not run, such as the manager of a node that was just demoted."""
+
+
+@dataclass(frozen=True)
+class Kind:
+    """A kind of fault.
+
+    Attributes:
+        apply: is called with the testbed and the hosts.
+        hosts: how many hosts it takes.
+        instant: it has no duration.
+        on_manager: it needs a manager.
+        kills: it ends a process of ours.
+        stops_tasks: tasks on its hosts may be replaced.
+        partitions: its hosts may look dead, so balancers may reset connections from and to them.
+        outage: it lasts until the cluster has recovered without this engine or host.
+    """
+
+    apply: Callable[..., AbstractContextManager[None]]
+    hosts: int = 1
+    instant: bool = False
+    on_manager: bool = False
+    kills: bool = False
+    stops_tasks: bool = False
+    partitions: bool = False
+    outage: Literal["", "engine", "host"] = ""
+
+
+@contextmanager
+def kill(role: str, bed: Testbed, host: str) -> Iterator[None]:
+    """Kill a process that its parent must start again."""
+    send_signal([_find(bed, host, role)], signal.SIGKILL)
+    yield
+
+
+@contextmanager
+def pause(role: str, bed: Testbed, host: str) -> Iterator[None]:
+    pid = _find(bed, host, role)
+    send_signal([pid], signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        send_signal([pid], signal.SIGCONT)
+
+
+@contextmanager
+def stop_agent(
+    number: int, bed: Testbed, host: str, *, others: tuple[str, ...] = ()
+) -> Iterator[None]:
+    """End the agent with a signal, together with other processes, and start it again."""
+    agent, running = _find(bed, host, "agent"), bed.processes(host)
+    send_signal([agent, *(running[role] for role in others if role in running)], number)
+    what = f"the agent of {host} does not end"
+    wait_until(lambda: not start_time(agent), seconds=COMMAND_SECONDS, what=what)
+    try:
+        yield
+    finally:
+        bed.swarm_lab("start", host)
+
+
+@contextmanager
+def stop_engine(number: int, bed: Testbed, host: str) -> Iterator[None]:
+    bed.engines[host].stop(number)
+    try:
+        yield
+    finally:
+        bed.start_engine(host)
+
+
+def pause_engine(bed: Testbed, host: str) -> AbstractContextManager[None]:
+    return bed.engines[host].paused()
+
+
+def isolate(bed: Testbed, host: str) -> AbstractContextManager[None]:
+    return cut(bed, host, *(each for each in HOSTS if each != host))
+
+
+def cut(bed: Testbed, host: str, *others: str) -> AbstractContextManager[None]:
+    return bed.dropping(
+        Partition(sources=(host,), targets=others), Partition(sources=others, targets=(host,))
+    )
+
+
+def cut_one_way(bed: Testbed, source: str, target: str) -> AbstractContextManager[None]:
+    return bed.dropping(Partition(sources=(source,), targets=(target,)))
+
+
+def lose_packets(bed: Testbed, host: str) -> AbstractContextManager[None]:
+    return bed.dropping(PacketLoss(host=host, percent=LOSS_PERCENT))
+
+
+@contextmanager
+def fill_disk(bed: Testbed, host: str) -> Iterator[None]:
+    """Fill the disk with the daemon's state."""
+    path = bed.lab.state.state_dir(host) / "filler"
+    try:
+        with path.open("wb") as file:
+            size = 0
+            for bits in range(30, 11, -1):  # the largest pieces that still fit, down to a page
+                with suppress(OSError):
+                    os.posix_fallocate(file.fileno(), size, 1 << bits)
+                    size += 1 << bits
+        yield
+    finally:
+        path.unlink(missing_ok=True)
+        if "agent" not in bed.processes(host):  # it may exit, and leave the rest to systemd
+            bed.swarm_lab("start", host)
+
+
+def _find(bed: Testbed, host: str, role: str) -> int:
+    if role == "api":
+        bed.ask_daemon(host, "/version")  # the first client starts it
+    if pid := bed.processes(host).get(role):
+        return pid
+    raise NoProcessError(f"{host} runs no {role}")
+
+
+_crash = partial(stop_agent, signal.SIGKILL, others=("manager", "front", "api"))
+
+FAULTS = {
+    "restart-agent": Kind(partial(stop_agent, signal.SIGTERM), kills=True, stops_tasks=True),
+    "kill-agent": Kind(partial(stop_agent, signal.SIGKILL), kills=True, stops_tasks=True),
+    "kill-daemons": Kind(_crash, kills=True, stops_tasks=True),
+    "kill-manager": Kind(partial(kill, "manager"), instant=True, on_manager=True, kills=True),
+    "kill-front": Kind(partial(kill, "front"), instant=True, on_manager=True, kills=True),
+    "kill-api": Kind(partial(kill, "api"), instant=True, kills=True),
+    "kill-keeper": Kind(partial(kill, "keeper"), instant=True),
+    "pause-agent": Kind(partial(pause, "agent"), stops_tasks=True),
+    "pause-manager": Kind(partial(pause, "manager"), on_manager=True),
+    "pause-front": Kind(partial(pause, "front"), on_manager=True),
+    "pause-api": Kind(partial(pause, "api")),
+    "restart-engine": Kind(partial(stop_engine, signal.SIGTERM), stops_tasks=True),
+    "kill-engine": Kind(partial(stop_engine, signal.SIGKILL), stops_tasks=True),
+    "pause-engine": Kind(pause_engine, stops_tasks=True),
+    "kill-containerd": Kind(partial(kill, "containerd"), instant=True, stops_tasks=True),
+    "pause-containerd": Kind(partial(pause, "containerd"), stops_tasks=True),
+    "isolate": Kind(isolate, stops_tasks=True, partitions=True),
+    "cut": Kind(cut, hosts=2, stops_tasks=True, partitions=True),
+    "cut-one-way": Kind(cut_one_way, hosts=2, stops_tasks=True, partitions=True),
+    "lose-packets": Kind(lose_packets),
+    "fill-disk": Kind(fill_disk, kills=True),
+    "engine-stopped": Kind(partial(stop_engine, signal.SIGTERM), stops_tasks=True, outage="engine"),
+    "engine-crashed": Kind(partial(stop_engine, signal.SIGKILL), stops_tasks=True, outage="engine"),
+    "engine-hangs": Kind(pause_engine, stops_tasks=True, outage="engine"),
+    "host-lost": Kind(isolate, stops_tasks=True, partitions=True, outage="host"),
+}

@@ -1,0 +1,140 @@
+"""Chooses the operations and faults of each round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import TypeVar
+
+from endurance.faults import DURATIONS, FAULTS, Kind
+from endurance.operations import OPERATIONS, Choice, Operation
+from endurance.snapshot import Outage, Snapshot
+from endurance.testbed import HOSTS, SURVIVOR
+
+T = TypeVar("T")
+
+OPERATIONS_PER_ROUND = 6
+FAULTS_PER_ROUND = (1, 2, 2, 3)
+START_SECONDS = 4
+"""Operations and faults begin within this time, so that faults hit work in progress."""
+
+
+@dataclass(frozen=True)
+class PlannedFault:
+    name: str
+    hosts: tuple[str, ...]
+    delay: float
+    seconds: float
+
+    def __str__(self) -> str:
+        return " ".join((self.name, *self.hosts))
+
+    @property
+    def kind(self) -> Kind:
+        return FAULTS[self.name]
+
+
+@dataclass(frozen=True)
+class PlannedOperation:
+    name: str
+    operation: Operation
+    manager: str
+    delay: float
+
+
+@dataclass(frozen=True)
+class Round:
+    operations: list[PlannedOperation]
+    faults: list[PlannedFault]
+
+    @property
+    def outage(self) -> Outage | None:
+        return _outage(self.faults)
+
+    @property
+    def touched(self) -> set[str]:
+        """The services and hosts whose tasks may be replaced."""
+        hosts = {host for each in self.faults if each.kind.stops_tasks for host in each.hosts}
+        return hosts.union(*(each.operation.subjects for each in self.operations))
+
+    @property
+    def partitioned(self) -> set[str]:
+        return {host for each in self.faults if each.kind.partitions for host in each.hosts}
+
+
+class Deck:
+    """Deals names in random order, and shuffles again only if none is left to use, so that a short run misses few."""
+
+    def __init__(self, names: Sequence[str], rng: Random) -> None:
+        self._names = names
+        self._rng = rng
+        self._left: list[str] = []
+
+    def deal(self, make: Callable[[str], T | None]) -> T | None:
+        """Return what ``make`` returns for the first name that it can use; the others stay for later."""
+        for _ in range(2):
+            for name in dict.fromkeys(self._left):
+                if made := make(name):
+                    self._left.remove(name)
+                    return made
+            self._left = self._rng.sample(self._names, len(self._names))
+        return None
+
+
+class Planner:
+    """The seed fixes the choices, as long as the cluster's state is the same. Timing is real, so that may differ."""
+
+    def __init__(self, seed: int, faults: Sequence[str], directory: Path) -> None:
+        self._directory = directory
+        self._fault_rng, self._rng = Random(f"faults {seed}"), Random(f"operations {seed}")
+        self._faults = Deck(faults, self._fault_rng)
+        weighted = [name for name, (_, weight) in OPERATIONS.items() for _ in range(weight)]
+        self._operations = Deck(weighted, self._rng)
+
+    def round(self, now: Snapshot) -> Round:
+        faults: list[PlannedFault] = []
+        for _ in range(self._fault_rng.choice(FAULTS_PER_ROUND)):
+            if fault := self._faults.deal(lambda name: self._fault(name, now, faults)):
+                faults.append(fault)
+        outage = _outage(faults)
+        hosts = [host for host in HOSTS if not outage or host != outage.host]
+        choice = Choice(now, hosts, self._rng, self._directory)
+        operations: list[PlannedOperation] = []
+        for _ in range(OPERATIONS_PER_ROUND):
+            if planned := self._operations.deal(lambda n: self._operation(n, choice, operations)):
+                operations.append(planned)
+        return Round(operations, faults)
+
+    def _fault(self, name: str, now: Snapshot, others: list[PlannedFault]) -> PlannedFault | None:
+        kind, rng = FAULTS[name], self._fault_rng
+        hosts = [
+            host
+            for host in rng.sample(HOSTS, len(HOSTS))
+            if all(host not in each.hosts for each in others)
+            and (host in now.managers or not kind.on_manager)
+            and (host != SURVIVOR or not kind.kills)
+            and (host in now.active or not kind.outage)
+        ]
+        if len(hosts) < kind.hosts or (kind.outage and _outage(others)):
+            return None
+        delay = rng.uniform(0, START_SECONDS)
+        return PlannedFault(name, tuple(hosts[: kind.hosts]), delay, rng.choice(DURATIONS))
+
+    def _operation(
+        self, name: str, choice: Choice, others: list[PlannedOperation]
+    ) -> PlannedOperation | None:
+        operation = OPERATIONS[name][0](choice)
+        taken = {subject for each in others for subject in each.operation.subjects}
+        if not operation or not taken.isdisjoint(operation.subjects):
+            return None
+        manager = self._rng.choice([host for host in choice.now.managers if host in choice.hosts])
+        return PlannedOperation(name, operation, manager, self._rng.uniform(0, START_SECONDS))
+
+
+def _outage(faults: Sequence[PlannedFault]) -> Outage | None:
+    for fault in faults:
+        if fault.kind.outage:
+            return Outage(fault.hosts[0], whole=fault.kind.outage == "host")
+    return None

@@ -1,0 +1,123 @@
+"""Checks that what the cluster reports is true, and is what was asked for. Each yields the problems that it finds."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterator
+
+from endurance.snapshot import Snapshot, environment_of
+from endurance.testbed import Testbed
+from endurance.workload import probe
+
+
+def nodes(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    for host, node in now.nodes.items():
+        is_lost = host not in now.hosts and now.outage.whole
+        if node["Status"]["State"] != ("down" if is_lost else "ready"):
+            yield f"{host} is {node['Status']['State']}: {node['Status'].get('Message', '')}"
+        if is_lost:
+            continue
+        running = bed.processes(host)
+        if "agent" not in running:
+            yield f"the agent of {host} has exited"
+        is_manager = host in now.managers
+        status = (node.get("ManagerStatus") or {}).get("Reachability")
+        if status != ("reachable" if is_manager else None) or ("manager" in running) != is_manager:
+            yield f"{host} is a {node['Spec']['Role']} with the manager status {status}, and runs {sorted(running)}"
+    if now.swarm["RootRotationInProgress"] and not now.outage:
+        yield "the rotation of the root certificate has not ended"
+
+
+def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    for name, service in now.services.items():
+        mode, running = service["Spec"]["Mode"], now.running(name)
+        wanted = mode["Replicated"]["Replicas"] if "Replicated" in mode else len(now.active)
+        if len(running) != wanted:
+            others = [
+                f"{task} is {task.state} {task.error}".strip()
+                for task in now.tasks
+                if task.service == name and task.state != "running"
+            ]
+            yield f"{name} runs {len(running)} of {wanted} tasks; {others}"
+        if len({task.slot for task in running}) < len(running):
+            yield f"{name} uses a slot twice: {', '.join(map(str, running))}"
+        update = (service.get("UpdateStatus") or {}).get("State", "completed")
+        if not update.endswith("completed"):
+            yield f"the update of {name} is in the state {update}"
+        for container in now.backends(name):
+            if lacking := set(environment_of(service["Spec"])) - set(container.environment):
+                yield f"{container} lacks {lacking} of its service, whose update is {update}"
+
+
+def tasks(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    containers = {each.task: each for each in now.running_containers()}
+    for task in now.running():
+        container = containers.get(task.id)
+        if task.host not in now.hosts:
+            yield f"{task} is shown as running, but its engine cannot be reached"
+        elif not container or container.host != task.host:
+            yield f"{task} is shown as running, but no container runs"
+        elif task.desired != "running" or task.host not in now.active:
+            yield f"{task} still runs; its desired state is {task.desired}"
+        elif not container.addresses.items() <= task.addresses.items():
+            yield f"{task} is shown with {task.addresses}, but has {container.addresses}"
+    for task in now.tasks:
+        if task.service not in now.services and task.host in now.hosts:
+            yield f"{task} is {task.state}, although its service was removed"
+
+
+def containers(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    states = {task.id: task.state for task in now.tasks}
+    for container in now.containers:
+        if container.task and container.task not in states:
+            yield f"{container} is {container.status}, but its task does not exist"
+        elif container.task and container.process and states[container.task] != "running":
+            yield f"{container} runs, but its task is {states[container.task]}"
+    for host in now.active:
+        container = now.container(probe(host))
+        if container and not container.process:
+            yield f"{container} must always restart, but is {container.status}"
+
+
+def addresses(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    owners = defaultdict(list)
+    standalone = [each for each in now.running_containers() if not each.task]
+    for owner in (*now.running(), *standalone):
+        for address in owner.addresses.values():
+            owners[address].append(str(owner))
+    for name in now.services:
+        for address in now.virtual_addresses(name).values():
+            owners[address].append(f"the service {name}")
+    for address, names in owners.items():
+        if len(names) > 1:
+            yield f"{address} belongs to {' and '.join(names)}"
+
+
+def doctor(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    """``swarm doctor`` names the host of an outage, and finds nothing otherwise."""
+    state_dir = bed.lab.state.state_dir(now.manager)
+    result = bed.run(now.manager, "swarm", "doctor", f"--state-dir={state_dir}", "--format=json")
+    if not result.stdout:
+        yield f"swarm doctor fails: {result.stderr.strip()}"
+        return
+    checks = json.loads(result.stdout)[0]["Checks"]
+    failures = [each["Text"] for each in checks if each["Status"] == "failed"]
+    if not now.outage:
+        yield from (f"swarm doctor says: {text}" for text in failures)
+    elif not any(now.outage.host in text for text in failures):
+        yield f"swarm doctor does not report the outage of {now.outage.host}"
+
+
+def untouched_tasks(before: Snapshot, after: Snapshot, touched: set[str]) -> Iterator[str]:
+    """Tasks keep running unless their service or their host is one of ``touched``."""
+    tasks = {task.id: task for task in after.tasks}
+    for task in before.running():
+        if touched.isdisjoint((task.service, task.host)):
+            later = tasks.get(task.id)
+            if not later or later.state != "running":
+                state = f"{later.state} {later.error}".strip() if later else "gone"
+                yield f"nothing has touched {task}, but it is {state}"
+
+
+CHECKS = (nodes, services, tasks, containers, addresses)

@@ -1,0 +1,222 @@
+"""The loop: create the workload, run rounds of operations and faults, remove everything, and check after each step."""
+
+from __future__ import annotations
+
+import math
+import shlex
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from http.client import HTTPException
+from pprint import pformat
+
+from support.waiting import wait_until
+
+from endurance import leftovers, reports, traffic, workload
+from endurance.connections import Connections
+from endurance.faults import NoProcessError
+from endurance.journal import Journal
+from endurance.plan import PlannedFault, PlannedOperation, Planner, Round
+from endurance.resources import Resources
+from endurance.snapshot import Outage, Snapshot
+from endurance.testbed import COMMAND_SECONDS, Testbed
+from endurance.workload import Command, docker
+from swarm.errors import DeadlineError, SwarmError
+
+Check = Callable[[Testbed, Snapshot], Iterable[str]]
+
+CHECKS: tuple[Check, ...] = (*reports.CHECKS, *traffic.CHECKS, reports.doctor)
+"""What holds after every quiet period, also during an outage. The cheap checks come first."""
+
+CYCLE_MINUTES = 10
+"""Everything is removed at least this often."""
+
+POLL_SECONDS = 1.5
+PROGRESS_SECONDS = 20
+
+
+class ViolationError(Exception):
+    """The arguments are the problems."""
+
+
+class Run:
+    """One run. A problem is a violation if it lasts for ``patience`` seconds without a new fault."""
+
+    def __init__(self, bed: Testbed, planner: Planner, journal: Journal, patience: float) -> None:
+        self._bed = bed
+        self._planner = planner
+        self._journal = journal
+        self._patience = patience
+        self._rounds = 0
+
+    def endure(self, minutes: float) -> None:
+        """Start rounds for this long. Raises ViolationError."""
+        self._insist(docker("swarm", "update", *workload.SETTINGS))
+        self._settle(CHECKS)
+        baseline, resources = leftovers.Baseline(self._bed), Resources()
+        self._settle([resources.growth])
+        cycles = math.ceil(minutes / CYCLE_MINUTES)
+        for _ in range(cycles):
+            self._cycle(time.monotonic() + 60 * minutes / cycles)
+            self._journal.heading("Removing everything")
+            self._settle([partial(self._work_off, workload.removals)])
+            self._settle([leftovers.store, baseline.hosts, resources.growth, *CHECKS])
+            # Docker's API hides a network that is being removed, but it keeps its subnet.
+            self._insist(docker("network", "create", "-d", "overlay", f"--subnet={workload.SUBNET_POOL}", "all"))  # fmt: skip
+            self._settle([partial(self._work_off, workload.removals)])
+            for line in resources.lines:
+                self._journal.step(line)
+            self._journal.count("quiet periods", "empty cluster")
+
+    def _cycle(self, end: float) -> None:
+        self._journal.heading("Creating the workload")
+        self._settle([partial(self._work_off, workload.missing)])
+        with Connections(self._bed) as connections:
+            now = self._settle(CHECKS)
+            while True:
+                self._settle([connections.open_missing])
+                now = self._round(now, connections)
+                if time.monotonic() > end:
+                    return
+
+    def _round(self, before: Snapshot, connections: Connections) -> Snapshot:
+        self._rounds += 1
+        self._journal.heading(f"Round {self._rounds}")
+        plan = self._planner.round(before)
+        failed = self._disturb(plan)
+        self._settle([partial(self._work_off, workload.strays)])
+        for planned in failed:
+            self._settle([partial(self._repeat, planned)])
+        after = self._settle([partial(_effects, plan), *CHECKS])
+        self._journal.count("quiet periods", "after faults")
+
+        connections.drop_touched(after, plan.partitioned)
+        since = time.monotonic()
+        self._settle([lambda *_: connections.silent(since)])
+        damage = [*connections.broken(), *reports.untouched_tasks(before, after, plan.touched)]
+        if damage:
+            self._fail(after, damage)
+        for route in connections.routes:
+            self._journal.count("connections survived a round", route.kind)
+        self._journal.step("all checks pass")
+        return after
+
+    def _disturb(self, plan: Round) -> list[PlannedOperation]:
+        """Run operations and faults side by side, and return the operations that have failed."""
+        with ExitStack() as outage:
+            for fault in plan.faults:
+                if fault.kind.outage:
+                    outage.enter_context(self._applied(fault))
+            brief = [fault for fault in plan.faults if not fault.kind.outage]
+            with ThreadPoolExecutor(len(brief) + len(plan.operations)) as pool:
+                faults = pool.map(self._inject, brief)
+                errors = list(pool.map(self._operate, plan.operations))
+                list(faults)
+            if plan.outage:
+                self._settle([partial(self._work_off, workload.strays), *CHECKS], plan.outage)
+                self._journal.count("quiet periods", "during an outage")
+        return [planned for planned, error in zip(plan.operations, errors, strict=True) if error]
+
+    # Faults
+
+    def _inject(self, fault: PlannedFault) -> None:
+        time.sleep(fault.delay)
+        try:
+            with self._applied(fault):
+                time.sleep(0 if fault.kind.instant else fault.seconds)
+        except NoProcessError as error:
+            self._journal.step(f"no {fault}: {error}")
+
+    @contextmanager
+    def _applied(self, fault: PlannedFault) -> Iterator[None]:
+        self._journal.step(f"fault begins: {fault}")
+        with fault.kind.apply(self._bed, *fault.hosts):
+            self._journal.count("faults", fault.name)
+            yield
+        self._journal.step(f"fault is over: {fault}")
+
+    # Commands
+
+    def _operate(self, planned: PlannedOperation) -> list[str]:
+        time.sleep(planned.delay)
+        errors = self._execute(planned.operation.commands, planned.manager)
+        self._journal.count("operations", planned.name)
+        if errors:
+            self._journal.count("operations failed at first", planned.name)
+        return errors
+
+    def _repeat(self, planned: PlannedOperation, _: Testbed, now: Snapshot) -> list[str]:
+        """Repeat an operation that has failed, unless it took effect all the same."""
+        operation = planned.operation
+        if operation.is_done and operation.is_done(now):
+            return []
+        return self._execute([*workload.strays(now), *operation.commands], now.manager)
+
+    def _insist(self, command: Command) -> None:
+        self._settle([lambda _, now: self._execute([command], now.manager)])
+
+    def _work_off(
+        self, todo: Callable[[Snapshot], Iterable[Command]], _: Testbed, now: Snapshot
+    ) -> list[str]:
+        return self._execute(todo(now), now.manager)
+
+    def _execute(self, commands: Iterable[Command], manager: str) -> list[str]:
+        """Run commands until one fails, and return its error."""
+        for words, host in commands:
+            text = f"{host or manager}: {shlex.join(words)}"
+            try:
+                result = self._bed.run(host or manager, *words)
+            except subprocess.TimeoutExpired:
+                raise ViolationError(f"{text} has not ended in {COMMAND_SECONDS} s") from None
+            if result.returncode:
+                text += f" failed: {' '.join(result.stderr.split())}"
+            self._journal.step(text)
+            if result.returncode:
+                return [text]
+        return []
+
+    # Checks
+
+    def _settle(self, checks: Sequence[Check], outage: Outage | None = None) -> Snapshot:
+        """Wait for a snapshot in which no check finds a problem. Raises ViolationError."""
+        now, problems, reported = None, [], time.monotonic()
+
+        def passes(*, thorough: bool = False) -> bool:
+            nonlocal now, reported
+            problems.clear()
+            try:
+                now = Snapshot(self._bed, outage)
+                for check in checks:
+                    problems.extend(check(self._bed, now))
+                    if problems and not thorough:
+                        break
+            except (OSError, HTTPException, SwarmError) as error:
+                problems.append(f"cannot examine the cluster: {error!r}")
+            if problems and time.monotonic() > reported + PROGRESS_SECONDS:
+                reported = time.monotonic()
+                self._journal.step(f"waiting: {problems[0]}")
+            return not problems
+
+        try:
+            wait_until(passes, seconds=self._patience, what="", pause=POLL_SECONDS)
+        except DeadlineError:
+            if not passes(thorough=True):
+                self._fail(now, problems)
+        return now
+
+    def _fail(self, now: Snapshot | None, problems: list[str]) -> None:
+        if now:
+            (self._journal.directory / "snapshot.txt").write_text(pformat(vars(now), width=160))
+        for problem in problems:
+            self._journal.step(f"VIOLATION: {problem}")
+        raise ViolationError(*problems)
+
+
+def _effects(plan: Round, _: Testbed, now: Snapshot) -> Iterator[str]:
+    for planned in plan.operations:
+        operation = planned.operation
+        if operation.is_done and not operation.is_done(now):
+            yield f"'{shlex.join(operation.commands[0].words)}' has succeeded, but has no effect"

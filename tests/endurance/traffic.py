@@ -1,0 +1,129 @@
+"""Checks names, virtual addresses, published ports and policies, with real traffic from every host."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+import dns.exception
+import dns.message
+import dns.query
+
+from endurance.snapshot import Container, Snapshot
+from endurance.testbed import HOSTS, Testbed
+from endurance.workload import PORT, PUBLISHED, TRANSIENT_NAMES
+from swarmctl.lab.hosts import run_in_netns
+
+REFUSED = "ConnectionRefusedError"
+TIMEOUT = 5
+MAX_DIALS = 100
+"""Connections within which a balancer has chosen every backend."""
+
+
+def dial(address: str, port: int = PORT) -> tuple[socket.socket, str]:
+    """Connect from this thread's network namespace; return the socket and the server's host name."""
+    connection = socket.create_connection((address, port), timeout=TIMEOUT)
+    try:
+        with connection.makefile() as lines:
+            if name := lines.readline().strip():
+                return connection, name
+        raise ConnectionAbortedError
+    except OSError:
+        connection.close()
+        raise
+
+
+def netns_of(container: Container) -> Path:
+    return container.process / "ns/net"
+
+
+def overlay_networks(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    """On each host, one container of each network reaches everything on it that the policy allows, and nothing else."""
+    clients: dict[tuple[str, str], Container] = {}
+    for container in sorted(now.running_containers(), key=lambda each: bool(each.task)):
+        for network in container.addresses.keys() & (now.networks.keys() - {"ingress"}):
+            clients.setdefault((container.host, network), container)
+    for (_, network), client in sorted(clients.items()):
+        for check in (_names, _servers):
+            for problem in _inside(netns_of(client), check, now, network, client):
+                yield f"for {client}, {problem}"
+
+
+def published_ports(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    state = bed.lab.state
+    for host in now.hosts if now.outage and now.outage.whole else HOSTS:
+        for service, port in PUBLISHED.items():
+            target = f"port {port} of {host}", state.hosts[host].address, port
+            yield from _inside(state.underlay_netns, _answers, *target, now.backends(service))
+
+
+def _names(now: Snapshot, network: str, client: Container) -> Iterator[str]:
+    wanted: dict[str, set[str]] = {
+        name: set() for name in TRANSIENT_NAMES if name not in now.services
+    }
+    for service in now.services:
+        if address := now.virtual_addresses(service).get(network):
+            wanted[f"{service}.{network}"] = {address}
+            tasks = {task.addresses[network] for task in now.running(service)}
+            # With its network, an unknown name may be forwarded to the host's name servers.
+            wanted[f"tasks.{service}.{network}" if tasks else f"tasks.{service}"] = tasks
+    for container in now.running_containers():
+        if network in container.addresses:
+            wanted[f"{container.name}.{network}"] = {container.addresses[network]}
+    for name, addresses in wanted.items():
+        if (found := _resolve(name)) != addresses:
+            yield f"{name} resolves to {sorted(found)} instead of {sorted(addresses)}"
+
+
+def _servers(now: Snapshot, network: str, client: Container) -> Iterator[str]:
+    enforces = now.networks[network]["Labels"].get("overswarm.policy") == "enforce"
+
+    def allowed(service: str) -> bool:
+        labels = now.services[service]["Spec"]["Labels"] if service in now.services else {}
+        return not enforces or f"container:{client.name}" in labels.get("overswarm.allow", "")
+
+    services = {task.id: task.service for task in now.tasks}
+    for server in now.running_containers():
+        if network in server.addresses and server != client:
+            wanted = [server] if allowed(services.get(server.task, "")) else []
+            yield from _answers(f"{server} in {network}", server.addresses[network], PORT, wanted)
+    for service in now.services:
+        if address := now.virtual_addresses(service).get(network):
+            wanted = now.backends(service) if allowed(service) else []
+            yield from _answers(f"the service {service} in {network}", address, PORT, wanted)
+
+
+def _answers(target: str, address: str, port: int, servers: list[Container]) -> Iterator[str]:
+    """All these servers answer at an address, and only they. Without servers, connections are refused."""
+    wanted = {each.hostname for each in servers} or {REFUSED}
+    seen: set[str] = set()
+    for count in range(1, MAX_DIALS + 1):
+        try:
+            connection, name = dial(address, port)
+            connection.close()
+        except OSError as error:
+            name = type(error).__name__
+        seen.add(name)
+        # A few more than necessary, to find a backend that should be gone.
+        if seen - wanted or (seen == wanted and count >= 3 * len(wanted)):
+            break
+    if seen != wanted:
+        yield f"{target} ({address}) answers with {sorted(seen)} instead of {sorted(wanted)}"
+
+
+def _resolve(name: str) -> set[str]:
+    try:
+        reply = dns.query.udp(dns.message.make_query(name, "A"), "127.0.0.11", timeout=TIMEOUT)
+    except (dns.exception.Timeout, OSError) as error:
+        return {type(error).__name__}
+    return {record.address for records in reply.answer for record in records}
+
+
+def _inside(netns: Path, check: Callable[..., Iterable[str]], *arguments: object) -> list[str]:
+    """Return the first problem that a check finds in a network namespace: each further one may take a timeout."""
+    return run_in_netns(netns, lambda: list(itertools.islice(check(*arguments), 1)))
+
+
+CHECKS = (overlay_networks, published_ports)

@@ -1,0 +1,163 @@
+"""What runs on the cluster, and the commands that create it.
+
+Every container runs the same server, which sends its host name and then echoes. Each host has one standalone container,
+its *probe*. The service ``everywhere`` is global and is never changed, so there are connections that must survive.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+from endurance.snapshot import Snapshot
+from endurance.testbed import HOSTS
+from swarmctl.lab.engine import IMAGE
+
+PORT = 7000
+SERVER = (
+    "sh",
+    "-c",
+    # It exits with 0 on SIGTERM, as most servers do.
+    f"trap 'exit 0' TERM; busybox nc -ll -p {PORT} -e sh -c 'echo $HOSTNAME; exec cat' & wait",
+)
+
+STACKS = ("shop", "blog")
+SUBNET_POOL = "10.64.0.0/16"
+SUBNETS = {
+    name: f"10.64.{number}.0/24"
+    for number, name in enumerate(("front", "guarded", "spare", "shop_back", "blog_back"))
+}
+"""Fixed, so that a network can be created again only if its predecessor is really gone."""
+
+PUBLISHED = {"everywhere": 8000, "shop_web": 8001, "blog_web": 8002}
+VISITOR = "visitor"
+"""A container that runs only for a moment."""
+
+TRANSIENT_NAMES = (VISITOR, *(f"{stack}_{name}" for stack in STACKS for name in ("web", "db")))
+
+SETTINGS = (
+    # A node is Down after three periods, which is longer than any fault but an outage.
+    "--dispatcher-heartbeat=10s",
+    "--snapshot-interval=200",
+    "--task-history-limit=2",
+)
+
+
+class Command(NamedTuple):
+    """The words of a command, and the host that must run it; by default, any manager."""
+
+    words: tuple[str, ...]
+    host: str = ""
+
+
+def docker(*words: str, host: str = "") -> Command:
+    return Command(("docker", *words), host)
+
+
+def probe(host: str) -> str:
+    return f"probe-{host}"
+
+
+def allow_label(hosts: Iterable[str]) -> str:
+    clients = ", ".join(f"container:{probe(host)}" for host in hosts)
+    return f"overswarm.allow={PORT} from {clients}"
+
+
+def create_network(name: str, *flags: str) -> Command:
+    return docker(
+        "network", "create", "-d", "overlay", "--attachable", f"--subnet={SUBNETS[name]}", *flags, name
+    )  # fmt: skip
+
+
+def deploy(stack: str, version: int, rng: Random, directory: Path) -> Command:
+    """Write a stack file with the services ``web`` and ``db``, and return the command that deploys it."""
+
+    def service(replicas: int, condition: str) -> dict:
+        policy = {"monitor": "1s", "failure_action": "continue"}
+        return {
+            "image": IMAGE,
+            "command": [word.replace("$", "$$") for word in SERVER],
+            "environment": {"VERSION": str(version)},
+            "deploy": {
+                "replicas": replicas,
+                "labels": {"overswarm.grace": "1"},
+                "restart_policy": {"condition": condition, "delay": "1s"},
+                "update_config": {**policy, "order": rng.choice(["stop-first", "start-first"])},
+                "rollback_config": policy,
+            },
+        }
+
+    web = service(rng.randint(1, 2), "any")
+    web |= {"networks": ["front", "back"], "ports": [f"{PUBLISHED[f'{stack}_web']}:{PORT}"]}
+    db = service(1, "on-failure") | {"networks": ["back"], "secrets": ["key"]}
+    if rng.random() < 0.3:
+        test = ["CMD", "cat", "/run/secrets/key"]
+        db["healthcheck"] = {"test": test, "interval": "5s", "timeout": "60s", "retries": 10}
+    key = directory / "key"
+    key.write_text("an example\n")
+    back = {"ipam": {"config": [{"subnet": SUBNETS[f"{stack}_back"]}]}}
+    content = {
+        "version": "3.8",
+        "services": {"web": web, "db": db},
+        "networks": {"front": {"external": True}, "back": back},
+        "secrets": {"key": {"file": str(key)}},
+    }
+    path = directory / f"{stack}-{version}.yml"
+    path.write_text(json.dumps(content, indent=1))
+    return docker("stack", "deploy", "--resolve-image=never", "-c", str(path), stack)
+
+
+def missing(now: Snapshot) -> Iterator[Command]:
+    """Yield the commands that create the permanent part of the workload, as far as it does not exist."""
+    if "front" not in now.networks:
+        yield create_network("front")
+    if "guarded" not in now.networks:
+        yield create_network("guarded", "--label=overswarm.policy=enforce")
+    for name, flags in {
+        "everywhere": ("--network=front", "--mode=global", f"-p={PUBLISHED['everywhere']}:{PORT}"),
+        "vault": ("--network=guarded", "--label", allow_label(HOSTS[:2])),
+    }.items():
+        if name not in now.services:
+            yield docker(
+                "service", "create", "-d", "--no-resolve-image", f"--name={name}", *flags,
+                "--label=overswarm.grace=1", "--restart-delay=1s",
+                "--update-monitor=1s", "--update-failure-action=continue",
+                "--rollback-monitor=1s", "--rollback-failure-action=continue",
+                IMAGE, *SERVER,
+            )  # fmt: skip
+    for host in HOSTS:
+        name = probe(host)
+        container = now.container(name)
+        if not container:
+            yield docker(
+                "create", f"--name={name}", f"--hostname={name}", "--restart=always", "--network=front",
+                IMAGE, *SERVER, host=host,
+            )  # fmt: skip
+        if not container or not container.process:
+            yield docker("start", name, host=host)
+        if not container or "guarded" not in container.addresses:
+            yield docker("network", "connect", "guarded", name, host=host)
+
+
+def strays(now: Snapshot) -> Iterator[Command]:
+    """Yield the commands that remove what an interrupted ``docker run --rm`` has left."""
+    for container in now.containers:
+        if container.name == VISITOR:
+            yield docker("rm", "-f", container.id, host=container.host)
+
+
+def removals(now: Snapshot) -> Iterator[Command]:
+    """Yield the commands that remove everything, and make all nodes active."""
+    for container in now.containers:
+        if not container.task:
+            yield docker("rm", "-f", container.id, host=container.host)
+    networks = now.networks.keys() - {"ingress"}
+    for kind, names in (("service", now.services), ("secret", now.secrets), ("network", networks)):
+        if names:
+            yield docker(kind, "rm", *sorted(names))
+    for host in HOSTS:
+        if host not in now.active:
+            yield docker("node", "update", "--availability=active", host)
