@@ -163,6 +163,8 @@ class TlsDialer:
         split_target(target)
         route = self._routes.get((target, server_name))
         if route is None:
+            if not self._routes:
+                self._remove_stale_sockets()
             self._make_room()
             path = private_directory(self.directory) / f"{next(self._counter)}.sock"
             route = _Route(
@@ -233,6 +235,13 @@ class TlsDialer:
             route.listener.close()
             return
         route.server.add_done_callback(lambda _: route.listener.close())
+
+    def _remove_stale_sockets(self) -> None:
+        """Remove those of a process that was killed. Their numbers differ, so they would pile up."""
+        for path in self.directory.glob("*.sock"):
+            if path.stem.isdecimal():
+                with contextlib.suppress(OSError):
+                    path.unlink()
 
     @staticmethod
     def _close(route: _Route) -> None:

@@ -352,6 +352,14 @@ async def test_each_manager_has_one_socket(dial: Dial, worker: Credentials) -> N
         assert dialer.directory.stat().st_mode & 0o777 == 0o700
 
 
+async def test_the_sockets_of_a_killed_process_are_removed(dial: Dial, worker: Credentials) -> None:
+    async with dial(worker) as dialer:
+        dialer.directory.mkdir()
+        (dialer.directory / "7.sock").touch()
+        routes = {dialer.route(f"127.0.0.1:{port}") for port in (1, 2)}
+        assert {f"unix:{path}" for path in dialer.directory.iterdir()} == routes
+
+
 async def test_invalid_targets_and_credentials(
     dial: Dial, run_dir: Path, manager: Credentials, worker: Credentials
 ) -> None:
