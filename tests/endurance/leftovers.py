@@ -32,8 +32,15 @@ _KERNEL = {
 _OF_WORKLOAD = re.compile(rf"\b(10(\.\d+){{3}}|{'|'.join(map(str, PUBLISHED.values()))})\b")
 """Tables and chains stay after their first use, so only what names an overlay address or a published port counts."""
 
-_KEPT = re.compile(r"gwbridge|^state/flows\.json$|^run/engineapi\.pid$")
-"""What is created on first use, and stays by design."""
+_KEPT = re.compile(
+    r"""
+    gwbridge | ^state/flows\.json$ | ^run/(engineapi\.pid|service-names)$  # created on first use
+    | ^state/network-keys\.json$ | ^run/manager/raft\.sock$  # of a former manager; the next one replaces them
+    | ^the\ link\ 'veth[0-9a-f]{7}'  # Docker's own, which it forgets when it is killed
+    """,
+    re.VERBOSE,
+)
+"""What may stay."""
 
 
 class Baseline:

@@ -82,7 +82,7 @@ class Testbed:
         self.engines[host].start(*(["--live-restore"] if host in LIVE_RESTORE else []))
 
     def processes(self, host: str) -> dict[str, int]:
-        """Return the ids of a host's agent, manager, front, api, keeper and containerd, as far as they run."""
+        """Return the ids of a host's agent, manager, front, api, api-keeper, dns-keeper and containerd, as far as they run."""
         found: dict[str, int] = {}
         for pid in sorted(processes.processes_of(self.lab.state, host), key=processes.start_time):
             with suppress(OSError):
@@ -91,7 +91,7 @@ class Testbed:
                     # The front is a fork of the manager.
                     found.setdefault("front" if role == "manager" and role in found else role, pid)
                 elif argv[3:4] == ["swarm-keeper"]:
-                    found["keeper"] = pid
+                    found["dns-keeper" if "agent.dns_standby" in argv else "api-keeper"] = pid
                 elif Path(argv[0]).name == "containerd":
                     found["containerd"] = pid
         return found
