@@ -158,8 +158,9 @@ def _replace(nft: Nftables, table: Table, elements: Elements) -> None:
     """Write a whole table, and keep what it has recorded if its sets allow that."""
     if table.logs:
         with contextlib.suppress(NftablesError):
-            found = nft.list_table(*table.name.split())
-            nft.run("\n".join(replace_commands(table, elements, found or [])))
+            found = nft.list_table(*table.name.split()) or []
+            listed = compare.listed_elements(found)
+            nft.run("\n".join(replace_commands(table, elements, found, listed)))
             return
     nft.run("\n".join(replace_commands(table, elements)))
 

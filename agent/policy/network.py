@@ -50,7 +50,6 @@ class NetworkTable:
         self._elements: dict[IPAddress, frozenset[Element]] = {}
         self._resolved: dict[Owner | None, Resolved | None] = {}
         self._classes: dict[Profile, str] = {}
-        self._numbers = itertools.count(1)
         self._sets: dict[str, set[str]] = {}  # by the tag that leads into them
 
     @property
@@ -121,10 +120,13 @@ class NetworkTable:
         description = self._description
         owners = {member.owner for member in self.members.values()}
         owners.update(Owner(service_id=service_id) for service_id in description.services)
-        self._classes = {
-            profile: self._classes.get(profile) or rules.class_id(next(self._numbers))
-            for profile in set(self._profiles_of(owners))
-        }
+        profiles, taken = set(self._profiles_of(owners)), set(self._classes.values())
+        self._classes = {key: each for key, each in self._classes.items() if key in profiles}
+        for profile in profiles - self._classes.keys():
+            # The next agent must choose the same: for a moment, the old rules see its elements.
+            ids = map(rules.class_id, itertools.count(int(profile.name, 16)))
+            self._classes[profile] = next(each for each in ids if each not in taken)
+            taken.add(self._classes[profile])
         self._sets = {}
         targets = (v for key, v in description.targets.items() if not isinstance(key, str))
         for profile in (*self._classes, *map(Profile, targets)):

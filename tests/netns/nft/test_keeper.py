@@ -54,6 +54,20 @@ def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, keeper):
     assert keeper.repairs == {"dataplane": 9}
 
 
+def test_the_next_agent_keeps_the_maps_that_the_old_rules_still_use(nft, keeper):
+    table = replace(TABLE, sets={"s": "ipv4_addr", "m": "ipv4_addr : classid"})
+
+    def handles():
+        return [item["map"]["handle"] for item in nft.list_table("inet", "t") if "map" in item]
+
+    keeper.put("", table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6000:10"}, **ELEMENTS})
+    before = handles()
+    keeper.forget()
+    keeper.put("", table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6fff:fff0"}})
+    assert handles() == before
+    assert keeper.check("") == (0, [])
+
+
 def test_a_periodic_check_lists_nothing_without_a_transaction(keeper, monkeypatch):
     keeper.put("", TABLE, ELEMENTS)
     keeper.check("")
