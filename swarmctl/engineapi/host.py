@@ -23,6 +23,7 @@ MAX_VERSION: Final[Version] = (1, 55)
 MIN_VERSION: Final[Version] = (1, 24)
 FACTS_SECONDS: Final = 10.0
 """How long to rely on what the engine has said about itself; it may be upgraded at any time."""
+HANG_SECONDS: Final = 1.0
 
 NO_ENGINE: Final = (
     "this host has no container engine: install Docker or Podman, or use 'swarm run' for commands of the"
@@ -125,9 +126,12 @@ class HostEngine:
 
     async def facts(self) -> EngineFacts:
         """Return what the engine says about itself; the defaults if there is none."""
-        if time.monotonic() > self._known_until:
-            self._facts = await self._ask()
-            self._known_until = time.monotonic() + FACTS_SECONDS
+        if (began := time.monotonic()) > self._known_until:
+            facts = await self._ask()
+            self._facts, now = facts or EngineFacts(), time.monotonic()
+            # An engine that is down may be back for the next request. One that hangs must not delay every request.
+            if facts is not None or now - began > HANG_SECONDS:
+                self._known_until = now + FACTS_SECONDS
         return self._facts
 
     async def gap(self, version: Version) -> VersionGap:
@@ -158,14 +162,14 @@ class HostEngine:
             self._client = Engine(path)
         return self._client
 
-    async def _ask(self) -> EngineFacts:
+    async def _ask(self) -> EngineFacts | None:
         client = await self._connect()
         if client is None:
-            return EngineFacts()
+            return None
         try:
             headers, about = await client.ping(), await client.call("GET", "/version")
         except (UnavailableError, EngineError):
-            return EngineFacts()
+            return None
         return EngineFacts(
             oldest=_parse(about.get("MinAPIVersion", "")) or MIN_VERSION,
             newest=_parse(about.get("ApiVersion", "")) or VERSION,

@@ -62,6 +62,16 @@ async def stand(tmp_path: Path) -> AsyncIterator[Stand]:
     engine.close()
 
 
+async def test_an_engine_that_has_just_returned_is_asked_in_its_own_version(
+    stand: Stand, tmp_path: Path
+) -> None:
+    away = (tmp_path / "engine.sock").rename(tmp_path / "away.sock")
+    await stand.ask("GET /v1.50/images/json HTTP/1.1\nHost: x\nConnection: close")
+    away.rename(tmp_path / "engine.sock")
+    await stand.ask("GET /v1.50/images/json HTTP/1.1\nHost: x\nConnection: close")
+    assert [head.split()[1] for head in stand.heads] == ["/v1.41/images/json"]
+
+
 async def test_both_directions_pass_unchanged(stand: Stand) -> None:
     """Also after the client has sent everything, as in ``echo x | docker run -i``."""
     body = bytes(range(256)) * 20_000
