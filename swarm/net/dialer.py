@@ -53,6 +53,10 @@ the 5 seconds that callers wait, so that these learn the reason."""
 
 HANDSHAKE_TIMEOUT: Final = 10.0
 
+IDLE_SECONDS: Final = 30
+"""A channel without calls disconnects after this time. Closing it is not enough: while the traceback of an error refers
+to one of its calls, gRPC keeps connecting, so every call that failed during a partition would leave a connection."""
+
 CHANNEL_OPTIONS: Final[dict[str, int | str]] = dict(
     (
         *grpc_options.OWN_CONNECTIONS,
@@ -336,7 +340,8 @@ class TlsDialer:
 def _channel(
     unix_target: str, authority: str, options: Sequence[ChannelOption]
 ) -> grpc.aio.Channel:
-    merged = {**CHANNEL_OPTIONS, "grpc.default_authority": authority, **dict(options)}
+    own = {"grpc.default_authority": authority, "grpc.client_idle_timeout_ms": 1000 * IDLE_SECONDS}
+    merged = {**CHANNEL_OPTIONS, **own, **dict(options)}
     return grpc.aio.insecure_channel(unix_target, options=list(merged.items()))
 
 

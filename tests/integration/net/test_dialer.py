@@ -29,6 +29,7 @@ from swarm.errors import (
 )
 from swarm.identity.certs import MANAGER_NAME, ROOT_NAME, Credentials, Role
 from swarm.net import dialer as dialer_module
+from swarm.net import grpc_options
 from swarm.net.dialer import DialError, TlsDialer
 from swarm.net.sockets import connect_unix
 from swarm.net.tls import TlsFault, server_context
@@ -302,6 +303,29 @@ async def test_forget_closes_connections(
             await asyncio.wait_for(stream.read(), 10)
         await channel.close()
         assert await call(dialer, served.target) == WORKER
+
+
+@pytest.mark.long
+async def test_a_closed_channel_stops_connecting_although_its_error_is_still_held(
+    dial: Dial, worker: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialer_module, "IDLE_SECONDS", 1)
+    attempts = []
+
+    async def hang_up(*_: object) -> None:
+        attempts.append(None)
+
+    async with plain_server(hang_up) as target, dial(worker) as dialer:
+        async with dialer.channel(target, options=grpc_options.reconnect(0.1, 0.1)) as channel:
+            with pytest.raises(grpc.aio.AioRpcError) as held:
+                await channel.unary_unary("/t/Missing")(b"")
+        for _ in range(20):
+            attempts.clear()
+            await asyncio.sleep(0.5)
+            if not attempts:
+                break
+        assert not attempts
+        assert held.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_number_of_managers_is_limited(
