@@ -87,20 +87,21 @@ def replace_commands(
 ) -> list[str]:
     """Return the commands that write a whole table. With the listing of the old one, its logs and counters stay.
 
-    With its ``listed`` elements, the sets that are still wanted stay too. The kernel runs the old rules until shortly
-    after the transaction, and they would find nothing in a deleted map.
+    So do the chains that are still wanted and, with its ``listed`` elements, the sets. The kernel runs the rules of a
+    deleted chain until shortly after the transaction, and they would find nothing in their maps.
     """
     # Verdicts would keep their chains from being deleted.
     wanted = {each for each, types in table.sets.items() if not types.endswith("verdict")}
     kept = {k: v for k, v in (listed or {}).items() if k in wanted and not table.user_chain}
     name, clear = table.name, [] if table.user_chain else delete_commands(table.name)
     if found is not None:
-        chains = [item["chain"]["name"] for item in found if "chain" in item]
+        chains = {each["name"]: "hook" in each for item in found if (each := item.get("chain"))}
+        hooked = {each: bool(chain.hook) for each, chain in table.chains.items()}
         sets = [each["name"] for item in found if (each := item.get("set") or item.get("map"))]
         clear = [
             *(f"flush chain {name} {each}" for each in chains),
             *(f"delete set {name} {each}" for each in sets if each not in {*table.logs, *kept}),
-            *(f"delete chain {name} {each}" for each in chains),
+            *(f"delete chain {name} {each}" for each in chains if chains[each] != hooked.get(each)),
         ]
     return clear + change_commands(None, table, kept, elements)
 
