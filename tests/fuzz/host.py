@@ -28,7 +28,8 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
 from swarm.docker.task_templates import expand_sample
-from swarm.docker.template import _FUNCTIONS, TemplateError
+from swarm.docker.template import TemplateError
+from swarm.docker.template_functions import FUNCTIONS
 from swarm.errors import InvariantError, SwarmError
 from swarm.facts import ConnectionFacts, Question
 from swarm.model import Annotations
@@ -116,7 +117,7 @@ _CNI_TEXTS: Final = (
 _TEMPLATE: Final = (
     *("{{", "}}", "{{range ", "{{if ", "{{with ", "{{else}}", "{{else if ", "{{end}}", "$a := ", "$a "),
     *("$.Task ", ".Task.Slot ", ".Service.Labels ", "nil ", "true ", "-1 ", "9" * 18, '"a" ', '"%5.2f%x%q" '),
-    *(f"{name} " for name in _FUNCTIONS),
+    *(f"{name} " for name in FUNCTIONS),
 )  # fmt: skip
 """What bytes outside ASCII stand for."""
 
