@@ -254,9 +254,10 @@ def on_w1(swarm: Swarm, name: str, *words: str) -> str:
 @pytest.mark.distribution
 def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
     """The command exits with 0 on SIGTERM, which on-failure must not take for the end of its work."""
-    script = "trap 'exit 0' TERM; sleep 1000 & wait"
+    script = "trap 'exit 0' TERM; echo ready; sleep 1000 & wait"
     policy = ("--restart-condition", "on-failure", "--restart-delay", "1s")
     on_w1(swarm, "web", *policy, IMAGE, "sh", "-c", script)
+    swarm.eventually("ready", "service", "logs", "web")  # until then, it would ignore SIGTERM
     swarm.engines["w1"].stop()
     try:
         tasks = swarm.eventually("^m1 Running", *TASKS, "web")
