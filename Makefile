@@ -18,7 +18,7 @@ help:
 	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
-	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (35 minutes)"
+	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (40 minutes)"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
