@@ -151,7 +151,12 @@ class Sessions:
     def expire(self, now: int) -> list[tuple[str, Phase]]:
         """Return the nodes whose time has run out, each once, with their new phase."""
         expired = []
+        shortest = self.period - self.period // JITTER
         for node_id, entry in self._entries.items():
+            if entry.phase is Phase.REGISTERED and entry.deadline and entry.period < shortest:
+                # Whoever raises the period before some maintenance need not wait for the next heartbeat.
+                entry.deadline += MISSED_HEARTBEATS * (shortest - entry.period)
+                entry.period = shortest
             if entry.deadline is None or now < entry.deadline:
                 continue
             if entry.phase is Phase.DOWN:

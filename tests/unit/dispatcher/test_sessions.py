@@ -43,6 +43,13 @@ class TestHeartbeat:
         assert max(periods) <= 5.5 * SECOND
         assert len(periods) > 100
 
+    def test_a_longer_period_applies_before_the_next_heartbeat(self) -> None:
+        sessions = table()
+        sessions.open("a", "", 0)
+        sessions.period = 60 * SECOND
+        assert sessions.expire(MISSED_HEARTBEATS * 54 * SECOND - 1) == []
+        assert sessions.expire(MISSED_HEARTBEATS * 54 * SECOND) == [("a", Phase.DOWN)]
+
     def test_three_missed_periods_make_a_node_down_once(self) -> None:
         sessions = table()
         session = sessions.open("a", "", 0)
