@@ -189,3 +189,17 @@ def start_time(pid: int) -> str:
     except OSError:
         return ""
     return stat.rpartition(")")[2].split()[19]
+
+
+def start_keeper(standby: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
+    """Start a shell that holds descriptors open, and becomes ``standby`` when its input closes, as it does when the agent ends."""
+    return subprocess.Popen(
+        ["/bin/sh", "-c", 'read -r _; exec "$@"', "swarm-keeper", *standby],
+        stdin=subprocess.PIPE,
+        # Whoever reads the daemon's output must see its end.
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        pass_fds=descriptors,
+        cwd="/",
+        start_new_session=True,
+    )

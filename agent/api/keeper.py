@@ -20,6 +20,7 @@ from typing import Final
 import structlog
 
 from agent import processes
+from agent.processes import start_keeper
 from swarm.errors import HostError
 from swarm.net.sockets import listen_unix
 
@@ -109,16 +110,7 @@ class Keeper:
                 *self._command,
             ]
             try:
-                process = subprocess.Popen(
-                    ["/bin/sh", "-c", 'read -r _; exec "$@"', "swarm-keeper", *standby],
-                    stdin=subprocess.PIPE,
-                    # Whoever reads the daemon's output must see its end.
-                    stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL,
-                    pass_fds=descriptors,
-                    cwd="/",
-                    start_new_session=True,
-                )
+                process = start_keeper(standby, descriptors)
                 staged.replace(self._path.with_name(CONTROL_SOCKET))
             except OSError as error:
                 raise HostError(f"cannot start the keeper of {self._path}: {error}") from error

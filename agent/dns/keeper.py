@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from agent.linux.descriptors import lifted
+from agent.processes import start_keeper
 
 CONTROL_SOCKET: Final = "dns.sock"
 HANDOVER_SECONDS: Final = 10.0
@@ -159,15 +160,6 @@ class Keeper:
             descriptors = (reader.fileno(), control.fileno())
             arguments = map(str, (self._path.parent, os.getpid(), *descriptors))
             standby = (sys.executable, "-P", "-m", "agent.dns_standby", *arguments)
-            process = subprocess.Popen(
-                ["/bin/sh", "-c", 'read -r _; exec "$@"', "swarm-keeper", *standby],
-                stdin=subprocess.PIPE,
-                # Whoever reads the daemon's output must see its end.
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                pass_fds=descriptors,
-                cwd="/",
-                start_new_session=True,
-            )
+            process = start_keeper(standby, descriptors)
             stack.pop_all()
         return process, writer, reader
