@@ -42,7 +42,7 @@ SAVED_MEMBERS: Final = 4
 SAVE_INTERVAL: Final = 5.0
 
 MAX_NODE_SEEDS: Final = 32
-"""Nodes that the only manager contacts if it knows no gossip members."""
+"""Nodes that the only manager contacts if it has reached no gossip member."""
 
 MAX_CANDIDATES: Final = 8
 """Nodes that are tried when no known manager answers."""
@@ -136,19 +136,18 @@ class Gossiping:
             networks.set_gossip(None)
 
     async def _seed_with_nodes(self, gossip: Gossip) -> None:
-        """Let the only manager contact the other nodes after a reboot: they may not know its new address."""
-        if (
-            not self._info.manager
-            or self._info.others(self._session.managers)
-            or self._last_members
-            or _others(gossip)
-        ):
+        """Let the only manager contact the other nodes, which may not know its new address.
+
+        The saved members are not enough: a reboot deletes them, and they may have new addresses, too.
+        """
+        if not self._info.manager or self._info.others(self._session.managers) or _others(gossip):
             return
         with contextlib.suppress(SwarmError):
             nodes = set(await ManagerClient(self._settings.run_dir).node_addresses())
             nodes.discard(self._info.addresses.advertise)
             chosen = random.sample(sorted(nodes), min(len(nodes), MAX_NODE_SEEDS))
-            self._last_members = tuple((address, GOSSIP_PORT) for address in chosen)
+            seeds = (*self._last_members, *((address, GOSSIP_PORT) for address in chosen))
+            self._last_members = tuple(dict.fromkeys(seeds))
             self._update_seeds()
 
     async def _save_members(self, gossip: Gossip) -> None:

@@ -11,6 +11,7 @@ from support.labs import clean_lab
 from support.majority import await_managers, statuses
 from support.nodes import await_active, await_info, await_status, await_traffic, info
 
+from agent.member.state import RunDirectory
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -66,9 +67,14 @@ def test_only_manager_follows_its_host_and_is_not_locked(cluster):
     cluster.swarm("m1", "update", "--autolock=false")
 
 
-def test_only_manager_boots_at_a_new_address(cluster):
+@pytest.mark.parametrize("saved", ["deleted by a reboot", "outdated"])
+def test_only_manager_starts_at_a_new_address(cluster, saved):
     cluster.lab.kill("m1")
-    (cluster.lab.state.run_dir("m1") / "members.json").unlink(missing_ok=True)
+    run_dir = cluster.lab.state.run_dir("m1")
+    if saved == "outdated":
+        RunDirectory(run_dir).save_members((("192.0.2.250", 7946),))
+    else:
+        (run_dir / "members.json").unlink(missing_ok=True)
     address = readdress(cluster, "m1")
     cluster.lab.start("m1")
     await_info(
