@@ -239,7 +239,14 @@ def test_a_network_in_use_on_an_engine_stays(mixed: Mixed, network: str) -> None
 
 def test_many_at_once(mixed: Mixed, network: str) -> None:
     """Twelve containers on two engines and our host, at the same time: twelve addresses, one session each."""
-    before = {host: mixed.sessions(node.id) for host, node in mixed.nodes().items()}
+
+    def broken_sessions() -> tuple[object, ...]:
+        """Our agent also registers again when its description changes, so its log is asked instead."""
+        nodes, lines = mixed.nodes(), mixed.cluster.lab.state.log("w1").read_text().splitlines()
+        lost = [line for line in lines if '"session.lost"' in line]
+        return mixed.sessions(nodes["d1"].id), mixed.sessions(nodes["d2"].id), lost
+
+    before = broken_sessions()
     jobs = [(host, f"crowd-{host}-{i}") for i in range(4) for host in ("d1", "d2", "w1")]
     with ThreadPoolExecutor(max_workers=6) as pool:
         addresses = list(pool.map(lambda job: mixed.idle(job[0], job[1], network), jobs))
@@ -248,5 +255,4 @@ def test_many_at_once(mixed: Mixed, network: str) -> None:
     for _, name in jobs:
         mixed.eventually_pings("w1", "counter", name)
     # A gap in the stream of assignments would make an engine open it again and again.
-    after = {host: mixed.sessions(node.id) for host, node in mixed.nodes().items()}
-    assert after == before
+    assert broken_sessions() == before

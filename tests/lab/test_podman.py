@@ -76,8 +76,14 @@ def test_containers_find_each_other_by_name(run: Podman) -> None:
     assert run.eventually_fetches("theirs", "http://ours:8080/").startswith("hello from")
     manager = run.cluster.lab.state.require("m1").address
     assert " 0% packet loss" in run("exec", "theirs", "ping", "-c1", "-W2", manager)
-    run("rm", "-f", "-t0", "theirs")
-    assert "theirs" not in run.cluster.swarm("w1", "endpoints")
+    removed = run.attempt("rm", "-f", "-t0", "theirs")
+    assert removed.returncode == 0, removed.stderr
+    # The container's monitor starts a cleanup process of its own, which races with the command.
+    wait_until(
+        lambda: "theirs" not in run.cluster.swarm("w1", "endpoints"),
+        seconds=10,
+        what=f"the endpoint stays; Podman said {removed.stderr!r}",
+    )
 
 
 def test_chosen_addresses_and_ports_survive_a_restart(run: Podman) -> None:
