@@ -25,6 +25,8 @@ class Feature(StrEnum):
     FLOATING_ADDRESSES = "floating-addresses"
     GATEWAYS = "gateways"
     POLICY = "policy"
+    MULTICAST_FLOWS = "multicast-flows"
+    """Flows include the multicast and broadcast packets that a rule allows."""
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

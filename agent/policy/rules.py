@@ -54,6 +54,7 @@ _FROM_OUR_ROUTER: Final = f'iifname "{VXLAN_PREFIX}*" @ll,48,8 0x6e'
 _REPLY_TO_OTHER_NODE: Final = f'oifname "{VXLAN_PREFIX}*" ct direction reply'
 _OWN_REPORT: Final = f"ip6 saddr {{ ::, {ROUTER_LINK_LOCAL.ip} }} icmpv6 type mld2-listener-report"
 """The kernel leaves a value in the mark of the router's own reports, so they look like copies."""
+_COPY: Final = f"ct state untracked meta mark != 0 oifname {_LOCAL}"
 _NO_SYN: Final = "tcp flags & syn == 0"
 _EPHEMERAL: Final = 32768
 """The first port that Linux gives to clients."""
@@ -200,12 +201,15 @@ def _fixed_chains(
             f"tcp sport < {_EPHEMERAL} tcp dport >= {_EPHEMERAL} goto judge-reply",
         ),
         # The router copies multicast and broadcast packets for each receiver, which is the copy's next hop.
-        "output": (f"ct state untracked meta mark != 0 oifname {_LOCAL} goto judge-copy",),
-        "judge-copy": (f"{_OWN_REPORT} accept", "jump copies", "jump record-copy", otherwise),
+        "output": (f"{_COPY} goto judge-copy",),
+        "judge-copy": (f"{_OWN_REPORT} accept", "jump copies", f"jump {outcome}-copy", otherwise),
         "copies": _for_both(
             "meta nfproto ipv{v} meta priority set rt {ip} nexthop map @servers{v} goto request"
         ),
-        "record-copy": record_rules(outcome, "{ip} saddr . rt {ip} nexthop", "dport"),
+        **{
+            f"{each}-copy": record_rules(each, "{ip} saddr . rt {ip} nexthop", "dport")
+            for each in (ALLOWED, outcome)
+        },
     }
     for way, name in zip(DIRECTIONS, ("requests", "replies"), strict=True):
         chains[name] = (
@@ -233,6 +237,7 @@ def _fixed_chains(
                     f"{way.interface} {_LOCAL} goto {record}",
                     *_for_both(f"{{ip}} {way.client} @anonymous{{v}} goto {record}"),
                 )
+    chains["allow-request"] = (f"{_COPY} jump {ALLOWED}-copy", *chains["allow-request"])
     return chains
 
 

@@ -87,7 +87,7 @@ class Collector:
         nodes, now = Nodes(client), time.monotonic()
         is_full = now >= self._next_full
         question = FlowsQuestion(within=0 if is_full else now - self._last_poll + _OVERLAP)
-        unable = {node.id for node in nodes.all if not _records_flows(node)}
+        unable = {node.id for node in nodes.all if not _has(node, Feature.POLICY)}
         able = [node.id for node in nodes.all if node.id not in unable] or [nodes.local]
         answers = list(nodes.ask(Question(flows=question), *able, timeout=timeout))
         self._last_poll = now
@@ -99,7 +99,7 @@ class Collector:
             gap = Gap(text=f"only this node was asked, because {nodes.limit}")
             return self.combine(answers, is_full=is_full, gaps=[gap])
         networks = tuple(client.networks())
-        gaps = list(_unrecorded(client, nodes, unable, networks))
+        gaps = list(_unrecorded(client, nodes, networks))
         return self.combine(answers, is_full=is_full, networks=networks, gaps=gaps)
 
     def combine(
@@ -200,15 +200,18 @@ def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Itera
         yield Gap(text=text, network_id=recording.network_id, until=recording.last_lost)
 
 
-def _records_flows(node: Node) -> bool:
+def _has(node: Node, feature: Feature) -> bool:
     engine = node.description.engine if node.description is not None else None
-    return engine is not None and Feature.POLICY in engine.labels.get(FEATURES_LABEL, "").split(",")
+    return engine is not None and feature in engine.labels.get(FEATURES_LABEL, "").split(",")
 
 
-def _unrecorded(
-    client: Client, nodes: Nodes, unable: set[str], networks: Iterable[Network]
-) -> Iterator[Gap]:
-    """Yield a gap for each node that cannot record flows, but has containers on a network with a policy."""
+def _unrecorded(client: Client, nodes: Nodes, networks: Iterable[Network]) -> Iterator[Gap]:
+    """Yield a gap for each node that cannot record all flows, but has containers on a network with a policy."""
+    unable = {
+        node.id: "allowed multicast or broadcast packets" if _has(node, Feature.POLICY) else "flows"
+        for node in nodes.all
+        if not _has(node, Feature.MULTICAST_FLOWS)
+    }
     recorded = {
         each.id: each.spec.annotations.name
         for each in networks
@@ -218,7 +221,7 @@ def _unrecorded(
         return
     places = {
         (task.node_id, attachment.network.id)
-        for task in client.tasks(node_ids=unable)
+        for task in client.tasks(node_ids=set(unable))
         if task.desired_state <= TaskState.RUNNING
         for attachment in task.networks
         if attachment.network.id in recorded
@@ -227,6 +230,6 @@ def _unrecorded(
         runs = "a Docker engine" if nodes.is_docker_engine(node_id) else "an older release"
         text = (
             f"{printable(nodes.name(node_id))} has containers on {recorded[network_id]}, but runs"
-            f" {runs}, which records no flows"
+            f" {runs}, which records no {unable[node_id]}"
         )
         yield Gap(text=text, network_id=network_id)

@@ -6,6 +6,7 @@ import ipaddress
 
 import pytest
 from support.policy_routers import routers_in, task
+from support.waiting import eventually
 
 from agent.dataplane.names import outbound_name
 from agent.endpoints import Member
@@ -141,6 +142,16 @@ def test_each_connection_is_recorded_once(routers, shop):
     assert routers.recorded("audited4") == audited
     assert routers.recorded("audited6") == {(web.v6, db.v6, "tcp", 5432): 1}
     assert routers.recorded("refused6") == {(web.v6, db.v6, "tcp", 5432): 1}
+
+
+def test_multicast_is_recorded_for_each_receiver(routers, shop):
+    api, web, _ = shop
+    other = routers.box(routers.one, task("db"))
+    api.process.sh("ip route add 224.0.0.0/4 dev eth0")
+    for address in ("224.0.0.251", "239.1.2.3"):
+        api.process.call("send_payload", address, 5432, b"x")
+    eventually(lambda: routers.recorded("allowed4"), {(api.v4, other.v4, "udp", 5432): 2})
+    eventually(lambda: routers.recorded("refused4"), {(api.v4, web.v4, "udp", 5432): 2})
 
 
 def test_a_full_record_changes_no_verdict(routers, shop):
