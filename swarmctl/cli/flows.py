@@ -130,7 +130,7 @@ def suggest(
     start: str,
     form: str,
 ) -> int:
-    """Print the labels that allow exactly the connections that were observed on NETWORK.
+    """Print the narrowest labels that allow the connections that were observed on NETWORK.
 
     To adopt a policy, put the network into audit mode, let your services run for a while, add these labels to the stack
     file, and switch to enforce mode.
@@ -148,24 +148,22 @@ def suggest(
         )
     first = _time(start)
     services = client.services()
-    observed = Collector().poll(client).only(since=first)
+    observed = Collector().poll(client)
     found = _network(observed.networks or client.networks(), network)
     name = found.spec.annotations.name
     if found.spec.ingress:
         raise PreconditionError(f"{name} carries published ports, and cannot have a policy")
-    if not observed.only([found.id]).flows:
+    if not observed.only([found.id], first).flows:
         if mode_of(found.spec.annotations.labels) is Mode.OPEN:
             raise PreconditionError(
                 f"{name} is open, so its connections are not recorded: {_audit(name)}"
             )
-        _warn(observed.only([found.id]), set())
+        _warn(observed.only([found.id], first), set())
         raise PreconditionError(
             f"no connections were recorded on {name}{f' since {start}' if start else ' yet'}:"
             " use its services, and try again"
         )
-    result = derive(found, services, observed, include_refused=include_refused)
-    if mode_of(found.spec.annotations.labels) is Mode.OPEN:
-        result.gaps.append(f"{name} is open now, so its latest connections were not recorded")
+    result = derive(found, services, observed, include_refused=include_refused, since=first)
     if stack:
         if not any(each.spec.annotations.labels.get(STACK_LABEL) == stack for each in services):
             raise NotFoundError(f"stack {stack} not found")
@@ -179,6 +177,8 @@ def suggest(
             "Complete": not result.gaps,
             "Gaps": result.gaps,
             "Refused": result.refused,
+            "Earlier": result.earlier,
+            "Widened": result.widened,
             "Services": [
                 {"Name": each.service, "Stack": each.stack, "Labels": dict(each.labels)}
                 for each in result.services

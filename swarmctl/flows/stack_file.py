@@ -21,6 +21,12 @@ def lines(suggestion: Suggestion, version: str = "") -> Iterator[str]:
     """Yield one document for each stack. What belongs to no stack follows as commands in comments."""
     yield f"# These labels allow the connections that were observed on {suggestion.network}."
     yield from _comments("INCOMPLETE:", suggestion.gaps)
+    if suggestion.keeps_rules:
+        yield "# All present rules are kept, because that traffic may need them."
+    yield from _comments("These need rules that allow more than was observed:", suggestion.widened)
+    yield from _comments(
+        "Left out, because they began before --since; they may still be open:", suggestion.earlier
+    )
     yield from _comments(
         "Left out, because they were refused (see --include-refused):", suggestion.refused
     )
@@ -59,7 +65,8 @@ def _service(service: ServiceLabels) -> Iterator[str]:
     for label, text in service.labels.items():
         if label in service.replaces:
             yield f"        # was: {_one_line(service.replaces[label])}"
-        yield f"        {label}: {json.dumps(text)}"
+        escaped = text.replace("$", "$$")  # Docker would substitute a variable
+        yield f"        {label}: {json.dumps(escaped, ensure_ascii=False)}"
 
 
 def _one_line(rules: str) -> str:

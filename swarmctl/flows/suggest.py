@@ -1,4 +1,8 @@
-"""Derives the rules that allow exactly the observed flows."""
+"""Derives the narrowest rules that allow the observed flows.
+
+Traffic that passes today must still pass with them. So a flow that no rule describes exactly gets a wider one, and no
+present rule is dropped while anything is unknown.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +11,10 @@ import ipaddress
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from swarm.errors import InvalidArgumentError
-from swarm.flows import CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowKey
+from swarm.flows import ALLOWED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowKey
 from swarm.ip import IPNetwork
 from swarm.model import Network, Service
 from swarm.policy import (
@@ -21,18 +25,25 @@ from swarm.policy import (
     STACK_LABEL,
     Client,
     Kind,
+    Mode,
     OutboundRule,
     Ports,
     Rule,
     format_rules,
+    mode_of,
     parse_allow,
     parse_outbound,
     parse_target,
+    targets_of,
 )
 from swarmctl.flows.collect import Observed, port_text
 from swarmctl.text import printable
 
 _Peer = TypeVar("_Peer", Client, IPNetwork)
+_Rule = TypeVar("_Rule", Rule, OutboundRule)
+
+_ALL: Final = Ports("all")
+_LINK_LOCAL: Final = ipaddress.ip_network("fe80::/10")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,14 +65,20 @@ class Suggestion:
         services: the labels of its services.
         targets: rules for servers that are not services, by container name or address.
         refused: flows that were left out because they were refused.
+        earlier: flows that were left out because their last connection began too long ago.
+        widened: flows whose rule allows more than was observed, with the reason.
         gaps: why the rules may not allow all traffic.
+        keeps_rules: the labels add to the present rules, because some traffic is unknown.
     """
 
     network: str
     services: list[ServiceLabels] = field(default_factory=list)
     targets: dict[str, str] = field(default_factory=dict)
     refused: list[str] = field(default_factory=list)
+    earlier: list[str] = field(default_factory=list)
+    widened: list[str] = field(default_factory=list)
     gaps: list[str] = field(default_factory=list)
+    keeps_rules: bool = False
 
 
 def suggest(
@@ -70,61 +87,92 @@ def suggest(
     observed: Observed,
     *,
     include_refused: bool = False,
+    since: int = 0,
 ) -> Suggestion:
     """Return the rules for the servers on a network.
 
     A service has the same rules on all its networks, so its flows on the others count, too. Outbound rules are
-    suggested only for services that have some, because the others' outbound connections are not recorded.
+    suggested only for services that have some, because the others' outbound connections are not recorded. Flows
+    whose last connection began before ``since``, in nanoseconds since the epoch, are left out.
     """
     networks = observed.networks or (network,)
     members = [each for each in services if network.id in _network_ids(each, networks)]
     related = {network.id}.union(*(_network_ids(each, networks) for each in members))
     if any(OUTBOUND in each.spec.annotations.labels for each in members):
         related.add("")
-    observed = observed.only(related)
-    writer = _Writer(Suggestion(network=network.spec.annotations.name), services, observed)
+    everything, observed = observed.only(related), observed.only(related, since)
+    name = network.spec.annotations.name
+    result = Suggestion(network=name, gaps=[gap.text for gap in observed.gaps])
+    if mode_of(network.spec.annotations.labels) is Mode.OPEN:
+        result.gaps.append(f"{name} is open now, so its latest connections were not recorded")
+    writer = _Writer(result, services, observed)
     names = {each.spec.annotations.name for each in members}
     incoming: dict[tuple[str, str], list[FlowKey]] = defaultdict(list)
     outgoing: dict[str, list[FlowKey]] = defaultdict(list)
     passed = {_without_verdict(each.key) for each in observed.flows if each.key.verdict != REFUSED}
-    for key in (flow.key for flow in observed.flows):
-        if key.server_kind == OUTSIDE:
-            is_relevant = key.client_kind == SERVICE and key.client in names
-        elif key.server_kind == SERVICE:
-            is_relevant = key.server in names
-        else:
-            is_relevant = key.network_id == network.id
-        if not is_relevant:
+    for flow in everything.flows:
+        key = flow.key
+        if not _is_relevant(key, network.id, names):
             continue
-        if key.verdict == REFUSED and not include_refused:
+        if flow.last_seen < since:
+            if key.verdict != REFUSED and _without_verdict(key) not in passed:
+                result.earlier.append(_describe(key))
+        elif key.verdict == REFUSED and not include_refused:
             if _without_verdict(key) not in passed:
-                writer.result.refused.append(_describe(key))
+                result.refused.append(_describe(key))
+        elif reason := writer.why_inexpressible(key):
+            result.gaps.append(f"no rule for {_describe(key)}: {reason}")
         elif key.server_kind == OUTSIDE:
             outgoing[key.client].append(key)
         else:
             incoming[key.server_kind, key.server].append(key)
+    result.keeps_rules = bool(result.gaps)
     for service in sorted(members, key=lambda each: each.spec.annotations.name):
         name = service.spec.annotations.name
         writer.add_service(service, incoming.pop((SERVICE, name), []), outgoing[name])
-    for _, keys in sorted(incoming.items()):
-        writer.add_target(keys)
-    writer.result.gaps = list(
-        dict.fromkeys([*(gap.text for gap in observed.gaps), *writer.result.gaps])
-    )
-    return writer.result
+    targets = targets_of(network.spec.annotations.labels)
+    for (_, target), keys in sorted(incoming.items()):
+        writer.add_target(target, targets.get(target, "none"), keys)
+    for texts in (result.earlier, result.widened, result.gaps):
+        texts[:] = dict.fromkeys(texts)
+    return result
+
+
+def _is_relevant(key: FlowKey, network_id: str, members: Collection[str]) -> bool:
+    """Return whether a flow may depend on the rules of a network or of its services."""
+    if key.server_kind == OUTSIDE:
+        return key.client in members if key.client_kind == SERVICE else key.client_kind != CONTAINER
+    if key.server_kind == SERVICE:
+        return key.server in members
+    return key.network_id == network_id
 
 
 class _Writer:
     """Adds rules to a suggestion. Names come from other nodes, so everything must parse back to what it stands for."""
 
     def __init__(self, result: Suggestion, services: Iterable[Service], observed: Observed) -> None:
-        self.result = result
+        self._result = result
         self._services = {each.spec.annotations.name for each in services}
         self._subnets = {
             each.id: [ipaddress.ip_network(config.subnet) for config in each.ipam.configs]
             for each in observed.networks or ()
             if each.ipam is not None
         }
+
+    def why_inexpressible(self, key: FlowKey) -> str:
+        """Return why no rule can name the ends of a flow; nothing if one can."""
+        try:
+            if key.server_kind == OUTSIDE:
+                _destination(key)
+                return "" if key.client_kind == SERVICE else "its client is unknown"
+            self._client(key, "")
+            if key.server_kind not in {SERVICE, CONTAINER}:
+                self._routed(key.network_id, key.server)
+            if key.server_kind != SERVICE:
+                parse_target(key.server)
+        except InvalidArgumentError as error:
+            return str(error)
+        return ""
 
     def add_service(
         self, service: Service, incoming: list[FlowKey], outgoing: list[FlowKey]
@@ -133,43 +181,41 @@ class _Writer:
         stack = present.get(STACK_LABEL, "")
         texts = {}
         if incoming or ALLOW in present:
-            texts[ALLOW] = self._allow(name, incoming, stack)
+            texts[ALLOW] = self._allow(name, present.get(ALLOW, "none"), incoming, stack)
         if OUTBOUND in present:
             groups = self._grouped(outgoing, _destination)
             rules = [OutboundRule(ports, prefixes) for ports, prefixes in groups]
-            texts[OUTBOUND] = self._checked(name, format_rules(rules), parse_outbound)
+            kept = _parsed(present[OUTBOUND], parse_outbound) if self._result.keeps_rules else ()
+            texts[OUTBOUND] = self._checked(name, (*kept, *rules), parse_outbound)
         if labels := {label: text for label, text in texts.items() if text}:
             replaces = {
                 key: present[key] for key in labels if present.get(key, labels[key]) != labels[key]
             }
-            self.result.services.append(
+            self._result.services.append(
                 ServiceLabels(service=name, stack=stack, labels=labels, replaces=replaces)
             )
 
-    def add_target(self, incoming: list[FlowKey]) -> None:
+    def add_target(self, target: str, present: str, incoming: list[FlowKey]) -> None:
         """Add the rules of a standalone container, or of an address behind a gateway."""
-        first = incoming[0]
-        try:
-            if first.server_kind != CONTAINER:
-                self._routed(first.network_id, first.server)
-            parse_target(first.server)
-        except InvalidArgumentError as error:
-            self.result.gaps += (f"no rule for {_describe(key)}: {error}" for key in incoming)
-            return
-        if (text := self._allow(first.server, incoming, "")) not in {"", "none"}:
-            self.result.targets[first.server] = text
+        if text := self._allow(target, present, incoming, ""):
+            self._result.targets[target] = text
 
-    def _allow(self, server: str, incoming: list[FlowKey], stack: str) -> str:
+    def _allow(self, server: str, present: str, incoming: list[FlowKey], stack: str) -> str:
         groups = self._grouped(incoming, lambda key: self._client(key, stack))
         rules = [Rule(ports, clients) for ports, clients in groups]
-        return self._checked(server, format_rules(rules), parse_allow)
+        old = _parsed(present, parse_allow)
+        kept = old if self._result.keeps_rules else _by_label(old, incoming)
+        return self._checked(server, (*kept, *rules), parse_allow)
 
-    def _checked(self, owner: str, text: str, parse: Callable[[str], object]) -> str:
-        """Return the value of a label; nothing if managers would refuse it."""
+    def _checked(
+        self, owner: str, rules: Iterable[_Rule], parse: Callable[[str], tuple[_Rule, ...]]
+    ) -> str:
+        """Return the value of a label; nothing if managers would refuse it, so that the present one stays."""
+        text = format_rules(dict.fromkeys(rules))
         try:
             parse(text)
         except InvalidArgumentError as error:
-            self.result.gaps.append(f"{owner} needs wider rules, such as ranges: {error}")
+            self._result.gaps.append(f"{owner} needs wider rules, such as ranges: {error}")
             return ""
         return text
 
@@ -179,12 +225,15 @@ class _Writer:
         """Yield the ports and peers of each rule: ports with the same peers share one."""
         peers: dict[Ports, set[_Peer]] = defaultdict(set)
         for key in keys:
-            try:
-                ports, found = _ports(key), peer(key)
-            except InvalidArgumentError as error:
-                self.result.gaps.append(f"no rule for {_describe(key)}: {error}")
-            else:
-                peers[ports].add(found)
+            peers[_ports(key)].add(peer(key))
+            if _ports(key) == _ALL:
+                self._result.widened.append(f"{_describe(key)}: only 'all' allows it")
+        unlimited = peers.get(_ALL, set())
+        peers = {
+            ports: rest
+            for ports, found in peers.items()
+            if (rest := found if ports == _ALL else found - unlimited)
+        }
         groups: dict[tuple[_Peer, ...], list[Ports]] = defaultdict(list)
         for ports in sorted(peers, key=lambda each: (each.protocol == "icmp", each)):
             groups[tuple(sorted(peers[ports], key=str))].append(ports)
@@ -201,12 +250,16 @@ class _Writer:
             candidates = [Client(Kind.NAME, short), Client(Kind.SERVICE, key.client)]
         elif key.client_kind == CONTAINER:
             candidates = [Client(Kind.CONTAINER, key.client)]
+        elif _prefix(key.client).network_address in _LINK_LOCAL:  # IPv6 multicast
+            reason = "a link-local address changes with its container"
+            self._result.widened.append(f"{_describe(key)}: {reason}")
+            return Client(Kind.PREFIX, str(_LINK_LOCAL))
         else:
             return Client(Kind.PREFIX, str(self._routed(key.network_id, key.client)))
         others = self._services - {key.client}
         for client in candidates:
             is_exact = not any(tag.removeprefix("service:") in others for tag in client.tags(stack))
-            rule = Rule((Ports("all"),), (client,))
+            rule = Rule((_ALL,), (client,))
             with contextlib.suppress(InvalidArgumentError):
                 if is_exact and parse_allow(str(rule)) == (rule,):
                     return client
@@ -218,6 +271,28 @@ class _Writer:
         if any(prefix.network_address in subnet for subnet in self._subnets.get(network_id, ())):
             raise InvalidArgumentError(f"the owner of {prefix.network_address} is unknown")
         return prefix
+
+
+def _parsed(text: str, parse: Callable[[str], tuple[_Rule, ...]]) -> tuple[_Rule, ...]:
+    """Parse present rules. Invalid ones, which an earlier release has stored, allow nothing."""
+    try:
+        return parse(text)
+    except InvalidArgumentError:
+        return ()
+
+
+def _by_label(rules: Iterable[Rule], incoming: Iterable[FlowKey]) -> Iterator[Rule]:
+    """Yield the rules that may have allowed a standalone container by its label: the next one may have another name."""
+    used = {
+        (key.protocol, key.port)
+        for key in incoming
+        if key.client_kind == CONTAINER and key.verdict == ALLOWED
+    }
+    for rule in rules:
+        ports = tuple(each for each in rule.ports if any(each.matches(*pair) for pair in used))
+        clients = tuple(each for each in rule.clients if each.kind is Kind.LABEL)
+        if ports and clients:
+            yield Rule(ports, clients)
 
 
 def _network_ids(service: Service, networks: Iterable[Network]) -> Collection[str]:
@@ -238,7 +313,7 @@ def _ports(key: FlowKey) -> Ports:
         return Ports("icmp")
     if key.protocol in PORT_PROTOCOLS and 0 < key.port <= 0xFFFF:
         return Ports(key.protocol, key.port, key.port)
-    raise InvalidArgumentError("only 'all' would allow it")
+    return _ALL
 
 
 def _ranges(ports: Iterable[Ports]) -> tuple[Ports, ...]:
