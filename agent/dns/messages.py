@@ -9,6 +9,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import accumulate
 from typing import Any, Final
 
@@ -35,6 +36,8 @@ MAX_UDP: Final = 4096
 MAX_ADDITIONAL: Final = 3
 """Maximum number of additional records in a query (EDNS, TSIG or SIG(0), and one to spare)."""
 
+HEADER_SIZE: Final = 12
+
 _HEADER: Final = struct.Struct(">HHHHHH")  # id, flags, and the four counts
 _OPCODE: Final = 0x7800
 _COPIED_FLAGS: Final = _OPCODE | dns.flags.RD | dns.flags.CD
@@ -54,21 +57,24 @@ class BadQueryError(WireError):
         self.reply = reply
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(kw_only=True)
 class Query:
     """A valid query.
 
     Attributes:
-        message: the parsed message.
         data: the message as received.
         name: the requested name in lower case without the final dot; empty for the root.
         udp_limit: maximum size of a UDP reply, in bytes.
     """
 
-    message: dns.message.Message
     data: bytes
     name: str
     udp_limit: int
+
+    @cached_property
+    def message(self) -> dns.message.Message:
+        """The parsed message, which forwarding rarely needs."""
+        return dns.message.from_wire(self.data)
 
     @property
     def question(self) -> dns.rrset.RRset:
@@ -100,12 +106,13 @@ def parse_query_untrusted(data: bytes) -> Query:
         response.set_rcode(dns.rcode.BADVERS)
         raise BadQueryError("EDNS version above 0", response.to_wire())
     payload = message.payload if message.edns == 0 else MIN_UDP
-    return Query(
-        message=message,
+    query = Query(
         data=data,
         name="" if name in {".", "@"} else name,
         udp_limit=max(MIN_UDP, min(payload, MAX_UDP)),
     )
+    query.message = message
+    return query
 
 
 def _refusal(data: bytes, rcode: dns.rcode.Rcode) -> bytes:
@@ -126,15 +133,19 @@ def reply_code(query: Query, rcode: dns.rcode.Rcode, limit: int) -> bytes:
     return response.to_wire(max_size=limit, prefer_truncation=True)
 
 
-def reply_addresses(query: Query, addresses: Sequence[IPAddress], ttl: int, limit: int) -> bytes:
-    """Return a reply with as many A or AAAA records as fit into ``limit`` bytes.
+def address_records(query: Query, addresses: Iterable[IPAddress], ttl: int) -> list[bytes]:
+    """Return the A or AAAA records that answer a query.
 
     The records are not written by dnspython: it needs 30 us for each, and a service may have
     thousands of tasks. It would also omit all records if not all of them fit.
     """
     kind = query.question.rdtype
-    answers = [_record(_OWNER_IS_QUESTION, kind, ttl, address.packed) for address in addresses]
-    return _reply(query, answers, lambda _: (), limit)
+    return [_record(_OWNER_IS_QUESTION, kind, ttl, address.packed) for address in addresses]
+
+
+def reply_addresses(query: Query, records: Sequence[bytes], limit: int) -> bytes:
+    """Return a reply with as many of :func:`address_records` as fit into ``limit`` bytes."""
+    return _reply(query, records, lambda _: (), limit)
 
 
 def reply_services(query: Query, records: Sequence[ServiceRecord], ttl: int, limit: int) -> bytes:
@@ -216,6 +227,8 @@ def parse_reply_untrusted(data: bytes, query: Query) -> dns.rcode.Rcode:
     Raises:
         WireError: malformed, or not the reply to this query.
     """
+    if _repeats_question(data, query):
+        return dns.rcode.Rcode(data[3] & 0xF)
     try:
         reply = dns.message.from_wire(data, question_only=True)
     except _PARSER_ERRORS as error:
@@ -223,6 +236,20 @@ def parse_reply_untrusted(data: bytes, query: Query) -> dns.rcode.Rcode:
     if not query.message.is_response(reply):
         raise WireError("reply to another query")
     return reply.rcode()
+
+
+def _repeats_question(data: bytes, query: Query) -> bool:
+    """Return whether a message is a reply with the id and the very bytes of the question, as nearly all are."""
+    asked, end = query.data, HEADER_SIZE
+    while 0 < asked[end] < 64:  # the length of a label
+        end += asked[end] + 1
+    return (
+        asked[end] == 0
+        and data.startswith(asked[HEADER_SIZE : end + 5], HEADER_SIZE)
+        and data[:2] == asked[:2]
+        and data[2] & 0xF8 == 0x80  # QR, and the opcode of a standard query
+        and data[4:6] == asked[4:6]
+    )
 
 
 def truncate(data: bytes, query: Query, limit: int) -> bytes:

@@ -10,7 +10,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from random import Random
 from typing import Any, Final, Literal, NamedTuple
 
 from swarm.ip import IPAddress
@@ -166,35 +165,44 @@ class _Network:
 
 
 class NameTable:
-    """All names on the networks of this node."""
+    """All names on the networks of this node.
+
+    Attributes:
+        version: increases with every change.
+    """
 
     def __init__(self, *, ttl: int = DEFAULT_TTL) -> None:
         self._networks: dict[str, _Network] = {}
-        self.ttl = ttl
+        self.ttl: Final = ttl
+        self.version = 0
 
     def set_network(self, network_id: str, name: str, *, ingress: bool = False) -> None:
         """Set a network's name, for ``NAME.NETWORK``. Nothing is resolved on the ingress network."""
         network = self._networks.setdefault(network_id, _Network())
         network.domain = fold(name)
         network.ingress = ingress
+        self.version += 1
 
     def remove_network(self, network_id: str) -> None:
         self._networks.pop(network_id, None)
+        self.version += 1
 
     def put(self, network_id: str, endpoint_id: str, record: NameRecord) -> None:
         """Add or replace an endpoint's record."""
         network = self._networks.setdefault(network_id, _Network())
         network.put(endpoint_id, record)
+        self.version += 1
 
     def remove(self, network_id: str, endpoint_id: str) -> None:
         """Remove an endpoint's record, if there is one."""
         if network_id in self._networks:
             self._networks[network_id].put(endpoint_id, None)
+            self.version += 1
 
     def lookup(
-        self, networks: Sequence[str], name: str, family: Family, rng: Random | None = None
+        self, networks: Sequence[str], name: str, family: Family
     ) -> tuple[IPAddress, ...] | None:
-        """Resolve a name for a container; return None if it is unknown.
+        """Resolve a name for a container; return its addresses sorted, or None if it is unknown.
 
         The whole name is tried on all networks first, then as ``NAME.NETWORK``. Only the first network
         that knows the name answers.
@@ -203,15 +211,11 @@ class NameTable:
             networks: the ids of the container's networks, in its order of preference.
             name: the name; case and a final dot do not matter.
             family: ``"A"`` or ``"AAAA"``.
-            rng: shuffles the addresses; without it they are sorted.
         """
         for network, label in self._candidates(networks, fold(name)):
             if found := network.lookup(label):
                 version = 4 if family == "A" else 6
-                matching = sorted((each for each in found if each.version == version), key=int)
-                if rng is not None:
-                    rng.shuffle(matching)
-                return tuple(matching)
+                return tuple(sorted((each for each in found if each.version == version), key=int))
         return None
 
     def names_a_service(self, networks: Sequence[str], name: str) -> bool:

@@ -21,6 +21,7 @@ from agent.dns import messages
 from agent.dns.forwarder import Forwarder, Upstream
 from agent.dns.messages import MAX_MESSAGE, Query
 from agent.dns.names import TASKS_PREFIX, NameTable, is_slot
+from agent.dns.prepared import PreparedReplies
 from swarm.errors import UnavailableError
 
 MAX_FORWARDED: Final = 256
@@ -32,6 +33,9 @@ MAX_PIPELINED: Final = 32
 IDLE: Final = 10.0
 """Seconds after which a TCP connection without new queries is closed (RFC 7766: a few seconds)."""
 BACKLOG: Final = 64
+MAX_BATCH: Final = 32
+"""Prepared replies, or records in them, after which other containers and the rest of the agent get their turn. Every
+other query ends the turn."""
 LABEL_SECONDS: Final = 1.0
 """Seconds that a container's engine has to resolve a single-label name. It knows its containers at once, but asks
 its own upstreams for all other names, and Docker 20.10 stays silent if they fail."""
@@ -55,17 +59,24 @@ class Server:
         rng: Random,
         group: asyncio.TaskGroup,
     ) -> None:
-        self.networks = networks
-        self.upstreams = upstreams
+        self._networks = networks
+        self._upstreams = upstreams
         self._names = names
+        self._prepared = PreparedReplies()
+        self._version = names.version
         self._forwarder = forwarder
-        self._rng = rng
+        self._rng = Random(rng.getrandbits(64))  # noqa: S311  # only shuffles
+        self._tcp_turn = asyncio.Lock()
         self._group = group
         self._forwarded: set[asyncio.Task[None]] = set()
         self._connections: set[asyncio.Task[None]] = set()
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
         self._closed = False
+
+    def configure(self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...]) -> None:
+        self._networks, self._upstreams = networks, upstreams
+        self._prepared.clear()
 
     async def listen(self, udp: socket.socket, tcp: socket.socket) -> None:
         """Start answering on two bound sockets; they are closed with the server."""
@@ -91,14 +102,11 @@ class Server:
             task.cancel()
 
     def _receive(self, udp: socket.socket) -> None:
-        def reply(message: bytes) -> None:
-            if message:
-                with suppress(OSError):  # no room in the socket: the client will ask again
-                    udp.sendto(message, client)
-
-        with suppress(OSError):
-            data, client = udp.recvfrom(MAX_MESSAGE)
-            self._handle(data, reply, tcp=False)
+        work = 0
+        with suppress(OSError):  # no more queries
+            while work < MAX_BATCH:
+                data, client = udp.recvfrom(MAX_MESSAGE)
+                work += self._handle(data, partial(_send, udp, client), tcp=False)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._closed or len(self._connections) >= MAX_CONNECTIONS:
@@ -127,8 +135,10 @@ class Server:
                         data = await reader.readexactly(length)
                         idle.reschedule(loop.time() + IDLE)
                         await pipeline.acquire()
-                        # Not called here: an exception would end the servers of all containers.
-                        loop.call_soon(partial(self._handle, data, reply, tcp=True))
+                        async with self._tcp_turn:  # one query of all connections at a time
+                            # Not called here: an exception would end the servers of all containers.
+                            loop.call_soon(partial(self._handle, data, reply, tcp=True))
+                            await asyncio.sleep(0)
                         await writer.drain()
                 for _ in range(MAX_PIPELINED):  # until every query is answered
                     await pipeline.acquire()
@@ -139,21 +149,46 @@ class Server:
         finally:
             writer.transport.abort()
 
-    def _handle(self, data: bytes, reply: Reply, *, tcp: bool) -> None:
-        """Call ``reply`` with the answer, now or later; with empty bytes if there is none."""
+    def _handle(self, data: bytes, reply: Reply, *, tcp: bool) -> int:
+        """Call ``reply`` with the answer, now or later; with empty bytes if there is none.
+
+        Return how much of :data:`MAX_BATCH` that has used.
+        """
+        if self._version != self._names.version:
+            self._version = self._names.version
+            self._prepared.clear()
+        if (prepared := self._prepared.get(data, tcp=tcp)) is None:
+            self._handle_new(data, reply, tcp=tcp)
+        elif prepared.header:
+            reply(prepared.reply(data, self._rng))
+            return len(prepared.records) or 1
+        else:
+            self._start_forwarding(prepared.query(data), reply, tcp=tcp)
+        return MAX_BATCH
+
+    def _handle_new(self, data: bytes, reply: Reply, *, tcp: bool) -> None:
         try:
             query = messages.parse_query_untrusted(data)
         except messages.BadQueryError as error:
             reply(error.reply)
             return
-        limit = MAX_MESSAGE if tcp else query.udp_limit
-        has_engine = any(upstream.netns for upstream in self.upstreams)
         local = answer(
-            query, self._names, self.networks, self._rng, limit, forward_labels=has_engine
+            query,
+            self._names,
+            self._networks,
+            self._rng,
+            MAX_MESSAGE if tcp else query.udp_limit,
+            forward_labels=any(upstream.netns for upstream in self._upstreams),
+            prepare=partial(self._prepared.put, query, tcp=tcp),
         )
-        if local is not None:
+        if local is None:
+            self._start_forwarding(query, reply, tcp=tcp)
+        else:
             reply(local)
-        elif not self.upstreams:
+
+    def _start_forwarding(self, query: Query, reply: Reply, *, tcp: bool) -> None:
+        limit = MAX_MESSAGE if tcp else query.udp_limit
+        if not self._upstreams:
             reply(messages.reply_code(query, dns.rcode.SERVFAIL, limit))
         elif self._forwarder.busy or len(self._forwarded) >= MAX_FORWARDED:
             reply(messages.reply_code(query, dns.rcode.REFUSED, limit))
@@ -166,12 +201,20 @@ class Server:
         is_label = _is_label(query)
         try:
             async with asyncio.timeout(LABEL_SECONDS if is_label else None):
-                found = await self._forwarder.ask(query, self.upstreams, tcp=tcp)
+                found = await self._forwarder.ask(query, self._upstreams, tcp=tcp)
         except (UnavailableError, TimeoutError):
             code = dns.rcode.NXDOMAIN if is_label else dns.rcode.SERVFAIL
             reply(messages.reply_code(query, code, limit))
         else:
             reply(messages.truncate(found, query, limit))
+
+
+def _send(udp: socket.socket, client: tuple[str, int], message: bytes) -> None:
+    try:
+        if message:
+            udp.sendto(message, client)
+    except OSError:
+        pass  # no room in the socket: the client will ask again
 
 
 def answer(
@@ -182,17 +225,39 @@ def answer(
     limit: int,
     *,
     forward_labels: bool = False,
+    prepare: Callable[[bytes | None, Sequence[bytes]], object] = lambda _reply, _records: None,
 ) -> bytes | None:
     """Answer a query from the name table, or return None if it is to be forwarded.
 
     A known name is never forwarded, whatever type of record is requested. Neither is an unknown name of
     a single label, which can only mean a container, unless an engine has further containers
     (``forward_labels``), nor that of a service's absent tasks on a network. The reply has at most ``limit`` bytes.
+
+    ``prepare`` gets the result and its address records, unless it has SRV records, whose order changes the rest.
     """
-    kind = query.question.rdtype
+    kind, records = query.question.rdtype, []
     if query.question.rdclass != dns.rdataclass.IN:
         return messages.reply_code(query, dns.rcode.REFUSED, limit)
-    if kind == dns.rdatatype.PTR:
+    if kind == dns.rdatatype.SRV and (services := names.service_records(networks, query.name)):
+        rng.shuffle(services)
+        return messages.reply_services(query, services, names.ttl, limit)
+    found = names.lookup(networks, query.name, "A" if kind == dns.rdatatype.A else "AAAA")
+    reply: bytes | None
+    if found and kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
+        records = messages.address_records(query, found, names.ttl)
+        shuffled = records.copy()
+        rng.shuffle(shuffled)
+        reply = messages.reply_addresses(query, shuffled, limit)
+    else:
+        reply = _without_addresses(query, names, networks, limit, forward_labels=forward_labels)
+    prepare(reply, records)
+    return reply
+
+
+def _without_addresses(
+    query: Query, names: NameTable, networks: Sequence[str], limit: int, *, forward_labels: bool
+) -> bytes | None:
+    if query.question.rdtype == dns.rdatatype.PTR:
         try:
             address = ip_address(dns.reversename.to_address(query.question.name))
         except (dns.exception.DNSException, ValueError):
@@ -202,13 +267,8 @@ def answer(
             if target is None:
                 return None
             return messages.reply_pointer(query, target, names.ttl, limit)
-    if kind == dns.rdatatype.SRV and (records := names.service_records(networks, query.name)):
-        rng.shuffle(records)
-        return messages.reply_services(query, records, names.ttl, limit)
-    found = names.lookup(networks, query.name, "A" if kind == dns.rdatatype.A else "AAAA", rng)
-    if found and kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
-        return messages.reply_addresses(query, found, names.ttl, limit)
-    if found is not None or (query.name[:1] == "_" and names.service_records(networks, query.name)):
+    is_known = names.lookup(networks, query.name, "A") is not None
+    if is_known or (query.name[:1] == "_" and names.service_records(networks, query.name)):
         return messages.reply_code(query, dns.rcode.NOERROR, limit)
     if (_is_label(query) and not forward_labels) or names.names_a_service(networks, query.name):
         return messages.reply_code(query, dns.rcode.NXDOMAIN, limit)

@@ -151,7 +151,7 @@ class DnsService:
             self._require_group()
             served = self._served.get(key)
             if served is not None and served.parked.netns == netns_path:
-                served.server.networks, served.server.upstreams = networks, parsed
+                served.server.configure(networks, parsed)
                 served.parked = served.parked._replace(networks=networks, upstreams=upstreams)
                 self._keep(served)
                 return

@@ -3,38 +3,56 @@
 The server as it is in the agent, with a container of its own; one client process beside it in the same
 namespace asks by UDP, and then one by one for the time of an answer. The floor is a server that sends
 every datagram back, in the same process and loop, asked by the same client.
+
+Then a real node is compared with a swarm of Docker's: names of containers, forwarded names, and the time of an answer
+while another container floods.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import multiprocessing
 import os
 import random
 import socket
 import statistics
+import struct
 import subprocess
+import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from ipaddress import ip_address
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 import dns.message
 import uvloop
+from support.docker_clients import docker_lab
+from support.mixed import engines_in
 
 from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService
 from bench.table import Row, SkippedError, progress
 from swarm.linux.netns import in_netns
+from swarmctl.lab.engine import IMAGE, missing_programs
 
 SIZES = (10, 10_000)
 SECONDS = 2.0
 SINGLE = 2000
-WINDOW = 32
+WINDOW = 20
 """Questions on the way at once, for the rate."""
+FLOOD = 100
+"""The same for a container that floods."""
+ROUNDS = range(3)
+LIFETIME = 300.0
+"""Seconds after which a helper process ends by itself."""
+SERVER = ("127.0.0.11", 53)
 
 GOAL_MS = 1.0
+GOAL_RATIO = 1.5
 
 
 def run() -> Sequence[Row]:
@@ -44,9 +62,13 @@ def run() -> Sequence[Row]:
     name = f"bench-dns{os.getpid()}"
     subprocess.run(["ip", "netns", "add", name], check=True)  # iproute2
     try:
-        return uvloop.run(_measure(f"/run/netns/{name}"))
+        rows = uvloop.run(_measure(f"/run/netns/{name}"))
     finally:
         subprocess.run(["ip", "netns", "del", name], check=True)  # iproute2
+    if lacking := missing_programs():
+        progress(f"no comparison with Docker: {', '.join(lacking)} missing")
+        return rows
+    return [*rows, *_compare()]
 
 
 async def _measure(netns: str) -> list[Row]:
@@ -57,9 +79,9 @@ async def _measure(netns: str) -> list[Row]:
         await service.ready.wait()
         await service.serve("c", netns, networks=("n",), upstreams=())
         floor = await _echo(netns)
-        question = dns.message.make_query(f"c{size // 2}", "A").to_wire()
+        question = _question(f"c{size // 2}")
         try:
-            rate, took = await asyncio.to_thread(_ask, netns, ("127.0.0.11", 53), question)
+            rate, took = await asyncio.to_thread(_ask, netns, SERVER, question)
             bare_rate, bare_took = await asyncio.to_thread(
                 _ask, netns, floor.get_extra_info("sockname"), question
             )
@@ -121,37 +143,140 @@ async def _echo(netns: str) -> asyncio.DatagramTransport:
     return transport
 
 
-def _ask(
-    netns: str, server: tuple[str, int], question: bytes
-) -> tuple[float, tuple[float, float, float]]:
-    """Ask from a process of its own: rate, and (median, shortest, longest) time of an answer."""
+def _compare() -> list[Row]:
+    """Ask from containers of ``docker run``, on our node and in a swarm of Docker's, in turn."""
+    with (
+        tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder,
+        docker_lab("dns", "m1") as hosts,
+        engines_in(hosts.lab, ("d1",), Path(folder)) as engines,
+        contextlib.ExitStack() as stack,
+    ):
+        hosts.form("m1")
+        engine, state = engines["d1"], hosts.lab.state
+        engine.docker("swarm", "init", "--advertise-addr", engine.address)
+        stack.enter_context(_process(_upstream, str(state.netns("d1")), engine.address))
+
+        def containers(host: str, docker: Callable[..., str]) -> list[str]:
+            docker("network", "create", "-d", "overlay", "--attachable", "net")
+            found = []
+            for name in ("web", "other"):
+                flags = ("--name", name, "--network", "net", "--dns", engine.address)
+                docker("run", "-d", "--init", *flags, IMAGE, "sleep", "1000")
+                pid = docker("inspect", "--format", "{{.State.Pid}}", name).strip()
+                found.append(f"{procs[host]}/{pid}/ns/net")
+            return found
+
+        procs = {"m1": hosts.engines["m1"].proc, "d1": engine.proc}
+        both = (containers("m1", partial(hosts.docker, "m1")), containers("d1", engine.docker))
+        peer, rows = f"Docker {engine.version()}", []
+        for what, name, goal in (("a container", "web", GOAL_RATIO), ("forwarded", "a.example", 0)):
+            rounds = [[_ask(each[0], SERVER, _question(name))[0] for each in both] for _ in ROUNDS]
+            ours, theirs = map(statistics.median, zip(*rounds, strict=True))
+            progress(f"{what}: {ours:.0f}/s, {peer} {theirs:.0f}/s")
+            rows.append(
+                Row(
+                    what=f"queries, {what}",
+                    value=ours,
+                    unit="/s",
+                    count=len(ROUNDS),
+                    floor=theirs,
+                    floor_name=peer,
+                    goal=f">= {theirs * goal:.0f} ({goal:g} times Docker's)" if goal else "",
+                )
+            )
+        times = []
+        for quiet, loud in both:
+            with _process(_flood, loud, _question("web")):
+                times.append(_ask(quiet, SERVER, _question("web"), seconds=0)[1])
+        return [
+            *rows,
+            Row(
+                what="time of an answer while another container floods",
+                value=times[0][0] * 1000,
+                best=times[0][1] * 1000,
+                worst=times[0][2] * 1000,
+                count=SINGLE,
+                unit="ms",
+                floor=times[1][0] * 1000,
+                floor_name=peer,
+                goal=f"<= {GOAL_MS:g}",
+            ),
+        ]
+
+
+def _question(name: str) -> bytes:
+    return dns.message.make_query(name, "A").to_wire()
+
+
+@contextlib.contextmanager
+def _process(target: Callable[..., None], *args: object) -> Iterator[Any]:
+    """Run a function in a process of its own, and provide the first thing that it sends."""
     context = multiprocessing.get_context("spawn")
     here, there = context.Pipe()
-    process = context.Process(target=_client, args=(there, netns, server, question))
+    process = context.Process(target=target, args=(there, *args))
     process.start()
+    there.close()
     try:
         if not here.poll(60):
-            raise TimeoutError("the client does not come back")
-        found: tuple[float, tuple[float, float, float]] = here.recv()
+            raise TimeoutError(f"{target.__name__} does not answer")
+        yield here.recv()
     finally:
+        process.kill()
         process.join()
-    return found
 
 
-def _client(out: Connection, netns: str, server: tuple[str, int], question: bytes) -> None:
+def _upstream(out: Connection, netns: str, address: str) -> None:
+    """Answer every query for an address, as cheaply as possible."""
+    record = bytes.fromhex("c00c 0001 0001 0000003c 0004 c0000201")
+    with in_netns(netns), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
+        channel.bind((address, 53))
+        channel.settimeout(LIFETIME)
+        out.send(None)
+        while True:
+            data, client = channel.recvfrom(512)
+            question = data[12 : data.index(0, 12) + 5]
+            channel.sendto(data[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + question + record, client)
+
+
+def _flood(out: Connection, netns: str, question: bytes) -> None:
     with in_netns(netns), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
         channel.settimeout(5)
+        channel.connect(SERVER)
+        for _ in range(FLOOD):
+            channel.send(question)
+        out.send(None)
+        end = time.monotonic() + LIFETIME
+        while time.monotonic() < end:
+            channel.recv(512)
+            channel.send(question)
+
+
+def _ask(
+    netns: str, server: tuple[str, int], question: bytes, seconds: float = SECONDS
+) -> tuple[float, tuple[float, float, float]]:
+    """Ask from a process of its own: rate, and (median, shortest, longest) time of an answer."""
+    with _process(_client, netns, server, question, seconds) as found:
+        return found
+
+
+def _client(
+    out: Connection, netns: str, server: tuple[str, int], question: bytes, seconds: float
+) -> None:
+    with in_netns(netns), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
+        channel.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 5, 0))
         channel.connect(server)
         times = []
         for _ in range(SINGLE):
             began = time.perf_counter()
             channel.send(question)
-            channel.recv(512)
+            reply = channel.recv(512)
             times.append(time.perf_counter() - began)
+        if reply != question and not dns.message.from_wire(reply).answer:
+            raise ValueError("the reply has no address")
         for _ in range(WINDOW):
             channel.send(question)
         count, began = 0, time.perf_counter()
-        while time.perf_counter() - began < SECONDS:
+        while time.perf_counter() - began < seconds:
             channel.recv(512)
             channel.send(question)
             count += 1

@@ -120,7 +120,8 @@ def query(data: bytes) -> None:
     except messages.BadQueryError:
         return
     addresses = [ip_address("10.0.1.2")] * 90
-    assert len(messages.reply_addresses(query, addresses, 5, query.udp_limit)) <= query.udp_limit
+    answers = messages.address_records(query, addresses, 5)
+    assert len(messages.reply_addresses(query, answers, query.udp_limit)) <= query.udp_limit
     messages.reply_pointer(query, query.name, 5, query.udp_limit)
     NameTable().lookup((NET,), query.name, "A")
     with suppress(WireError):

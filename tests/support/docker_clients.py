@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from support.labs import clean_lab
 from support.mixed import require_engine
 from support.waiting import eventually
 from swarmctl.lab.cluster import Lab
-from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
+from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,7 @@ class DockerLab:
     """Hosts with our daemon and a stock engine. ``docker`` on them uses our socket."""
 
     lab: Lab
+    engines: Mapping[str, DockerEngine] = field(default_factory=dict)
 
     def docker(self, host: str, *words: str, stdin: str | None = None) -> str:
         """Run a command that must succeed, and return its output."""
@@ -66,6 +67,6 @@ def docker_lab(purpose: str, *hosts: str) -> Iterator[DockerLab]:
         try:
             for engine in engines.values():
                 engine.docker("tag", IMAGE, "busybox")
-            yield DockerLab(lab)
+            yield DockerLab(lab, engines)
         finally:
             destroy_engines(engines.values())

@@ -8,9 +8,10 @@ import random
 import resource
 import socket
 import struct
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TypeVar
@@ -406,6 +407,46 @@ async def test_a_burst_of_queries_waits_while_the_loop_is_busy(netns: str) -> No
         with client:
             replies = await asyncio.to_thread(lambda: [client.recv(512) for _ in range(count)])
     assert {dns.message.from_wire(reply).id for reply in replies} == set(range(count))
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+async def test_a_flood_takes_turns_with_other_containers_and_the_loop(
+    new_netns: Callable[[], str], monkeypatch: pytest.MonkeyPatch, tcp: bool
+) -> None:
+    """Each turn of the event loop is a chance for a heartbeat."""
+    count, handled, turn = 320, [], 0
+    handle, loop = server.Server._handle, asyncio.get_running_loop()
+
+    def counting(self: server.Server, data: bytes, *args: object, **more: bool) -> int:
+        handled.append((turn, data))
+        return handle(self, data, *args, **more)
+
+    def send(stack: ExitStack, netns: str, data: bytes, times: int, *, tcp: bool) -> None:
+        with in_netns(netns):
+            kind = socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM
+            client = stack.enter_context(socket.socket(socket.AF_INET, kind))
+        client.connect(("127.0.0.11", 53))
+        for _ in range(times):
+            client.send(len(data).to_bytes(2, "big") + data if tcp else data)
+
+    monkeypatch.setattr(server.Server, "_handle", counting)
+    flood, other = (dns.message.make_query("db", "A", id=number).to_wire() for number in (1, 2))
+    loud, quiet = new_netns(), new_netns()
+    async with running() as service:
+        await service.serve("loud", loud, networks=("n1",))
+        await service.serve("quiet", quiet, networks=("n1",))
+        with ExitStack() as stack:  # the loop stands still until all queries wait
+            for _ in range(10):
+                send(stack, loud, flood, count // 10, tcp=tcp)
+            send(stack, quiet, other, 1, tcp=False)
+            deadline = loop.time() + 60
+            while len(handled) <= count and loop.time() < deadline:
+                turn += 1
+                await asyncio.sleep(0)
+    assert len(handled) == count + 1
+    assert [data for _, data in handled].index(other) <= server.MAX_BATCH
+    per_turn = Counter(when for when, data in handled if data == flood)
+    assert max(per_turn.values()) <= (1 if tcp else server.MAX_BATCH)
 
 
 async def test_malformed_packets_do_not_stop_the_server(netns: str) -> None:

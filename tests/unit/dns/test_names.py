@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 from ipaddress import ip_address
-from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -172,15 +171,6 @@ def test_removed_network_takes_its_names_along(table: NameTable) -> None:
     table.remove_network("n1")
     table.remove("n1", "e1")
     assert ask(table, "db") is None
-
-
-def test_answers_come_in_random_order(table: NameTable) -> None:
-    for number in range(1, 30):
-        table.put("n1", f"e{number}", task(number, vip=""))
-    rng = Random(1)
-    orders = {table.lookup(NETWORKS, "db", "A", rng) or () for _ in range(5)}
-    assert len(orders) == 5
-    assert all(len(order) == 29 for order in orders)
 
 
 def test_lookup_among_ten_thousand_names_costs_no_more_than_among_ten() -> None:
