@@ -28,6 +28,7 @@ from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.log_pb2_grpc import LogStub
 from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
+from swarm.api.overswarm.v1.slots_pb2_grpc import SlotsStub
 from swarm.contract import EXIT_CODE_KEY
 from swarm.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.model import Cluster, ClusterSpec, Network, Node, Service, Task
@@ -75,6 +76,7 @@ class Client:
         if channel is not None:
             self.logs = LogsStub(channel)
             self.log = LogStub(channel)
+            self.slots = SlotsStub(channel)
             self.subnets = NetworksStub(channel)
             self.scheduler = SchedulerStub(channel)
             self.diagnostics = DiagnosticsStub(channel)

@@ -117,6 +117,9 @@ RUNTIME_PLUGIN: Final = "Runtime"
 SCHEDULER_LABEL: Final = "overswarm.scheduler"
 """Label of a service, or of the cluster, that leaves tasks to another scheduler than the built-in one."""
 
+STICKY_LABEL: Final = "overswarm.sticky"
+"""On a service: ``true`` keeps each slot on the node that has its data, and ``false`` says that it may move."""
+
 PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 """Label of networks that every engine has by default."""
 

@@ -24,6 +24,8 @@ class Feature(StrEnum):
     MULTICAST = "multicast"
     FLOATING_ADDRESSES = "floating-addresses"
     GATEWAYS = "gateways"
+    SCHEDULING = "scheduling"
+    """Sticky slots, scheduled jobs, and updates of secrets and configs."""
     POLICY = "policy"
     MULTICAST_FLOWS = "multicast-flows"
     """Flows include the multicast and broadcast packets that a rule allows."""

@@ -733,6 +733,16 @@ class Task:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SlotHome:
+    """The node that has the data of a sticky service's slot; none if the slot was released."""
+
+    service: str = ""
+    slot: int = 0
+    node_id: str = ""
+    hostname: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
     id: str = ""
     meta: Meta = Meta()
@@ -750,3 +760,4 @@ class Cluster:
     exposed_key_clock: int = 0
     """A removed node knows all network keys with a lower Lamport time; 0 if no node was removed."""
     log_move: LogMove | None = None
+    slot_homes: tuple[SlotHome, ...] = ()

@@ -14,7 +14,7 @@ import structlog
 
 from swarm import addressing, balancing, policy
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import SCHEDULER_LABEL
+from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
 from swarm.errors import InvalidArgumentError
 from swarm.network_options import OPTIONS
@@ -24,8 +24,11 @@ log = structlog.get_logger(component="engineapi")
 MAX_WARNINGS: Final = 20
 """For one spec."""
 
+_FOR_SCHEDULER: Final = (STICKY_LABEL,)
+
 _SERVICE_LABELS: Final = frozenset(
     {
+        *_FOR_SCHEDULER,
         *(balancing.AFFINITY, balancing.PREFER, balancing.WEIGHT, balancing.GRACE),
         *(policy.ALLOW, policy.OUTBOUND, SCHEDULER_LABEL),
         *("overswarm.connectivity", "overswarm.job.literal-zero"),  # set by our own programs
@@ -61,6 +64,8 @@ def _service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[str]:
     for key in _ours(labels):
         if addressing.is_publish_key(key) and not spec.endpoint.ports:
             yield f"label {key} has no effect: the service publishes no port"
+        elif key in _FOR_SCHEDULER and SCHEDULER_LABEL in labels:
+            yield f"label {key} has no effect: the service has an external scheduler"
         elif key not in settings and key not in _SERVICE_LABELS:
             yield f"label {key[:80]} has no effect: {_why_ignored(key, labels)}"
     for key in _ours(spec.task.container.labels):

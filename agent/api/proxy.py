@@ -22,6 +22,7 @@ PREFIXES: Final = (
     "/docker.swarmkit.v1.Logs/",
     "/overswarm.v1.Events/",
     "/overswarm.v1.Keys/",
+    "/overswarm.v1.Slots/",
     "/overswarm.v1.Log/Move",
     "/overswarm.v1.Networks/",
     "/overswarm.v1.ClientCertificates/",

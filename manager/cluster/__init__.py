@@ -7,7 +7,7 @@ and changes the objects; nothing takes effect until the transaction is committed
 
 - ``networks``, ``services``, ``tasks``, ``nodes``, ``secrets``, ``cluster``: create, update and remove objects;
 - ``ingress``: the ingress network of a new swarm; ``node_move``: nodes that switch between Docker and our agent;
-- ``placement``: tasks that a scheduler places on nodes;
+- ``placement``: tasks that a scheduler places on nodes; ``homes``: the nodes of sticky slots;
 - ``subnets``, ``addresses``, ``endpoints``: allocation of subnets, VNIs, IP addresses, virtual IPs and published ports;
 - ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``: validation;
 - ``fixed_addresses``, ``service_addressing``, ``network_options``, ``policy``: our own labels and driver options;

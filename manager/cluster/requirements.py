@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, TypeAlias
 
-from manager.cluster import network_options, policy, service_addressing
+from manager.cluster import homes, network_options, policy, service_addressing
 from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, View
@@ -21,6 +21,7 @@ Requirement: TypeAlias = tuple[Feature, str]
 
 _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] = (
     service_addressing.requirements,
+    homes.requirements,
     policy.requirements,
 )
 _OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] = (
@@ -29,15 +30,15 @@ _OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] 
 )
 
 
-_PER_TASK: Final = frozenset({Feature.POLICY})
+_PER_TASK: Final = frozenset({Feature.SCHEDULING, Feature.POLICY})
 """Features that only managers must have. Other nodes stay, and get no containers that need them."""
 
 
 def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
     """Check that all nodes can honour a spec that is about to be stored. Raises as :func:`require_features`."""
-    if _requirements(spec):
+    if needed := _requirements(spec):
         require_features(tx.nodes.all(), spec)
-        tx.use_features()
+        tx.use_features(scheduling=any(feature is Feature.SCHEDULING for feature, _ in needed))
 
 
 def require_features(nodes: Collection[Node], spec: ServiceSpec | NetworkSpec) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from manager.cluster import homes
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
 from manager.cluster.requirements import use_features
@@ -188,6 +189,7 @@ def remove_service(tx: Transaction, service_id: str, *, at_once: int = SHUTDOWN_
 def _with_endpoint(tx: Transaction, service: Service) -> Service:
     check_files_exist(tx, service.spec.task)
     use_features(tx, service.spec)
+    homes.admit(tx, service)
     networks = _resolve_networks(tx, service.spec)
     check_service_policy(service.spec, networks)
     try:

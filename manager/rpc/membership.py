@@ -90,11 +90,15 @@ class RaftMembership:
         if raft_id is not None:
             await self._update_address(raft_id, node_id, addr, caller.address)
             return self._join_response(raft_id)
-        if view.has_used_features and str(caller.metadata.get(VERSION_KEY)).startswith("0.1."):
-            raise PreconditionError(
-                "this swarm has used settings that Overswarm 0.1 does not support, so its managers"
-                " need the current release"
-            )
+        for release, is_too_old in (
+            ("0.1", view.has_used_features),
+            ("0.2", view.has_used_scheduling),
+        ):
+            if is_too_old and str(caller.metadata.get(VERSION_KEY)).startswith(f"{release}."):
+                raise PreconditionError(
+                    f"this swarm has used settings that Overswarm {release} does not support, so its"
+                    " managers need the current release"
+                )
         async with self._log_changes:
             return await self._add(node_id, addr, caller.address)
 

@@ -28,6 +28,7 @@ from manager.rpc.requests import StoreClient
 from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService
 from manager.rpc.service_names import ServiceNames
+from manager.rpc.slots import Slots
 from swarm.api.docker.swarmkit import (
     ca_pb2,
     control_pb2,
@@ -49,6 +50,7 @@ from swarm.api.overswarm.v1 import (
     raft_pb2,
     reachability_pb2,
     scheduler_pb2,
+    slots_pb2,
 )
 from swarm.model import ManagerStatus
 
@@ -85,6 +87,7 @@ def manager_services(
         (logbroker_pb2, "Logs", logs),
         (scheduler_pb2, "Scheduler", Scheduler(client)),
         (scheduler_pb2, "ClientCertificates", ClientCertificates(client, managers)),
+        (slots_pb2, "Slots", Slots(client)),
         (keys_pb2, "Keys", Keys(client, clock)),
         (networks_pb2, "Networks", Networks(client)),
         (networks_pb2, "AttachableNetworks", AttachableNetworks(client)),

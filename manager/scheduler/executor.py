@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
+from manager.cluster.homes import homes_of, set_homes
 from manager.cluster.placement import PlacementError, Placer
 from manager.cluster.services import roll_back_service
 from manager.cluster.tasks import (
@@ -18,6 +19,7 @@ from manager.cluster.tasks import (
 from manager.scheduler.slots import NewTask, Slot, SlotKey, group_by_slot
 from manager.store import Transaction
 from swarm.errors import InvariantError, SwarmError
+from swarm.local_data import is_sticky
 from swarm.model import (
     Annotations,
     Endpoint,
@@ -60,10 +62,14 @@ def write_slots(
     for number in {slot.key[0] for slot in slots}:
         if tasks := tx.tasks.by_slot(service.id, number):
             stored |= group_by_slot(service, tasks)
+    homes, new_homes = homes_of(tx, service.spec), {}
     for slot in slots:
-        if slot.key in stored and _is_stale(slot, stored[slot.key]):
+        is_released = homes.get(slot.key[0]) != slot.stored_home
+        if is_released or (slot.key in stored and _is_stale(slot, stored[slot.key])):
             outcome.is_complete = False
             continue
+        if slot.home and slot.stored_home is None:
+            new_homes[slot.key[0]] = slot.home
         for task in slot.tasks:
             if task.id in slot.changes:
                 _change(tx, task, slot.changes[task.id])
@@ -80,6 +86,8 @@ def write_slots(
                     desired_state=new.desired_state,
                 )
                 placer.place(placement, task_id, slot_state=slot.state, resources=new.resources)
+                if not slot.home:
+                    new_homes[slot.key[0]] = new.node_id
                 continue
             except PlacementError as error:
                 reason = f"{error.refusal.message}; {error.refusal.help}"
@@ -88,6 +96,8 @@ def write_slots(
                     continue
                 new = replace(new, error=f"no suitable node ({reason})")
         _write_pending(tx, _pending(tx, service, slot, new, task_id, hides_node=hides_nodes))
+    if new_homes and is_sticky(service.spec):
+        set_homes(tx, service, new_homes)
     return outcome
 
 

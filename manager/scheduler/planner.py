@@ -9,9 +9,10 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
-from itertools import count, islice
+from itertools import chain, count, islice
 from typing import Final
 
+from manager.cluster.homes import homes_of
 from manager.cluster.nodes import can_run
 from manager.cluster.service_addressing import addressing_of, has_stable_slots
 from manager.cluster.tasks import (
@@ -32,6 +33,7 @@ from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 from manager.store import View
 from swarm.docker.jobs import job_size
+from swarm.local_data import is_sticky
 from swarm.model import Node, NodeAvailability, NodeState, Service, SlotState, Task, TaskState
 from swarm.scheduler.constraints import is_well_formed, satisfies
 from swarm.specs import resources_of, restart_policy_of
@@ -75,6 +77,8 @@ class _Planner:
         self._update = Update(service, now)
         self._start_first = self._update.config.start_first
         self._satisfied: dict[str, bool] = {}
+        self._is_sticky = is_sticky(service.spec)
+        self._homes = homes_of(view, service.spec)
 
     @cached_property
     def _chooser(self) -> NodeChooser:
@@ -142,7 +146,10 @@ class _Planner:
         return self._finish(slots.values())
 
     def _slot(self, key: SlotKey, tasks: list[Task]) -> Slot:
-        return Slot(self._view, self._service, key, tasks)
+        slot = Slot(self._view, self._service, key, tasks)
+        if self._is_sticky and key[0]:
+            slot.stick(self._homes.get(key[0]))
+        return slot
 
     def _start(self, slots: list[Slot]) -> None:
         Starter(
@@ -157,7 +164,7 @@ class _Planner:
         ).run(slots)
 
     def _finish(self, slots: Collection[Slot]) -> ServicePlan:
-        self._plan.slots = [slot for slot in slots if slot.changes or slot.new]
+        self._plan.slots = [slot for slot in slots if slot.has_changed]
         self._plan.hides_nodes = self._has_old_manager
         return self._plan
 
@@ -186,7 +193,7 @@ class _Planner:
             seen[node_id] += 1
             runs = slot.is_running and head is not None and not self._is_lost(head)
             ranks[slot.key] = not runs, not slot.is_occupied, not node_id, seen[node_id], slot.key
-        used.sort(key=lambda slot: ranks[slot.key])
+        used.sort(key=lambda slot: slot.key if self._is_sticky else ranks[slot.key])
         for slot in used[replicated.replicas :]:
             slot.remove(slot.tasks)
         return sorted(used[: replicated.replicas], key=lambda slot: slot.key)
@@ -206,7 +213,9 @@ class _Planner:
         if missing <= 0:
             return []
         pending = sum(slot.head is not None and not is_assigned(slot.head) for slot in used)
-        free = (number for number in count(first) if number not in taken)
+        with_data = [] if has_stable_slots(spec) else sorted(self._homes.keys() - taken)
+        taken.update(with_data)
+        free = chain(with_data, (number for number in count(first) if number not in taken))
         added = []
         for number in islice(free, max(min(missing, MAX_NEW_SLOTS - pending), 0)):
             key = number, ""
@@ -291,7 +300,7 @@ class _Planner:
                 return
             if self._must_leave(head):
                 slot.state = replace(slot.state, evicted_task=head.id)
-            elif not self._is_lost(head):
+            elif not self._is_lost(head) and slot.home in {"", head.node_id}:
                 return
         state = self._successor(slot, head) if replaces else None
         if state is not None:
@@ -310,7 +319,7 @@ class _Planner:
                 state is not None
                 and head.status.state is TaskState.REJECTED
                 and state.quick_failures < QUICK_TRIES
-                and not slot.key[1]
+                and not (slot.key[1] or slot.home)
                 and self._chooser.has_untried_node()
             ):
                 return replace(state, start_at=None)

@@ -217,7 +217,7 @@ def _essence(item: StoreObject | None) -> object:
         case Service():
             return item.spec, item.endpoint, item.update_status, item.job_status
         case Cluster():
-            return item.spec.annotations
+            return item.spec.annotations, item.slot_homes
         case Network() if mode_of(item.spec.annotations.labels) is Mode.ENFORCE:
             return Mode.ENFORCE  # it excludes nodes
     return None

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias
 
 from manager.cluster.tasks import ended_by_itself, is_active, is_assigned, is_current, status_time
 from manager.store import View
-from swarm.model import GenericResource, Service, SlotState, Task, TaskState
+from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState
 
 SlotKey: TypeAlias = tuple[int, str]
 """(number, "") in replicated services and jobs, (0, node id) in global ones."""
@@ -42,9 +42,21 @@ class Slot:
         state: the slot's state, including planned changes.
         changes: planned versions of existing tasks, by id.
         new: the task that needs a node, if any.
+        home: the node that has the data of a sticky slot; empty if it may run anywhere.
+        stored_home: what the store says about that, which may be nothing yet.
     """
 
-    __slots__ = ("changes", "head", "is_outdated", "key", "new", "state", "tasks")
+    __slots__ = (
+        "changes",
+        "head",
+        "home",
+        "is_outdated",
+        "key",
+        "new",
+        "state",
+        "stored_home",
+        "tasks",
+    )
 
     def __init__(self, view: View, service: Service, key: SlotKey, tasks: list[Task]) -> None:
         self.key = key
@@ -52,6 +64,8 @@ class Slot:
         self.changes: dict[str, Task] = {}
         self.new: NewTask | None = None
         self.head: Task | None = None
+        self.home = ""
+        self.stored_home: SlotHome | None = None
         self.is_outdated = False
         self.state = EMPTY_STATE
         current: list[Task] = []
@@ -69,6 +83,19 @@ class Slot:
                 best, self.head, self.is_outdated = rank, task, not matches
         if self.head is not None:
             self.state = self.head.slot_state or _recovered_state(service, self.head, current)
+
+    def stick(self, stored: SlotHome | None) -> None:
+        """Tie the slot to its home. One that has only just become sticky stays where it runs, or last ran."""
+        self.stored_home = stored
+        if stored is not None:
+            self.home = stored.node_id
+        elif assigned := list(filter(is_assigned, self.tasks)):
+            self.home = max(assigned, key=_evidence_of_data).node_id
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether anything is to be written."""
+        return bool(self.changes or self.new or (self.home and self.stored_home is None))
 
     def planned(self, task: Task) -> Task:
         """Return a task with the changes planned for it."""
@@ -132,6 +159,12 @@ def group_by_slot(service: Service, tasks: Iterable[Task]) -> dict[SlotKey, list
         node_id = task.node_id or (task.slot_state or EMPTY_STATE).node_id
         slots.setdefault((0, node_id) if by_node else (task.slot, ""), []).append(task)
     return slots
+
+
+def _evidence_of_data(task: Task) -> tuple[object, ...]:
+    state = task.status.state
+    is_serving = state is TaskState.RUNNING and is_active(task)
+    return is_serving, state is not TaskState.REJECTED, task.meta.created_at or 0
 
 
 def _rank(task: Task, *, matches: bool) -> tuple[object, ...]:

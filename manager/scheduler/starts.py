@@ -9,7 +9,7 @@ from manager.cluster.tasks import is_active, is_assigned, is_live
 from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
-from manager.scheduler.volumes import why_wait
+from manager.scheduler.volumes import why_not_home, why_wait
 from manager.store import View
 from swarm.model import NodeState, Service, Task, TaskState
 
@@ -92,7 +92,7 @@ class Starter:
                 if may_start and (pending or slot.state.start_at is not None):
                     slot.state = replace(slot.state, start_at=self.now)
                 return
-            new.error = self.chooser().explain(self.view.nodes.get(slot.key[1]))
+            new.error = self._explain(slot)
         self.plan.is_waiting = True
         if pending and (pending.desired_state, pending.status.err) == (
             new.desired_state,
@@ -100,13 +100,21 @@ class Starter:
         ):
             slot.new = None
 
+    def _explain(self, slot: Slot) -> str:
+        if slot.home:
+            return why_not_home(self.view, self.service, slot, self.chooser().explain)
+        return self.chooser().explain(self.view.nodes.get(slot.key[1]))
+
     def _choose(self, slot: Slot) -> Choice | None:
         chooser, nodes = self.chooser(), self.view.nodes
-        only = nodes.get(slot.key[1])
+        only = nodes.get(slot.home or slot.key[1])
+        if slot.home and only is None:
+            return None
         choice = chooser.choose() if only is None else chooser.choose_only(only)
         if choice is not None:
             return choice
         earlier = [task for task in slot.tasks if self._may_be_running(task)]
+        earlier = [task for task in earlier if slot.home in {"", task.node_id}]
         if not earlier:
             return None
         node = nodes.require(earlier[0].node_id)

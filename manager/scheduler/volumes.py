@@ -1,4 +1,4 @@
-"""Keeps a new service from starting on the data that a removed one still writes. No I/O."""
+"""Why a task waits for its data: a removed service still writes it, or its node is away. No I/O."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from manager.cluster.tasks import is_assigned
+from manager.scheduler.slots import Slot
 from manager.store import View, name_of
-from swarm.model import Service, Task, TaskSpec
+from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskSpec
 from swarm.specs import container_of
 
 
@@ -33,6 +34,25 @@ def why_wait(view: View, service: Service, may_be_running: Callable[[Task], bool
                 f" to stop on {node}, because it writes to {min(shared)}"
             )
     return ""
+
+
+def why_not_home(view: View, service: Service, slot: Slot, explain: Callable[[Node], str]) -> str:
+    """Return why a sticky slot cannot run at home; ``explain`` knows the reasons for a node that is available."""
+    node = view.nodes.get(slot.home)
+    name = name_of(node) if node else slot.stored_home and slot.stored_home.hostname
+    if node is None:
+        reason = "was removed"
+    elif node.status.state is not NodeState.READY:
+        reason = "is down" if node.status.state is NodeState.DOWN else "is not ready"
+    elif node.spec.availability is not NodeAvailability.ACTIVE:
+        reason = "is drained" if node.spec.availability is NodeAvailability.DRAIN else "is paused"
+    else:
+        reason = f"is not suitable{explain(node).removeprefix('no suitable node')}"
+    return (
+        f"waiting for node {name or slot.home}, which has this slot's data and {reason};"
+        f" 'swarm service release {service.spec.annotations.name}.{slot.key[0]}' starts it"
+        " elsewhere without the data"
+    )
 
 
 @lru_cache(maxsize=256)

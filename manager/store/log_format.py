@@ -72,6 +72,9 @@ FEATURES_FORMAT: Final = 1
 All managers know such a setting when it is accepted. One that is downgraded later stops, so it can never lead.
 """
 
+SCHEDULING_FORMAT: Final = 2
+"""Likewise, from the first use of a setting whose fields release 0.2.0 would drop (``Feature.SCHEDULING``)."""
+
 NetworkOf: TypeAlias = Callable[[str], Network | None]
 """Returns the stored network with an id."""
 
@@ -235,7 +238,7 @@ def check_format(number: int) -> None:
 
     This manager must stop then: if it skipped what it cannot read, its state would differ from the others'.
     """
-    if number > FEATURES_FORMAT:
+    if number > SCHEDULING_FORMAT:
         raise InvariantError(
             f"a newer release has written the managers' log (format {number}), which Overswarm {version()} cannot"
             " read: install the other managers' release on this node"

@@ -14,6 +14,7 @@ from manager.store.log_format import (
     FORMAT,
     MAX_CHANGES,
     MAX_ID_BYTES,
+    SCHEDULING_FORMAT,
     StoreAction,
     TransactionWriter,
 )
@@ -71,6 +72,11 @@ class View:
     def has_used_features(self) -> bool:
         """Whether managers of release 0.1.0 can no longer read the log; see :meth:`Transaction.use_features`."""
         return self._state.format >= FEATURES_FORMAT
+
+    @property
+    def has_used_scheduling(self) -> bool:
+        """Whether managers of release 0.2.0 can no longer read the log either."""
+        return self._state.format >= SCHEDULING_FORMAT
 
     def last_port(self, protocol: str) -> int:
         """Return the last port that was allocated in order for ``tcp``, ``udp`` or ``sctp``, or 0."""
@@ -227,9 +233,9 @@ class Transaction(View):
         pool.take(number, LEASE, self._undo, in_order=in_order)
         self._leases.append((pool, number))
 
-    def use_features(self) -> None:
+    def use_features(self, *, scheduling: bool = False) -> None:
         """Make the log unreadable, from now on, for managers that would ignore a setting of this transaction."""
-        self._format = FEATURES_FORMAT
+        self._format = max(self._format, SCHEDULING_FORMAT if scheduling else FEATURES_FORMAT)
 
     @contextmanager
     def part(self) -> Iterator[None]:

@@ -21,7 +21,7 @@ from swarmctl.cli.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.output import ListOptions, Row, spinner
+from swarmctl.cli.output import ListOptions, Row, print_warning, spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.tasks import print_tasks
 from swarmctl.cli.views import find_node, hostname, list_nodes, show_nodes
@@ -146,7 +146,10 @@ def reconnect(client: Client, managers: tuple[str, ...]) -> None:
 def _update(api: Api, node: Row, **changes: str | None) -> None:
     """Send a node's spec back with changes; None keeps a value."""
     spec = {**node["Spec"], **{key: value for key, value in changes.items() if value is not None}}
-    api.call("POST", path("nodes", node["ID"], "update", version=node["Version"]["Index"]), spec)
+    query = {"warnings": 1} if changes.get("Availability") == "drain" else {}
+    target = path("nodes", node["ID"], "update", version=node["Version"]["Index"], **query)
+    for warning in (api.call("POST", target, spec) or {}).get("Warnings") or ():
+        print_warning(warning)
 
 
 def _change_role(api: Api, names: tuple[str, ...], role: str, message: str) -> int:

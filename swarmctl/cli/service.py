@@ -28,6 +28,7 @@ _services_argument = click.argument("names", metavar="SERVICE...", nargs=-1, req
     lazy={
         "create": "swarmctl.cli.service_edit:create",
         "logs": "swarmctl.cli.service_logs:logs",
+        "release": "swarmctl.cli.service_slots:release",
         "update": "swarmctl.cli.service_edit:update",
     },
 )

@@ -10,6 +10,7 @@ import click
 
 from swarm.errors import NotFoundError
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.label_flags import label_options
 from swarmctl.cli.options import (
     COUNT,
     KEY_VALUE,
@@ -41,6 +42,7 @@ def _options(*, for_update: bool) -> list[Any]:
         ),
         option("--max-concurrent", "Number of a job's tasks that run at a time", type=COUNT),
         *_collection_options(for_update=for_update),
+        *label_options(),
         *policy_options(for_update=for_update),
         *addressing_options(for_update=for_update),
         *(

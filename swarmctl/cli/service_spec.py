@@ -12,6 +12,7 @@ import click
 
 from swarm.contract import PROCESS_KIND
 from swarmctl.cli.inputs import env_file
+from swarmctl.cli.label_flags import edit_labels
 from swarmctl.cli.options import put
 from swarmctl.cli.output import print_warning
 from swarmctl.cli.policy_flags import edit_rules
@@ -119,6 +120,7 @@ class _Editor:
             except click.BadParameter as error:
                 error.param_hint = given
                 raise
+        edit_labels(self._spec, self._flags)
         apply_addressing(self._spec, self._flags, suffix)
         edit_rules(self._spec, self._flags, suffix)
 

@@ -20,6 +20,7 @@ from swarm.facts import (
     Question,
     Target,
 )
+from swarm.local_data import risk_of
 from swarm.net.sockets import split_target
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import (
@@ -92,6 +93,11 @@ def examine(
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
     yield from judge_cluster(_collect(client, nodes, progress))
+    for service in () if nodes.limit else client.services():
+        if risk := risk_of(service.spec, nodes.all):
+            name = service.spec.annotations.name
+            fix = f"swarm service update --sticky {name}, or --sticky=false if it may move"
+            yield warning("data", risk, fix)
 
 
 def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> ClusterFacts:

@@ -6,8 +6,11 @@ from typing import Any
 
 from aiohttp import web
 
+from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.docker.convert import to_json, to_text
+from swarm.local_data import is_sticky, risk_of
+from swarm.model import Node, Service
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
 
@@ -40,6 +43,8 @@ async def update(call: Call) -> web.Response:
     node = await call.daemon.find("node", call.name)
     spec, _ = read_spec(specs_pb2.NodeSpec, await call.body())
     spec.membership = node.spec.membership
+    wants_warnings = call.flag("warnings")  # ours: for 'swarm node update --availability drain'
+    warnings = await _drain_warnings(call, node.id) if wants_warnings else []
     await call.daemon.manager(
         "UpdateNode",
         control_pb2.UpdateNodeRequest(
@@ -48,7 +53,29 @@ async def update(call: Call) -> web.Response:
             spec=spec,
         ),
     )
-    return answer()
+    return answer({"Warnings": warnings}) if wants_warnings else answer()
+
+
+async def _drain_warnings(call: Call, node_id: str) -> list[str]:
+    """Return what a drain means for the services that keep data on a node."""
+    tasks = await call.daemon.list(
+        "task", node_ids=[node_id], desired_states=[types_pb2.TASK_STATE_RUNNING]
+    )
+    service_ids = {task.service_id for task in tasks}
+    nodes = [codec.decode(Node, node) for node in await call.daemon.list("node")]
+    warnings = []
+    for service in await call.daemon.list("service"):
+        if service.id not in service_ids:
+            continue
+        spec = codec.decode(Service, service).spec
+        if is_sticky(spec):
+            warnings.append(
+                f"service {spec.annotations.name} is sticky: its tasks on this node stop, and wait"
+                " until the node is active again"
+            )
+        elif risk := risk_of(spec, nodes):
+            warnings.append(f"{risk}; 'swarm service update --sticky' prevents that")
+    return sorted(warnings)
 
 
 async def remove(call: Call) -> web.Response:

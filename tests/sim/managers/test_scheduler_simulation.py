@@ -7,6 +7,7 @@ from support import seeds
 from support.managers.scheduling import scenario
 
 from manager.scheduler import planner
+from manager.scheduler.slots import Slot
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 
@@ -26,6 +27,7 @@ def test_the_scheduler_keeps_its_rules(block):
         (Update, "completion", lambda *_: None, "an update never ends"),
         (planner, "after_restart", lambda _, state, now: state, "restart"),
         (planner._Planner, "_must_leave", lambda *_: False, "a task stays on an excluded node"),
+        (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
     ],
 )
 def test_the_checks_find_a_bug(owner, name, bug, rule):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
+from manager.cluster.homes import homes_of
+from support.managers.scheduling.data import DataRules, is_sticky
 from support.managers.scheduling.services import SECOND, constraints_of
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 
@@ -86,6 +88,7 @@ class Checker:
         self._updated = []
         self.counts = Counter()
         self.last_action = 0
+        self.data = DataRules(world, self)
 
     def require(self, condition, rule, *about):
         assert condition, f"{rule}, at {self._world.clock.now} ms: {about}"
@@ -102,6 +105,7 @@ class Checker:
         """Check one commit."""
         for change in changes:
             old, new = change.old, change.new
+            self.data.check(old, new)
             if isinstance(new, Node):
                 self._node_changed(old, new)
             elif isinstance(new, Service):
@@ -277,7 +281,11 @@ class Checker:
     def _removed(self, service, slot, task):
         if all(it.desired_state is TaskState.REMOVE for it in self._tasks(service, slot)):
             self._slots.pop(slot, None)
-        if service.spec.replicated is None or task.status.state is not RUNNING:
+        if (
+            service.spec.replicated is None
+            or is_sticky(service)
+            or task.status.state is not RUNNING
+        ):
             return
         settled = self._world.now() - SLACK
         if not self._is_in_place(service, task) or task.desired_state > RUNNING:
@@ -412,7 +420,10 @@ class Checker:
 
     def _has_room(self, service, slot):
         revision = self._world.revision_of(service.spec.task)
+        home = homes_of(self._view, service.spec).get(slot[1])
         for node in self._view.nodes:
+            if home is not None and home.node_id not in {"", node.id}:
+                continue
             others = [
                 self._world.revision_of(container.task.spec)
                 for container in self._world.agents.containers.values()

@@ -6,9 +6,15 @@ from dataclasses import replace
 
 from manager.cluster.services import roll_back_service
 from support.managers.scheduling.checks import CONSTRAINTS, Checker
-from support.managers.scheduling.services import constrained, constraints_of, scaled, with_token
+from support.managers.scheduling.services import (
+    constrained,
+    constraints_of,
+    labelled,
+    scaled,
+    with_token,
+)
 from support.managers.scheduling.world import running_world
-from swarm.contract import AGENT_VERSION_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, STICKY_LABEL
 from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription
 
 ACTIONS = 7
@@ -23,7 +29,7 @@ def simulate(seed, checker=Checker):
     with running_world(
         seed, nodes=2 + seed % 2, history=(1, 2, 5)[seed % 3], checker=checker
     ) as world:
-        user = _User(world)
+        user = _User(world, has_extensions=seed % 10 in {1, 2, 3, 4, 6})
         world.latency = world.rng.choice((0, 0, 40))
         if seed % 10 == 9:
             world.edit_node("n1", _with_first_release)
@@ -54,23 +60,29 @@ def _with_first_release(node):
 
 
 class _User:
-    """Deploys services, and causes faults."""
+    """Deploys services, and causes faults. With ``has_extensions``, also uses what Docker does not have."""
 
-    def __init__(self, world):
+    def __init__(self, world, *, has_extensions):
+        self._has_extensions = has_extensions
         self._world = world
         self._choice = world.rng.choice
         self._modes = {}
+        extensions = (self._stick, self._release, self._availability, self._connection)
         self._actions = (
             *[self._update] * 5,
             *[self._scale, self._availability, self._crash, self._leader] * 2,
             *(self._roll_back, self._resume, self._token, self._constrain, self._label),
             *(self._connection, self._lost_answer),
+            *(extensions if has_extensions else ()),
         )
 
     def create(self, name):
         self._modes[name] = self._choice(MODES)
         constraints = self._choice(((), (), ("node.labels.ok==yes",)))
-        self._world.create(self._spec(name, self._choice((1, 2, 3)), constraints, faulty=0.2))
+        spec = self._spec(name, self._choice((1, 2, 3)), constraints, faulty=0.2)
+        if self._has_extensions and spec.replicated and self._choice((True, False)):
+            spec = labelled(spec, {STICKY_LABEL: "true"})
+        self._world.create(spec)
 
     def act(self):
         action = self._choice(self._actions)
@@ -106,7 +118,9 @@ class _User:
         self._world.update(
             name,
             lambda old: replace(
-                constrained(new, constraints_of(old.task)), replicated=old.replicated
+                constrained(new, constraints_of(old.task)),
+                replicated=old.replicated,
+                annotations=old.annotations,
             ),
         )
 
@@ -128,6 +142,14 @@ class _User:
     def _constrain(self, name, _):
         constraint = self._choice(sorted(CONSTRAINTS))
         self._world.update(name, lambda spec: constrained(spec, [constraint]))
+
+    def _stick(self, name, _):
+        if self._modes[name] == "replicated":
+            labels = {STICKY_LABEL: self._choice(("true", "true", "false"))}
+            self._world.update(name, lambda spec: labelled(spec, labels))
+
+    def _release(self, name, node_id):
+        self._world.release(name, self._choice((1, 2)), self._choice(("", node_id)))
 
     def _label(self, _, node_id):
         self._world.set_label(node_id, self._choice(("yes", "no", "no")))

@@ -101,3 +101,8 @@ def with_token(spec, token):
 
 def scaled(spec, replicas):
     return replace(spec, replicated=ReplicatedService(replicas=replicas))
+
+
+def labelled(spec, labels):
+    labels = {**spec.annotations.labels, **labels}
+    return replace(spec, annotations=replace(spec.annotations, labels=labels))

@@ -10,6 +10,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from manager.clock import Clock
+from manager.cluster.homes import release_slot
 from manager.cluster.services import create_service, update_service
 from manager.process import task_reaper
 from manager.scheduler import scheduler
@@ -20,7 +21,7 @@ from support.managers.scheduling.agents import Agents
 from support.managers.scheduling.checks import Checker
 from support.managers.scheduling.services import MS, SECOND, Revision, make_spec
 from swarm import model
-from swarm.errors import PreconditionError, UnavailableError
+from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
 
 EPOCH = 1_700_000_000 * SECOND
@@ -134,6 +135,20 @@ class World:
         self._writes.add(task)
         task.add_done_callback(self._writes.discard)
 
+    def call(self, build):
+        """Commit a transaction, and return its result or raise its error."""
+        task = self.loop.spawn(self._outcome(build))
+        self.run(0.1)
+        if isinstance(outcome := task.result(), SwarmError):
+            raise outcome
+        return outcome
+
+    async def _outcome(self, build):
+        try:
+            return await self.store.transact(build)
+        except SwarmError as error:
+            return error
+
     def revision_of(self, task_spec):
         return self.revisions[task_spec.force_update]
 
@@ -150,6 +165,14 @@ class World:
         def build(tx):
             service = tx.services.require(name)
             update_service(tx, service, change(service.spec))
+
+        self.write(build)
+
+    def release(self, name, slot, node_id=""):
+        def build(tx):
+            if tx.tasks.by_slot(name, slot):
+                release_slot(tx, tx.services.require(name), slot, node_id)
+                self.checker.data.released(name, slot, node_id)
 
         self.write(build)
 

@@ -1,0 +1,110 @@
+"""The homes of sticky slots: the nodes that have their data.
+
+Homes are stored in the cluster object under the name of their service. Like volumes, they therefore outlive tasks,
+scaling to 0, and ``stack rm``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from manager.store import Transaction, View, name_of
+from swarm.contract import STICKY_LABEL
+from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
+from swarm.features import Feature
+from swarm.local_data import check_switch, is_sticky
+from swarm.model import NodeAvailability, NodeState, Service, ServiceSpec, SlotHome, TaskState
+
+MAX_STICKY_SLOTS: Final = 1000
+"""Replicas of all sticky services together."""
+
+MAX_HOMES: Final = 2000
+"""Beyond this, the oldest homes of slots that no longer exist are forgotten."""
+
+
+def check_sticky(spec: ServiceSpec) -> None:
+    """Check the label of a service against the rest of its spec."""
+    check_switch(spec.annotations.labels, STICKY_LABEL)
+    if spec.annotations.labels.get(STICKY_LABEL) == "true" and spec.replicated is None:
+        raise InvalidArgumentError(f"label {STICKY_LABEL}: only replicated services can be sticky")
+
+
+def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
+    if is_sticky(spec):
+        yield Feature.SCHEDULING, f"label {STICKY_LABEL}"
+
+
+def homes_of(view: View, spec: ServiceSpec) -> dict[int, SlotHome]:
+    """Return the homes of a service by slot number; none if it is not sticky."""
+    if not is_sticky(spec):
+        return {}
+    name = spec.annotations.name
+    return {home.slot: home for home in view.clusters.only().slot_homes if home.service == name}
+
+
+def admit(tx: Transaction, service: Service) -> None:
+    """Prepare for storing a service. One that is not sticky loses its homes, which would become wrong."""
+    if is_sticky(service.spec):
+        specs = [service.spec, *(other.spec for other in tx.services if other.id != service.id)]
+        total = sum(
+            spec.replicated.replicas for spec in specs if spec.replicated and is_sticky(spec)
+        )
+        if total > MAX_STICKY_SLOTS:
+            raise InvalidArgumentError(
+                f"all sticky services together may have at most {MAX_STICKY_SLOTS} replicas"
+            )
+        return
+    name = service.spec.annotations.name
+    for cluster in tx.clusters:
+        homes = tuple(home for home in cluster.slot_homes if home.service != name)
+        if len(homes) < len(cluster.slot_homes):
+            tx.update(replace(cluster, slot_homes=homes))
+
+
+def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) -> None:
+    """Store the nodes of some slots; an empty id releases a slot."""
+    cluster, name = tx.clusters.only(), service.spec.annotations.name
+    homes = [it for it in cluster.slot_homes if it.service != name or it.slot not in node_ids]
+    unused = (home for home in homes if not _is_in_use(tx, home))
+    forgotten = set(islice(unused, max(len(homes) + len(node_ids) - MAX_HOMES, 0)))
+    homes = [home for home in homes if home not in forgotten]
+    for slot, node_id in sorted(node_ids.items()):
+        node = tx.nodes.get(node_id)
+        hostname = name_of(node)[:64] if node else ""
+        homes.append(SlotHome(service=name, slot=slot, node_id=node_id, hostname=hostname))
+    tx.update(replace(cluster, slot_homes=tuple(homes)))
+
+
+def release_slot(tx: Transaction, service: Service, slot: int, node_id: str = "") -> None:
+    """Let a slot start without its data: on a given node, or on any."""
+    name = service.spec.annotations.name
+    if not is_sticky(service.spec):
+        raise PreconditionError(f"service {name} is not sticky, so its slots can move already")
+    tasks = tx.tasks.by_slot(service.id, slot)
+    if not tasks and slot not in homes_of(tx, service.spec):
+        raise NotFoundError(f"service {name} has no slot {slot}")
+    if node_id:
+        tx.nodes.require(node_id)
+    for task in tasks:
+        node = tx.nodes.get(task.node_id)
+        if node is None or task.desired_state > TaskState.RUNNING:
+            continue
+        if (
+            task.status.state is TaskState.RUNNING
+            and node.status.state is not NodeState.DOWN
+            and node.spec.availability is not NodeAvailability.DRAIN
+        ):
+            raise PreconditionError(
+                f"{name}.{slot} is running with its data on {name_of(node) or node.id}:"
+                " drain that node or scale the service down first"
+            )
+        tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
+    set_homes(tx, service, {slot: node_id})
+
+
+def _is_in_use(view: View, home: SlotHome) -> bool:
+    service = view.services.find(home.service)
+    return service is not None and bool(view.tasks.by_slot(service.id, home.slot))

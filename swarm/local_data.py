@@ -1,0 +1,65 @@
+"""The data that a service keeps on its nodes, and the label that keeps its replicas there. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
+from swarm.errors import InvalidArgumentError
+from swarm.model import Node, ServiceSpec
+from swarm.scheduler.constraints import satisfies
+from swarm.specs import container_of
+
+_SYSTEM_PATHS: Final = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/var/run/")
+"""Every node has its own, and none of it is a service's data."""
+
+_NETWORK_FILESYSTEMS: Final = ("nfs", "cifs", "smb", "ceph", "glusterfs")
+
+
+def check_switch(labels: Mapping[str, str], key: str) -> None:
+    """Check a label that turns something on or off."""
+    if labels.get(key, "true") not in {"true", "false"}:
+        raise InvalidArgumentError(f"label {key} must be true or false, not {labels[key][:40]!r}")
+
+
+def is_sticky(spec: ServiceSpec) -> bool:
+    """Return whether each slot of a service stays on the node where it first ran."""
+    return spec.annotations.labels.get(STICKY_LABEL) == "true" and spec.replicated is not None
+
+
+def unprotected_data(spec: ServiceSpec) -> list[str]:
+    """Return the volumes and host paths that a replica leaves behind when it moves.
+
+    There are none if the service says whether it is sticky.
+    """
+    if spec.replicated is None or spec.annotations.labels.get(STICKY_LABEL) in {"true", "false"}:
+        return []
+    return sorted({mount.source for mount in container_of(spec.task).mounts if _is_local(mount)})
+
+
+def risk_of(spec: ServiceSpec, nodes: Iterable[Node]) -> str:
+    """Return how a service could lose its data to the built-in scheduler; empty if it cannot."""
+    data = unprotected_data(spec)
+    if not data or SCHEDULER_LABEL in spec.annotations.labels:
+        return ""
+    if sum(satisfies(spec.task.placement, node) for node in nodes) < 2:
+        return ""
+    return (
+        f"service {spec.annotations.name} writes to {', '.join(data)} on its node,"
+        " but can be restarted on another one without that data"
+    )
+
+
+def _is_local(mount: specs_pb2.Mount) -> bool:
+    if mount.read_only or not mount.source:
+        return False
+    if mount.type == specs_pb2.MOUNT_TYPE_BIND:
+        return not (f"{mount.source}/".startswith(_SYSTEM_PATHS) or mount.source.endswith(".sock"))
+    driver = mount.volume_options.driver_config
+    return (
+        mount.type == specs_pb2.MOUNT_TYPE_VOLUME
+        and driver.name in {"", "local"}
+        and not driver.options.get("type", "").startswith((*_NETWORK_FILESYSTEMS, "tmpfs"))
+    )

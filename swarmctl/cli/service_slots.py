@@ -1,0 +1,41 @@
+"""The commands of ``swarm service`` that move slots between nodes."""
+
+from __future__ import annotations
+
+import click
+
+from swarm.api.overswarm.v1 import slots_pb2
+from swarm.client import Client
+from swarm.errors import NotFoundError
+from swarm.lookup import lookup
+from swarmctl.cli.completion import complete_nodes
+from swarmctl.cli.options import option, pass_client
+
+
+@click.command()
+@click.argument("target", metavar="SERVICE.SLOT")
+@option("--to", "Node that has the slot's data now", metavar="NODE", shell_complete=complete_nodes)
+@pass_client
+def release(client: Client, target: str, to: str | None) -> None:
+    """Let a slot of a sticky service start on another node.
+
+    Its data is not copied. The slot then stays on its new node.
+    """
+    service, _, slot = target.rpartition(".")
+    if not (service and slot.isascii() and slot.isdigit() and len(slot) < 10):
+        raise click.UsageError(f"{target!r} is not SERVICE.SLOT, such as db.1")
+    request = slots_pb2.ReleaseSlotRequest(service=service, slot=int(slot))
+    if to:
+        node = lookup("node", to, _hostnames(client).items(), lambda entry: entry)
+        if node is None:
+            raise NotFoundError(f"node {to} not found")
+        request.node_id = node[0]
+    client.slots.ReleaseSlot(request)
+    click.echo(target)
+
+
+def _hostnames(client: Client) -> dict[str, str]:
+    return {
+        node.id: (node.description.hostname if node.description else "") or node.id
+        for node in client.nodes()
+    }

@@ -1,0 +1,101 @@
+"""What the scheduler does beyond Docker's, from stack files and with real engines."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.docker_clients import DockerLab, docker_lab
+from support.waiting import eventually
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+
+HOSTS = ("m1", "w1")
+IDLE = "trap 'exit 0' TERM; sleep 1000 & wait"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[DockerLab]:
+    with docker_lab("orch", *HOSTS) as hosts:
+        hosts.form(*HOSTS)
+        yield hosts
+
+
+@pytest.fixture
+def hosts(cluster: DockerLab) -> Iterator[DockerLab]:
+    """Both nodes are active, and the stack ``app`` does not exist."""
+    yield cluster
+    cluster.docker("m1", "stack", "rm", "app")
+    for host in HOSTS:
+        set_availability(cluster, host, "active")
+    for host in HOSTS:
+        cluster.until(host, ["ps", "-q"], "")
+
+
+def deploy_command(folder: Path, services: dict[str, Any], **others: Any) -> list[str]:
+    services = {name: {"image": "busybox", **service} for name, service in services.items()}
+    file = folder / "stack.yml"
+    file.write_text(json.dumps({"version": "3.8", "services": services, **others}))
+    return ["stack", "deploy", "--resolve-image", "never", "-c", str(file), "app"]
+
+
+def swarm(hosts: DockerLab, *words: str) -> str:
+    """Run a command that must succeed, and return both output streams."""
+    result = hosts.lab.run("m1", "swarm", *words)
+    assert result.returncode == 0, result.stderr
+    return result.stdout + result.stderr
+
+
+def set_availability(hosts: DockerLab, host: str, availability: str) -> str:
+    return swarm(hosts, "node", "update", "--availability", availability, host)
+
+
+def tasks(hosts: DockerLab, service: str, form: str) -> list[str]:
+    words = ("service", "ps", service, "--no-trunc", "--format", form)
+    return hosts.docker("m1", *words).splitlines()
+
+
+def running_on(hosts: DockerLab, service: str) -> list[str]:
+    rows = tasks(hosts, service, "{{.Node}} {{.CurrentState}}")
+    return sorted(row.split()[0] for row in rows if " Running " in row)
+
+
+def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None:
+    def deploy(labels: dict[str, str]) -> None:
+        script = f"printf x >>/data/starts; echo starts=$$(cat /data/starts); {IDLE}"
+        db = {"command": ["sh", "-c", script], "volumes": ["data:/data"]}
+        services = {"db": db | {"deploy": {"labels": labels}}}
+        hosts.docker("m1", *deploy_command(tmp_path, services, volumes={"data": {}}))
+
+    def has_logged(line: str) -> bool:
+        return line in hosts.docker("m1", "service", "logs", "--raw", "app_db").splitlines()
+
+    def wait_for_the_node() -> None:
+        assert "app_db is sticky" in set_availability(hosts, "w1", "drain")
+        reason = "waiting for node w1, which has this slot's data and is drained"
+        eventually(lambda: reason in "".join(tasks(hosts, "app_db", "{{.Error}}")), True)
+        eventually(lambda: running_on(hosts, "app_db"), [])
+
+    set_availability(hosts, "m1", "pause")
+    deploy({})
+    eventually(lambda: has_logged("starts=x"), True)
+    set_availability(hosts, "m1", "active")
+    state_dir = hosts.lab.state.state_dir("m1")
+    report = hosts.lab.run("m1", "swarm", "doctor", f"--state-dir={state_dir}", "--format=json")
+    assert "service app_db writes to app_data on its node" in report.stdout
+
+    deploy({"overswarm.sticky": "true"})
+    wait_for_the_node()
+    set_availability(hosts, "w1", "active")
+    eventually(lambda: has_logged("starts=xx"), True)
+    eventually(lambda: running_on(hosts, "app_db"), ["w1"])
+
+    wait_for_the_node()
+    swarm(hosts, "service", "release", "app_db.1", "--to", "m1")
+    eventually(lambda: running_on(hosts, "app_db"), ["m1"])
+    swarm(hosts, "service", "update", "--sticky=false", "app_db")
+    swarm(hosts, "service", "update", "--label-rm", "overswarm.sticky", "app_db")
+    assert "app_db writes to app_data on its node" in set_availability(hosts, "m1", "drain")

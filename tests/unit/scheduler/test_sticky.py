@@ -1,0 +1,132 @@
+"""The slots of a sticky service stay on the nodes that have their data."""
+
+from dataclasses import replace
+
+import pytest
+from support.managers.scheduling.queries import deploy, reasons, running
+from support.managers.scheduling.services import labelled, scaled
+
+from manager.cluster import homes
+from manager.cluster.service_spec import check_service_spec
+from manager.cluster.services import create_service, remove_service
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import AGENT_VERSION_LABEL, STICKY_LABEL
+from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
+from swarm.local_data import risk_of
+from swarm.model import EngineDescription, NodeAvailability, NodeDescription, NodeRole
+
+STICKY = {STICKY_LABEL: "true"}
+
+
+def places(world):
+    return {task.slot: task.node_id for task in running(world)}
+
+
+def test_a_slot_waits_for_its_node_until_it_is_released(world):
+    deploy(world, labelled(world.spec("web"), STICKY))
+    with pytest.raises(PreconditionError, match="running with its data on n1: drain that node"):
+        world.call(lambda tx: homes.release_slot(tx, tx.services.require("web"), 1))
+    with pytest.raises(NotFoundError, match="has no slot 2"):
+        world.call(lambda tx: homes.release_slot(tx, tx.services.require("web"), 2))
+    world.cut_off("n1")
+    world.run(6)
+    world.change_leader()
+    world.run(600)
+    assert reasons(world) == [
+        (
+            "waiting for node n1, which has this slot's data and is down;"
+            " 'swarm service release web.1' starts it elsewhere without the data"
+        )
+    ]
+    world.release("web", 1, "n3")
+    world.run(3)
+    world.reconnect("n1")
+    world.run(3)
+    assert places(world) == {1: "n3"}
+
+
+def test_homes_outlive_tasks_and_services(world):
+    world.set_availability("n1", NodeAvailability.PAUSE)
+    spec = world.spec("web", replicas=2)
+    deploy(world, spec)
+    before = places(world)
+    world.set_availability("n1", NodeAvailability.ACTIVE)
+    spec = labelled(spec, STICKY)
+    for replicas in (2, 0, 2):
+        deploy(world, scaled(spec, replicas))
+        world.run(3)
+    assert places(world) == before
+    world.write(lambda tx: remove_service(tx, "web"))
+    world.run(5)
+    deploy(world, spec)
+    assert places(world) == before
+    deploy(world, labelled(spec, {STICKY_LABEL: "false"}))
+    assert not world.store.view.clusters.only().slot_homes
+
+
+def test_scaling_up_prefers_the_slots_that_have_data(world):
+    spec = world.spec("web", replicas=2)
+    deploy(world, spec)
+    world.agents.end(world.agents.containers[running(world)[0].id])
+    world.run(1)
+    deploy(world, scaled(spec, 1))
+    world.run(3)
+    for replicas in (1, 0, 1):
+        deploy(world, labelled(scaled(spec, replicas), STICKY))
+        world.run(3)
+    assert places(world) == {2: "n2"}
+
+
+def test_the_limits(world, monkeypatch):
+    spec = labelled(world.spec("web", replicas=homes.MAX_STICKY_SLOTS + 1), STICKY)
+    with pytest.raises(InvalidArgumentError, match="at most 1000 replicas"):
+        world.call(lambda tx: create_service(tx, spec, service_id="web"))
+    monkeypatch.setattr(homes, "MAX_HOMES", 2)
+    for name in ("web", "removed", "new"):
+        deploy(world, labelled(world.spec(name), STICKY))
+        if name == "removed":
+            world.write(lambda tx: remove_service(tx, "removed"))
+    assert [it.service for it in world.store.view.clusters.only().slot_homes] == ["web", "new"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "value", "error"),
+    [("global", "true", "only replicated"), ("replicated", "yes", "must be true or false")],
+)
+def test_invalid_labels(world, mode, value, error):
+    with pytest.raises(InvalidArgumentError, match=error):
+        check_service_spec(labelled(world.spec("web", mode), {STICKY_LABEL: value}))
+
+
+@pytest.mark.parametrize("role", NodeRole)
+def test_only_managers_need_the_feature(world, role):
+    old = NodeDescription(engine=EngineDescription(labels={AGENT_VERSION_LABEL: "0.2.0"}))
+    world.edit_node("n1", lambda node: replace(node, role=role, description=old))
+    deploy(world, labelled(world.spec("web"), STICKY))
+    view = world.store.view
+    assert ("web" in view.services) == view.has_used_scheduling == (role is NodeRole.WORKER)
+
+
+@pytest.mark.parametrize(
+    ("mount", "is_at_risk"),
+    [
+        ({}, True),
+        ({"type": "MOUNT_TYPE_BIND", "source": "/srv/db"}, True),
+        ({"type": "MOUNT_TYPE_BIND", "source": "/var/run/docker.sock"}, False),
+        ({"read_only": True}, False),
+        ({"source": ""}, False),
+        ({"volume_options": {"driver_config": {"name": "rexray"}}}, False),
+        ({"volume_options": {"driver_config": {"options": {"type": "nfs4"}}}}, False),
+    ],
+)
+def test_which_services_are_at_risk(world, mount, is_at_risk):
+    mount = {"type": "MOUNT_TYPE_VOLUME", "source": "data", "target": "/data"} | mount
+    container = specs_pb2.ContainerSpec(image="app", mounts=[mount]).SerializeToString()
+    spec = world.spec("web")
+    spec, nodes = (
+        replace(spec, task=replace(spec.task, container=container)),
+        world.store.view.nodes,
+    )
+    assert bool(risk_of(spec, nodes)) == is_at_risk
+    assert not risk_of(spec, nodes.all()[:1])
+    assert not risk_of(labelled(spec, {STICKY_LABEL: "false"}), nodes)
