@@ -10,6 +10,9 @@ from typing import Final
 
 from swarm.flows import FlowFacts, FlowsQuestion, RecordingFacts
 
+INGRESS_MODE: Final = "ingress"
+"""The ``mode`` of PolicyFacts about an address on the ingress network. With ``outbound``, the connection is refused."""
+
 FAST_PATH_DISABLED: Final = "the daemon's option fast-path is false"
 """The reason in :attr:`NodeFacts.fast_path` that is no problem."""
 

@@ -103,7 +103,9 @@ class LocalNetworks:
                     await self._dataplane.put_network(local.overlay)
                     log.info("network.put", network=local.id, name=local.name)
                     self._balancer.add_network(network.id)
-                    self.policy.add_network(network.id, local.endpoints)
+                    self.policy.add_network(
+                        network.id, local.endpoints, is_ingress=network.spec.ingress
+                    )
                     self._files.save_network(network)
                 elif local.is_outdated_by(network):
                     await self._update_network(local, network)
@@ -203,7 +205,9 @@ class LocalNetworks:
                 self._files.delete_attachment(attachment.endpoint_id)
         for local in self.by_id.values():
             local.restore_entries()
-            self.policy.add_network(local.id, local.endpoints, adopted=True)
+            self.policy.add_network(
+                local.id, local.endpoints, adopted=True, is_ingress=local.network.spec.ingress
+            )
         self.service_names.restore()
         gone = await self._reconcile()
         self.policy.restored()

@@ -671,13 +671,14 @@ class Networks:
         )
 
     def explain(self, attachment: Attachment, address: IPAddress, port: int) -> PolicyFacts | None:
-        """Return what the policy says about a connection from an endpoint; None if no policy applies."""
-        network, ips = self._networks[attachment.network_id], attachment.ips
-        if network.overlay.subnet_of(address) or any(
-            address in to for to in network.routes.current
-        ):
-            source = next((ip for ip in ips if ip.version == address.version), ips[0])
-            return self.policy.explain(network.id, source, address, port)
+        """Return what the policy says about a connection from an endpoint's container; None if no policy applies."""
+        for each in (attachment, *self.attachments(attachment.container_id)):
+            network, ips = self._networks[each.network_id], each.ips
+            if network.overlay.subnet_of(address) or any(
+                address in to for to in network.routes.current
+            ):
+                source = next((ip for ip in ips if ip.version == address.version), ips[0])
+                return self.policy.explain(network.id, source, address, port)
         return self.policy.explain_outbound(outbound_name(attachment.endpoint_id), address, port)
 
     def in_use(self) -> list[LocalNetwork]:

@@ -11,7 +11,8 @@ from one of our routers, and silently drops what it refuses, so that the client 
 - ``policies``: :class:`Policies`, which follows the managers and writes into the kernel. Start reading here.
 - ``directory``: what the managers have sent.
 - ``network``: turns one network's description and members into a table. Pure.
-- ``rules``, ``outbound``: the nftables rules of a router and of the host; ``matches``: what they share. Pure.
+- ``rules``, ``ingress``, ``outbound``: the nftables rules of a router, of the ingress network's router and of the host;
+  ``matches``: what they share. Pure.
 - ``explain``: finds the rule for a connection. Pure.
 """
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from agent.policy.ingress import Isolation
 from agent.policy.network import NetworkTable
-from swarm.facts import PolicyFacts
+from swarm.facts import INGRESS_MODE, PolicyFacts
 from swarm.ip import IPAddress
 from swarm.policy import Client, Identity, Kind, Mode, OutboundRule, Ports, Rule
 
@@ -52,6 +53,13 @@ def explain_outbound(
         rule=str(next(allowing, "")),
         ping=any(rule.allows(address, "icmp", 0) for rule in rules),
     )
+
+
+def explain_ingress(isolation: Isolation, source: IPAddress) -> PolicyFacts:
+    """Return whether a task's outbound rules keep it from opening connections on the ingress network."""
+    client = isolation.tasks.get(source) or Identity()
+    limited = source in isolation.limited
+    return PolicyFacts(mode=INGRESS_MODE, outbound=limited, client=client.service, ping=not limited)
 
 
 def _selector(identity: Identity, address: IPAddress) -> Client:

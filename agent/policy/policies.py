@@ -15,12 +15,12 @@ import structlog
 
 from agent.dataplane import Dataplane
 from agent.dataplane.names import HOST
-from agent.endpoints import EndpointTable
+from agent.endpoints import EndpointTable, Member
 from agent.nft import Table
 from agent.nft.keeper import Keeper
-from agent.policy import outbound, rules
+from agent.policy import ingress, outbound, rules
 from agent.policy.directory import Description, Directory, lenient
-from agent.policy.explain import explain_network, explain_outbound
+from agent.policy.explain import explain_ingress, explain_network, explain_outbound
 from agent.policy.matches import by_set
 from agent.policy.network import Change, NetworkTable, resolve
 from agent.session.service import Session
@@ -67,6 +67,7 @@ class _Network(_Scope):
     changed: set[IPAddress] = field(default_factory=set)  # addresses that the table has not seen
     table: NetworkTable | None = None
     mode: Mode = Mode.OPEN
+    isolation: ingress.Isolation | None = None  # on the ingress network, in place of the table
 
 
 class Policies:
@@ -112,6 +113,8 @@ class Policies:
     def identity(self, network_id: str, address: IPAddress) -> Identity | None:
         """Return who has an address on a network that is not open; None if that is not known."""
         network = self._networks.get(network_id)
+        if network is not None and network.isolation is not None:
+            return network.isolation.tasks.get(address)
         return network.table.identity(address) if network and network.table else None
 
     def outbound_identity(self, interface: str) -> Identity | None:
@@ -123,6 +126,8 @@ class Policies:
     ) -> PolicyFacts | None:
         """Return what a network's rules say about a connection; None if it is open."""
         network = self._networks.get(network_id)
+        if network is not None and network.isolation is not None:
+            return explain_ingress(network.isolation, source)
         table = None if network is None else network.table
         return None if table is None else explain_network(table, source, address, port)
 
@@ -141,16 +146,22 @@ class Policies:
     # -- networks and containers ---------------------------------------------------------------
 
     def add_network(
-        self, network_id: str, endpoints: EndpointTable, *, adopted: bool = False
+        self,
+        network_id: str,
+        endpoints: EndpointTable,
+        *,
+        adopted: bool = False,
+        is_ingress: bool = False,
     ) -> None:
         """Keep a network's table in step with its endpoints; ``adopted`` if its router is older than this agent."""
         network = _Network(name=rules.TABLE, endpoints=endpoints, unknown=adopted)
+        network.isolation = ingress.Isolation() if is_ingress else None
         self._networks[network_id] = network
 
         def changed(addresses: Collection[IPAddress]) -> None:
             if network.table is not None:
                 network.changed.update(addresses)
-            if network.table is not None or self._limited:
+            if network.table is not None or network.written is not None or self._limited:
                 self._wake.set()
 
         endpoints.watch_members(changed)
@@ -181,7 +192,7 @@ class Policies:
         wanted = policy.mode_of(network.spec.annotations.labels)
 
         def missing() -> tuple[bool, bool, bool]:
-            known = self._directory.networks.get(network.id) or Description(mode=Mode.OPEN)
+            known = self._description(network.id)
             service = known.services.get(service_id)
             return (
                 known.mode is not wanted and known.version < network.meta.version.index,
@@ -208,10 +219,12 @@ class Policies:
             return
         async with scope.lock:
             try:
-                if isinstance(scope, _Network):
+                if not isinstance(scope, _Network):
+                    await self._apply_host()
+                elif scope.isolation is None:
                     await self._apply_network(network_id, scope)
                 else:
-                    await self._apply_host()
+                    await self._apply_ingress(network_id, scope, scope.isolation)
                 scope.error = ""
             except NotFoundError:  # the router is gone
                 scope.unknown = True
@@ -273,6 +286,7 @@ class Policies:
         changes, network.changed = {ip: network.endpoints.member(ip) for ip in addresses}, set()
         if table is None:
             table = network.table = NetworkTable(secrets.randbelow(rules.GENERATIONS))
+            self._wake.set()  # for the ingress network
         elif any(table.members.get(ip, new) != new for ip, new in changes.items()):
             await self._announce(network_id)
         change = table.update(description, changes)
@@ -282,19 +296,54 @@ class Policies:
             log.info("policy.mode", network=network_id, mode=str(description.mode))
         network.mode = description.mode
 
+    async def _apply_ingress(
+        self, network_id: str, network: _Network, before: ingress.Isolation
+    ) -> None:
+        undescribed = self._networks.keys() - self._directory.networks.keys()
+        adopted = any(self._networks[each].unknown for each in undescribed)
+        if adopted and network.unknown and not self._following:
+            return  # what an earlier agent wrote stays
+        wanted = self._isolation(network_id, network.endpoints)
+        if wanted == before and not network.unknown:
+            return
+        if not wanted.tasks:
+            await self._remove(network_id, network)
+        else:
+            if any(wanted.tasks.get(ip) != each for ip, each in before.tasks.items()):
+                await self._announce(network_id)
+            network.unknown = True  # until the kernel has answered
+            await self._dataplane.tables(Keeper.put, network_id, ingress.LAYOUT, wanted.elements())
+            network.written, network.unknown = ingress.LAYOUT, False
+        network.isolation, network.mode = wanted, Mode.ENFORCE if wanted.tasks else Mode.OPEN
+
+    def _isolation(self, network_id: str, endpoints: EndpointTable) -> ingress.Isolation:
+        description = self._description(network_id)
+        enforced = {
+            member.owner
+            for key, network in self._networks.items()
+            if endpoints.local and self._description(key).mode is Mode.ENFORCE
+            for member in network.endpoints.local.values()
+        }
+        local = endpoints.local.items()
+        limited = frozenset(ip for ip, each in local if _outbound(description, each) is not None)
+        protected = frozenset(ip for ip, each in local if each.owner in enforced)
+        tasks = {
+            ip: _identity(description, member)
+            for ip in (endpoints.addresses() if limited or protected else ())
+            if (member := endpoints.member(ip)) and member.owner
+        }
+        return ingress.Isolation(tasks=tasks, limited=limited, protected=protected)
+
+    def _description(self, network_id: str) -> Description:
+        return self._directory.networks.get(network_id) or Description(mode=Mode.OPEN)
+
     async def _apply_host(self) -> None:
         limited = {}
         for network_id, network in self._networks.items():
-            description = self._directory.networks.get(network_id) or Description(mode=Mode.OPEN)
+            description = self._description(network_id)
             for member in network.endpoints.local.values():
-                if member.owner is None or member.outbound is None:
-                    continue
-                interface, text = member.outbound
-                service = description.services.get(member.owner.service_id)
-                allowed = service.outbound if service else lenient(policy.parse_outbound, text)
-                if allowed is not None:
-                    resolved = resolve(description, member.owner)
-                    limited[interface] = (resolved.identity if resolved else Identity(), allowed)
+                if member.outbound and (allowed := _outbound(description, member)) is not None:
+                    limited[member.outbound[0]] = (_identity(description, member), allowed)
         if limited == self._limited and not self._host.unknown:
             return
         if not limited:
@@ -335,6 +384,19 @@ class Policies:
     async def _announce(self, network_id: str) -> None:
         for callback in self._callbacks:
             await callback(network_id)
+
+
+def _outbound(description: Description, member: Member) -> tuple[OutboundRule, ...] | None:
+    """Return the outbound rules of a container on this node; None if it is not limited."""
+    if member.owner is None or member.outbound is None:
+        return None
+    service = description.services.get(member.owner.service_id)
+    return service.outbound if service else lenient(policy.parse_outbound, member.outbound[1])
+
+
+def _identity(description: Description, member: Member) -> Identity:
+    resolved = resolve(description, member.owner)
+    return resolved.identity if resolved else Identity()
 
 
 def _services(network: _Network) -> set[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarm.facts import PolicyFacts
+from swarm.facts import ConnectionFacts, PolicyFacts
 from swarm.policy import Mode
 from swarmctl.diagnose.check import Check, failed, passed, warning
 
@@ -36,6 +36,21 @@ def judge_outbound(facts: PolicyFacts, address: str, port: int) -> Check:
     )
     text = f"refused: no outbound rule of {facts.client} allows {rule} ({_listed(facts)})"
     return failed("policy", text, fix if port else f"name a port with --port, or: {fix}", "policy")
+
+
+def judge_ingress(facts: PolicyFacts, address: str, tried: ConnectionFacts | None) -> Check:
+    """Return whether a task reaches an address on the ingress network; ``tried`` is None if its rules forbid that."""
+    fix = "connect over a network that both are on, or to the published port on a node's address"
+    if tried is None:
+        text = f"refused: {address} is on the ingress network, where {facts.client or 'a task'} opens no connections because it has outbound rules"
+        return failed("policy", text, fix, "policy")
+    if not tried.error:
+        return passed("ingress", f"{address}, on the ingress network, answers")
+    text = (
+        f"{address} is on the ingress network and does not answer ({tried.error}). There, a task reaches only"
+        " the published ports of tasks that are on no enforcing network"
+    )
+    return failed("ingress", text, fix, "no-answer")
 
 
 def _listed(facts: PolicyFacts) -> str:

@@ -9,6 +9,7 @@ from typing import Final
 
 from swarm.client import Client
 from swarm.facts import (
+    INGRESS_MODE,
     ConnectionFacts,
     ConnectQuestion,
     EndpointFacts,
@@ -29,7 +30,7 @@ from swarmctl.diagnose.check import Check, first_failure, passed
 from swarmctl.diagnose.names import Located, Names, describe, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.path import Path, judge_outside, judge_path
-from swarmctl.diagnose.policy import judge_outbound, judge_policy
+from swarmctl.diagnose.policy import judge_ingress, judge_outbound, judge_policy
 
 MAX_TASKS: Final = 16
 """Tasks of a service to which the path is followed, until one cannot be reached."""
@@ -177,13 +178,19 @@ def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
     source = names.sources[0]
     address = next(iter(names.resolved.addresses if names.resolved else ()), names.target)
     policy = _ask_policy(nodes, source, address, port)
+    target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
+
+    def attempt() -> ConnectionFacts:
+        return _ask_source(nodes, source, target)[0] or ConnectionFacts(error="not tested")
+
+    if policy is not None and policy.mode == INGRESS_MODE:
+        yield judge_ingress(policy, address, None if policy.outbound else attempt())
+        return
     if policy is not None and policy.outbound:
         yield judge_outbound(policy, address, port)
         if not policy.rule:
             return
-    target = Target(protocol="tcp" if port else "icmp", host=names.target, port=port)
-    (result,) = _ask_source(nodes, source, target)
-    yield judge_outside(names, result or ConnectionFacts(error="not tested"))
+    yield judge_outside(names, attempt())
 
 
 # Groups, floating addresses and gateways

@@ -1,0 +1,68 @@
+"""The table ``inet overswarm-policy`` in the router of the ingress network. Pure.
+
+All tasks with a published port share that network, so it would lead around their rules. It has no rules of its own. Instead,
+a task with outbound rules opens no connection on it, and a task on an enforcing network accepts none from another task.
+Clients of published ports never have a task's address, so they are not affected. Each task's own node judges every packet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from agent.nft import Elements, Table
+from agent.policy.matches import IP, UNRECORDED, by_set, flow_set, hooked, record_rules
+from agent.policy.rules import REFUSED, TABLE
+from swarm.ip import IPAddress
+from swarm.policy import Identity
+
+_SETS: Final = ("tasks", "limited", "protected")
+
+LAYOUT: Final = Table(
+    name=TABLE,
+    owner="policy",
+    chains=hooked(
+        {
+            "forward": (
+                "ct direction reply accept",
+                "ct state related accept",
+                *(f"{ip} saddr @limited{v} goto refuse" for v, ip in IP.items()),
+                *(
+                    f"{ip} daddr @protected{v} {ip} saddr @tasks{v} goto refuse"
+                    for v, ip in IP.items()
+                ),
+            ),
+            "refuse": (
+                "ct state invalid,untracked drop",
+                f"jump {REFUSED}",
+                "meta l4proto tcp reject with tcp reset",
+                "reject with icmpx admin-prohibited",
+            ),
+            REFUSED: record_rules(REFUSED, "{ip} saddr . {ip} daddr", "dport"),
+        },
+        forward=5,
+    ),
+    sets={f"{name}{v}": f"ipv{v}_addr" for name in _SETS for v in IP},
+    logs={f"{REFUSED}{v}": flow_set(f"ipv{v}_addr", v) for v in IP},
+    counters=(REFUSED, UNRECORDED),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Isolation:
+    """Addresses on the ingress network.
+
+    Attributes:
+        tasks: of all tasks. Empty while no task on this node has rules.
+        limited: of this node's tasks with outbound rules.
+        protected: of this node's tasks that are on an enforcing network.
+    """
+
+    tasks: Mapping[IPAddress, Identity] = field(default_factory=dict)
+    limited: frozenset[IPAddress] = frozenset()
+    protected: frozenset[IPAddress] = frozenset()
+
+    def elements(self) -> Elements:
+        sets = zip(_SETS, (self.tasks, self.limited, self.protected), strict=True)
+        return by_set((f"{name}{ip.version}", str(ip), "") for name, ips in sets for ip in ips)
