@@ -42,6 +42,7 @@ class Options:
     outbound_pool: IPv4Network | None = None
     outbound_pool6: IPv6Network | None = None
     fast_path: bool = True
+    service_exec: bool = True
     log_level: str = "info"
 
 

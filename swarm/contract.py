@@ -84,6 +84,9 @@ REQUEST_ID_KEY: Final = "request-id"
 VERSION_KEY: Final = "overswarm-version"
 """Request metadata: the version of a node or manager that joins; Docker engines send none."""
 
+INPUT_WINDOW: Final = 16
+"""Messages with input that a client of ``Exec.Run`` may send before the first is acknowledged."""
+
 EXIT_CODE_KEY: Final = "exit-code"
 """Trailing metadata: exit code for a container command that could not be started (126 or 127)."""
 

@@ -29,6 +29,7 @@ class Feature(StrEnum):
     POLICY = "policy"
     MULTICAST_FLOWS = "multicast-flows"
     """Flows include the multicast and broadcast packets that a rule allows."""
+    EXEC = "exec"
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

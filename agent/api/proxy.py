@@ -16,6 +16,9 @@ from swarm.contract import MANAGER_SOCKET
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
 
+EXEC: Final = "/overswarm.v1.Exec/Run"
+"""The one RPC with streams in both directions."""
+
 PREFIXES: Final = (
     "/docker.swarmkit.v1.Control/",
     "/docker.swarmkit.v1.CA/GetUnlockKey",
@@ -28,6 +31,7 @@ PREFIXES: Final = (
     "/overswarm.v1.ClientCertificates/",
     "/overswarm.v1.Scheduler/",
     "/overswarm.v1.Diagnostics/Ask",
+    EXEC,
 )
 STREAMS: Final = frozenset(
     {
@@ -67,6 +71,8 @@ class ManagerProxy(grpc.GenericRpcHandler):
         method: str = handler_call_details.method
         if not method.startswith(PREFIXES):
             return None
+        if method == EXEC:
+            return grpc.stream_stream_rpc_method_handler(partial(self._stream, method))
         if method in STREAMS:
             return grpc.unary_stream_rpc_method_handler(partial(self._stream, method))
         return grpc.unary_unary_rpc_method_handler(partial(self._call, method))
@@ -75,8 +81,9 @@ class ManagerProxy(grpc.GenericRpcHandler):
         if self._channel is not None:
             await self._channel.close()
 
-    async def _stream(self, method: str, request: bytes, context: Context) -> None:
-        stream: Any = (await self._connect()).unary_stream(method)
+    async def _stream(self, method: str, request: object, context: Context) -> None:
+        channel = await self._connect()
+        stream: Any = (channel.stream_stream if method == EXEC else channel.unary_stream)(method)
         call = stream(request, metadata=context.invocation_metadata())
         try:
             async for message in call:

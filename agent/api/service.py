@@ -173,6 +173,7 @@ class LocalService:
             stdin=opened.stdin_open,
             env=messages.environment(opened.env),
             cwd=opened.cwd,
+            user=opened.user,
             size=(opened.rows, opened.columns),
         )
         await streams.copy(session, opened, requests, context)

@@ -6,11 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from agent.api.errors import Context
-from agent.runtime.session import CommandSession
+from agent.runtime.session import CommandSession, window
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import InvalidArgumentError, SwarmError
-
-MAX_WINDOW = 65_535
 
 
 async def read_open(requests: AsyncIterator[local_pb2.StreamRequest]) -> local_pb2.StreamOpen:
@@ -31,7 +29,7 @@ async def copy(
     """Copy input and output until the command ends or the client disconnects."""
     async with session, asyncio.TaskGroup() as group:
         if opened.tty and opened.rows and opened.columns:
-            await session.resize(*_window(opened.rows, opened.columns))
+            await session.resize(*window(opened.rows, opened.columns))
         await context.write(local_pb2.StreamResponse(attached=True))
         input_task = group.create_task(_copy_input(session, requests))
         async for stream, data in session:
@@ -55,14 +53,10 @@ async def _copy_input(
                 case "close_stdin":
                     await session.close_stdin()
                 case "resize":
-                    await session.resize(*_window(request.resize.rows, request.resize.columns))
+                    await session.resize(*window(request.resize.rows, request.resize.columns))
                 case "signal":
                     await session.signal(request.signal)
                 case _:
                     pass
     except SwarmError:
         return  # the command has ended, which the output reports
-
-
-def _window(rows: int, columns: int) -> tuple[int, int]:
-    return min(max(rows, 1), MAX_WINDOW), min(max(columns, 1), MAX_WINDOW)

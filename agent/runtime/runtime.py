@@ -345,6 +345,7 @@ class Runtime:
         stdin: bool = False,
         env: Mapping[str, str] | None = None,
         cwd: str = "",
+        user: str = "",
         size: tuple[int, int] = (0, 0),
     ) -> CommandSession:
         """Run a further command inside a running container.
@@ -356,6 +357,7 @@ class Runtime:
             stdin: give it an input.
             env: added to the container's environment.
             cwd: its working directory; the container's if empty.
+            user: ``NAME|UID[:GROUP|GID]``; the container's if empty.
             size: rows and columns of the terminal.
 
         Raises:
@@ -377,8 +379,8 @@ class Runtime:
         variables = environment(current.spec) | terminal | dict(env or {})
         directory = cwd or current.spec.cwd
         container.bundle.check_command(argv, variables, directory)
-        user = find_user(current.spec.user)
-        process = process_config(argv, variables, directory, user=user, tty=tty, size=size)
+        found = find_user(user or current.spec.user)
+        process = process_config(argv, variables, directory, user=found, tty=tty, size=size)
         command = self._oci.exec(current.spec.id, container.path, process)
         await container.execs.acquire()
         return await execute(

@@ -26,7 +26,13 @@ MAX_INPUT: Final = 32_768
 """Bytes that conmon reads at once."""
 
 _STREAMS: Final = {2: "stdout", 3: "stderr"}
-_END_OF_TRANSMISSION: Final = b"\x04"
+END_OF_TRANSMISSION: Final = b"\x04"
+MAX_WINDOW: Final = 65_535
+
+
+def window(rows: int, columns: int) -> tuple[int, int]:
+    """Return the nearest size that a terminal can have."""
+    return min(max(rows, 1), MAX_WINDOW), min(max(columns, 1), MAX_WINDOW)
 
 
 class CommandSession(AbstractAsyncContextManager["CommandSession"]):
@@ -123,7 +129,7 @@ class AttachSession(CommandSession):
 
     async def close_stdin(self) -> None:
         if self._tty:
-            await self.write_stdin(_END_OF_TRANSMISSION)
+            await self.write_stdin(END_OF_TRANSMISSION)
         elif self._socket is not None:
             self._socket.shutdown(socket.SHUT_WR)
 
@@ -219,15 +225,15 @@ class ExecSession(CommandSession):
 
     async def write_stdin(self, data: bytes) -> None:
         if self._terminal is not None:
-            await asyncio.to_thread(_write_all, self._terminal, data)
-        elif self._process.stdin is not None:
+            await _write_terminal(self._terminal, data)
+        elif self._process.stdin is not None and not self._process.stdin.is_closing():
             with suppress(OSError):  # the command has closed its input
                 self._process.stdin.write(data)
                 await self._process.stdin.drain()
 
     async def close_stdin(self) -> None:
         if self._terminal is not None:
-            await self.write_stdin(_END_OF_TRANSMISSION)
+            await self.write_stdin(END_OF_TRANSMISSION)
         elif self._process.stdin is not None:
             self._process.stdin.close()
 
@@ -235,6 +241,8 @@ class ExecSession(CommandSession):
         if self._terminal is not None:
             termios.tcsetwinsize(self._terminal, (rows, columns))
             await self.signal(signal.SIGWINCH)
+            if self._process.returncode is None:
+                _resize_command(self._process.pid, (rows, columns))
 
     async def signal(self, number: int) -> None:
         if self._process.returncode is None:
@@ -252,6 +260,17 @@ class ExecSession(CommandSession):
         await self._process.wait()
 
 
+def _resize_command(runtime: int, size: tuple[int, int]) -> None:
+    """Resize the terminal that a runtime's process has made for its command; crun 1.8 does not pass the size on."""
+    with suppress(OSError, termios.error):  # it has ended, or has another input
+        for pid in Path(f"/proc/{runtime}/task/{runtime}/children").read_text().split():
+            terminal = os.open(f"/proc/{pid}/fd/0", os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
+            try:
+                termios.tcsetwinsize(terminal, size)
+            finally:
+                os.close(terminal)
+
+
 async def _read_terminal(terminal: int) -> bytes:
     """Read from a terminal; empty once no process has it open any more."""
     while True:
@@ -263,9 +282,17 @@ async def _read_terminal(terminal: int) -> bytes:
             return b""
 
 
-def _write_all(descriptor: int, data: bytes) -> None:
+async def _write_terminal(terminal: int, data: bytes) -> None:
+    loop = asyncio.get_running_loop()
     while data:
         try:
-            data = data[os.write(descriptor, data) :]
+            data = data[os.write(terminal, data) :]
         except BlockingIOError:
-            os.set_blocking(descriptor, True)
+            has_room = asyncio.Event()
+            loop.add_writer(terminal, has_room.set)
+            try:
+                await has_room.wait()
+            finally:
+                loop.remove_writer(terminal)
+        except OSError:
+            return  # no process has it open any more

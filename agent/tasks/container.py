@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from agent.runtime.logs import LogLine
+from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
 from swarm.model import PortConfig
 
@@ -51,6 +52,19 @@ class LogOptions:
     follow: bool = False
     tail: int | None = None
     since: float = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """An additional command in a container; see :meth:`agent.runtime.runtime.Runtime.exec`."""
+
+    argv: Sequence[str]
+    env: Mapping[str, str]
+    cwd: str
+    user: str
+    stdin: bool
+    tty: bool
+    size: tuple[int, int]
 
 
 class TaskContainer(Protocol):
@@ -103,6 +117,9 @@ class TaskContainer(Protocol):
 
     def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         """Yield what the command has written, as many lines at a time as are available."""
+
+    async def exec(self, command: Command) -> CommandSession:
+        """Run an additional command."""
 
     async def remove(self) -> None:
         """Remove the container, if there is one, and everything that belongs to it."""

@@ -15,9 +15,11 @@ from typing import Any, Final, TypeAlias
 from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
 from agent.engines.host import EngineState
 from agent.runtime.logs import LogLine
+from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
-from agent.tasks.container import ContainerLostError, LogOptions, Observed
+from agent.tasks.container import Command, ContainerLostError, LogOptions, Observed
+from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost
@@ -376,6 +378,9 @@ class ImageContainer:
         async with engine.plain.stream("GET", path, query=query) as content:
             async for lines in read_lines(content.iter_any(), tty=tty, details=details):
                 yield lines
+
+    async def exec(self, command: Command) -> CommandSession:
+        return await execute(await self._engine.require(), self._id, command)
 
     async def remove(self) -> None:
         if not self._id and not self._pause_id:

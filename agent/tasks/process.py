@@ -10,8 +10,9 @@ from collections.abc import AsyncIterator, Sequence
 from agent.networks import Networks
 from agent.runtime.logs import LogLine
 from agent.runtime.runtime import Runtime
+from agent.runtime.session import CommandSession
 from agent.tasks import endpoints, spec
-from agent.tasks.container import LogOptions, Observed
+from agent.tasks.container import Command, LogOptions, Observed
 from swarm.errors import HostError, NotFoundError
 from swarm.model import Task
 
@@ -93,6 +94,18 @@ class ProcessContainer:
         async for line in self._runtime.logs(self._id, follow=options.follow, tail=options.tail):
             if line.seconds + line.nanos / 1e9 >= options.since:
                 yield (line,)
+
+    async def exec(self, command: Command) -> CommandSession:
+        return await self._runtime.exec(
+            self._id,
+            command.argv,
+            tty=command.tty,
+            stdin=command.stdin,
+            env=command.env,
+            cwd=command.cwd,
+            user=command.user,
+            size=command.size,
+        )
 
     async def remove(self) -> None:
         with contextlib.suppress(NotFoundError):

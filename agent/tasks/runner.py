@@ -9,15 +9,18 @@ from typing import Final
 import structlog
 
 from agent.runtime.runtime import Runtime
+from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
-from agent.tasks.container import TaskContainer
+from agent.tasks.container import Command, TaskContainer
+from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
 from agent.tasks.logs import publish_logs
 from agent.tasks.process import ProcessContainer, found_tasks
 from agent.tasks.secrets import remove_others
 from agent.tasks.spec import workload_id
 from agent.tasks.task import ServiceTask, TaskTiming
-from swarm.errors import SwarmError
+from agent.watched import Changes
+from swarm.errors import PermissionDeniedError, PreconditionError, SwarmError
 from swarm.model import Task, TaskState, TaskStatus
 
 log = structlog.get_logger(component="tasks")
@@ -25,6 +28,9 @@ log = structlog.get_logger(component="tasks")
 
 CLEANUP_SECONDS: Final = 60.0
 """Interval at which containers of tasks that are gone are looked for, and also when the engine returns."""
+
+ADOPT_SECONDS: Final = 10.0
+"""How long a command waits for the assignments of an agent that has just started."""
 
 
 class TaskRunner:
@@ -43,6 +49,7 @@ class TaskRunner:
         self._timing = timing or TaskTiming()
         self._tasks: dict[str, ServiceTask] = {}
         self._runs: set[asyncio.Task[None]] = set()
+        self._adopted = Changes()
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
@@ -56,6 +63,7 @@ class TaskRunner:
                 # Managers may have missed the end of a command.
                 self._service_task(task, has_image=False).report_container()
             group.create_task(publish_logs(self._session, self._containers))
+            group.create_task(serve_commands(self._session, self._exec))
             group.create_task(self._delete_orphans())
             async for tasks in self._session.changes.values(self._session.tasks):
                 for task_id, known in self._tasks.items():
@@ -77,6 +85,7 @@ class TaskRunner:
         run = self._group.create_task(self._run(task.id))
         self._runs.add(run)
         run.add_done_callback(self._runs.discard)
+        self._adopted.notify()
 
     async def _run(self, task_id: str) -> None:
         await self._tasks[task_id].run()
@@ -91,6 +100,18 @@ class TaskRunner:
             for each in self._tasks.values()
             if each.container.observed and each.container.observed.state is not State.CREATED
         ]
+
+    async def _exec(self, task_id: str, command: Command) -> CommandSession:
+        if not self._host.settings.service_exec:
+            raise PermissionDeniedError(
+                "commands in tasks are turned off by service-exec = false in its daemon.toml"
+            )
+        await self._adopted.until(lambda: task_id in self._tasks, ADOPT_SECONDS)
+        known = self._tasks.get(task_id)
+        observed = known and (known.container.observed or await known.container.observe())
+        if not known or not observed or observed.state.over:
+            raise PreconditionError("the task is not running")
+        return await known.container.exec(command)
 
     async def _delete_orphans(self) -> None:
         """Stop and delete the containers of tasks that no longer exist, now and whenever the engine may show others."""

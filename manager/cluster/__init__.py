@@ -12,7 +12,7 @@ and changes the objects; nothing takes effect until the transaction is committed
 - ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``: validation;
 - ``fixed_addresses``, ``service_addressing``, ``network_options``, ``policy``: our own labels and driver options;
 - ``features``, ``requirements``: settings that only some nodes can honour, and which of them are in use;
-- ``service_status``: which tasks of a service are running and up to date;
+- ``service_status``: which tasks of a service are running and up to date; ``task_lookup``: which one a user means;
 - ``network_keys``: the keys of gossip and IPsec;
 - ``changes``: helpers for loops that watch the store; ``errors``: errors that Docker engines expect.
 

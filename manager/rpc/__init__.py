@@ -3,7 +3,7 @@
 - ``server`` passes every call through ``access`` (who may call what) and ``forwarding`` (to the leader,
   which ``leader`` tracks) to its handler, and turns errors into gRPC statuses;
 - ``services`` lists all services. Their handlers are in ``attachments``, ``backups``, ``ca``, ``control``,
-  ``diagnostics``, ``dispatcher``, ``events``, ``health``, ``log_access``, ``logs``, ``membership``, ``networks``,
+  ``diagnostics``, ``dispatcher``, ``events``, ``exec``, ``health``, ``log_access``, ``logs``, ``membership``, ``networks``,
   ``node_move``, ``policies``, ``reachability``, ``scheduler``, ``secrets``, ``service_names``, ``slots`` and ``watch``;
 - ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and ``audit`` logs changes;
 - ``requests`` and ``filters`` are shared by the handlers.

@@ -1,4 +1,4 @@
-"""The audit log: one line for each request that changes the cluster, with who sent it and from where.
+"""The audit log: one line for each request that changes the cluster or runs a command in a task, with who sent it and from where.
 
 It has names and ids, never the content of an object, which may be secret.
 """

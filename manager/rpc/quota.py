@@ -23,7 +23,7 @@ BURST: Final = 30.0
 
 
 STREAMS: Final = 64
-"""Open streams of responses. An agent needs seven, and for a while twice as many when it connects again."""
+"""Open streams of responses. An agent needs eight, twice as many while it connects again, and one for each command."""
 
 
 class Quota:

@@ -16,6 +16,7 @@ from manager.rpc.control import Control
 from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.dispatcher import DispatcherService
 from manager.rpc.events import Events
+from manager.rpc.exec import Exec
 from manager.rpc.health import DockerHealth, with_standard_services
 from manager.rpc.log_access import LogService, PrepareLog
 from manager.rpc.logs import LogBroker
@@ -42,6 +43,7 @@ from swarm.api.overswarm.v1 import (
     backup_pb2,
     diagnostics_pb2,
     events_pb2,
+    exec_pb2,
     keys_pb2,
     log_pb2,
     migration_pb2,
@@ -95,6 +97,7 @@ def manager_services(
         (policy_pb2, "Policies", Policies(client)),
         (backup_pb2, "Backups", Backups(client)),
         (diagnostics_pb2, "Diagnostics", Diagnostics(client)),
+        (exec_pb2, "Exec", Exec(client)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
         (migration_pb2, "NodeMove", NodeMove(client)),
         (reachability_pb2, "Reachability", Reachability()),

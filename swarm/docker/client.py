@@ -143,7 +143,7 @@ class Engine:
                 method, path, params=query, headers=headers, **options
             ) as response:
                 if response.status >= 400:
-                    raise EngineError(response.status, _message(await _read(response)))
+                    raise EngineError(response.status, error_message(await _read(response)))
                 yield response
         except (TimeoutError, aiohttp.ClientError) as error:
             raise self._unavailable(error) from error
@@ -165,7 +165,8 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     return bytes(data)
 
 
-def _message(data: bytes) -> str:
+def error_message(data: bytes) -> str:
+    """Return the reason in the body of a refusal."""
     try:
         return str(json.loads(data)["message"])
     except (ValueError, KeyError, TypeError):

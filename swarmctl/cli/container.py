@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -62,7 +62,7 @@ class _DaemonError(SwarmError):
 
 
 @contextmanager
-def _exit_code_125() -> Iterator[None]:
+def exit_code_125() -> Iterator[None]:
     try:
         yield
     except CommandNotStartedError:
@@ -96,7 +96,7 @@ def _exit_code_125() -> Iterator[None]:
 @_tty_option
 @flag("--rm, auto_remove", "Automatically remove the container when it exits")
 @command_argument
-@_exit_code_125()
+@exit_code_125()
 @pass_client
 def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
     """Create and run a new container.
@@ -177,15 +177,25 @@ def _networks(flags: dict[str, Any]) -> list[local_pb2.EndpointSettings]:
     return networks
 
 
+def exec_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that ``exec`` and ``service exec`` share."""
+    for add in (
+        _tty_option,
+        _interactive_option,
+        option("-u, --user", "Username or UID (format: <name|uid>[:<group|gid>])"),
+        option("-w, --workdir", "Working directory inside the container"),
+        _env_file_option,
+        _env_option,
+    ):
+        command = add(command)
+    return command
+
+
 @click.command("exec", context_settings={"allow_interspersed_args": False})
-@_env_option
-@_env_file_option
-@option("-w, --workdir", "Working directory inside the container")
-@_interactive_option
-@_tty_option
+@exec_options
 @click.argument("container")
 @command_argument
-@_exit_code_125()
+@exit_code_125()
 @pass_client
 def exec_(
     client: Client,
@@ -194,6 +204,7 @@ def exec_(
     env: tuple[str, ...],
     env_file: tuple[str, ...],
     workdir: str,
+    user: str,
     interactive: bool,
     tty: bool,
 ) -> int:
@@ -203,6 +214,7 @@ def exec_(
         container=container,
         argv=argv,
         cwd=workdir,
+        user=user,
         tty=tty,
         stdin_open=interactive,
         env=environment(env_file, env),

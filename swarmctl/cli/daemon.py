@@ -51,6 +51,7 @@ _UNIT: Final = "swarm.service"
 )
 @option("--outbound-pool6", "IPv6 addresses for containers' outbound interfaces", metavar="CIDR")
 @flag("--fast-path/--no-fast-path", "Carry established connections on the fast path (default: on)")
+@flag("--service-exec/--no-service-exec", "Accept 'swarm service exec' for its tasks (default: on)")
 @option("--log-level", "Log level", type=click.Choice(LEVELS), default="info")
 @click.pass_context
 def daemon(ctx: click.Context, /, **flags: Any) -> None:

@@ -27,6 +27,7 @@ _services_argument = click.argument("names", metavar="SERVICE...", nargs=-1, req
     cls=Group,
     lazy={
         "create": "swarmctl.cli.service_edit:create",
+        "exec": "swarmctl.cli.service_exec:exec_",
         "logs": "swarmctl.cli.service_logs:logs",
         "release": "swarmctl.cli.service_slots:release",
         "update": "swarmctl.cli.service_edit:update",

@@ -12,11 +12,12 @@ import termios
 import threading
 import tty
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.errors import UnavailableError
+from swarm.contract import INPUT_WINDOW
+from swarm.errors import SwarmError, UnavailableError
 
 _READ_SIZE: Final = 64 * 1024
 _FORWARDED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -34,14 +35,19 @@ def terminal_size() -> tuple[int, int]:
 
 
 def run_stream(
-    call: StreamCall, first: local_pb2.StreamOpen, *, on_attached: Callable[[], None] | None = None
+    call: StreamCall,
+    first: local_pb2.StreamOpen,
+    *,
+    on_attached: Callable[[], None] | None = None,
+    remote: bool = False,
 ) -> int:
     """Attach to a container or execute a command in it; return the exit code.
 
     Args:
-        call: ``AttachContainer`` or ``ExecContainer``.
+        call: ``AttachContainer``, ``ExecContainer`` or ``Exec.Run``.
         first: the first message of the stream.
         on_attached: called when output will no longer be lost.
+        remote: the call acknowledges input. Signals end this process and are not forwarded, because the other node may be silent.
 
     Raises:
         UnavailableError: the daemon closed the stream before the command has ended.
@@ -49,8 +55,9 @@ def run_stream(
     requests: _Requests = queue.SimpleQueue()
     requests.put(local_pb2.StreamRequest(open=first))
     stop = threading.Event()
+    window = threading.Semaphore(INPUT_WINDOW if remote else sys.maxsize)
     responses = call(iter(requests.get, None))
-    with _forwarded_signals(requests, raw_terminal=first.tty and sys.stdin.isatty()):
+    with _forwarded_signals(requests, first, remote=remote):
         try:
             for response in responses:
                 match response.WhichOneof("kind"):
@@ -59,10 +66,14 @@ def run_stream(
                             on_attached()
                         if first.stdin_open:
                             threading.Thread(
-                                target=_forward_stdin, args=(requests, stop), daemon=True
+                                target=_forward_stdin, args=(requests, stop, window), daemon=True
                             ).start()
                     case "exit_code":
                         return response.exit_code
+                    case "error":
+                        raise SwarmError(response.error)
+                    case "input_taken":
+                        window.release()
                     case "stdout":
                         sys.stdout.buffer.write(response.stdout)
                         sys.stdout.flush()
@@ -77,7 +88,7 @@ def run_stream(
     )
 
 
-def _forward_stdin(requests: _Requests, stop: threading.Event) -> None:
+def _forward_stdin(requests: _Requests, stop: threading.Event, window: threading.Semaphore) -> None:
     descriptor = sys.stdin.fileno()
     while not stop.is_set():
         if not select.select([descriptor], [], [], 0.2)[0]:
@@ -86,32 +97,47 @@ def _forward_stdin(requests: _Requests, stop: threading.Event) -> None:
         if not data:
             requests.put(local_pb2.StreamRequest(close_stdin=True))
             return
+        window.acquire()
         requests.put(local_pb2.StreamRequest(stdin=data))
 
 
 @contextmanager
-def _forwarded_signals(requests: _Requests, *, raw_terminal: bool) -> Iterator[None]:
-    """Forward signals to the command, and in raw mode also all keys and changes of the terminal size."""
+def _forwarded_signals(
+    requests: _Requests, first: local_pb2.StreamOpen, *, remote: bool
+) -> Iterator[None]:
+    """Forward signals to the command, and with a terminal also all keys and changes of its size."""
+    has_terminal = first.tty and sys.stdin.isatty()
+    raw_terminal = has_terminal and first.stdin_open  # else nothing would read Ctrl-C
 
     def forward(number: int, _: object) -> None:
+        if remote:
+            restore_terminal(termios.TCSANOW)
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
         requests.put(local_pb2.StreamRequest(signal=number))
 
     def resize(*_: object) -> None:
         rows, columns = terminal_size()
         requests.put(local_pb2.StreamRequest(resize=local_pb2.Resize(rows=rows, columns=columns)))
 
+    def restore_terminal(when: int) -> None:
+        if raw_terminal:
+            with suppress(termios.error):  # it has hung up
+                termios.tcsetattr(sys.stdin, when, settings)
+
+    settings = termios.tcgetattr(sys.stdin) if raw_terminal else []
     previous: list[tuple[int, Any]] = [
-        (number, signal.signal(number, forward)) for number in _FORWARDED_SIGNALS
+        (number, signal.signal(number, forward))
+        for number in _FORWARDED_SIGNALS
+        if not remote or signal.getsignal(number) is not signal.SIG_IGN  # as under nohup
     ]
-    settings: list[Any] = []
     if raw_terminal:
-        settings = termios.tcgetattr(sys.stdin)
         tty.setraw(sys.stdin)
+    if has_terminal:
         previous.append((signal.SIGWINCH, signal.signal(signal.SIGWINCH, resize)))
     try:
         yield
     finally:
         for number, handler in previous:
             signal.signal(number, handler)
-        if raw_terminal:
-            termios.tcsetattr(sys.stdin, termios.TCSADRAIN, settings)
+        restore_terminal(termios.TCSADRAIN)

@@ -374,3 +374,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
         )
     assert run("exec", container, "cat", "/data/file") == "precious"
     assert docker("service", "logs", "--raw", "db") == "started\n"
+    script = "cat; echo error >&2; exit 3"
+    result = lab.run("m1", "swarm", "service", "exec", "-i", "db", "sh", "-c", script, stdin="in")
+    assert (result.returncode, result.stdout, result.stderr) == (3, "in", "error\n")
+    assert lab.run("m1", "swarm", "service", "exec", "db", "missing").returncode in {125, 126, 127}

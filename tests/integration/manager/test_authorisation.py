@@ -27,7 +27,7 @@ from swarm.api.docker.swarmkit import (
     specs_pb2,
     types_pb2,
 )
-from swarm.api.overswarm.v1 import raft_pb2, scheduler_pb2, scheduler_pb2_grpc, slots_pb2
+from swarm.api.overswarm.v1 import exec_pb2, raft_pb2, scheduler_pb2, scheduler_pb2_grpc, slots_pb2
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import ROOT_NAME, Credentials, Role
 from swarm.identity.keystore import KeyStore
@@ -44,6 +44,7 @@ SERVICES = [
         logbroker_pb2,
         membership_pb2,
         resource_pb2,
+        exec_pb2,
         scheduler_pb2,
         slots_pb2,
         grpc_health_pb2,
@@ -88,6 +89,8 @@ TABLE = {
     "Control/UpdateService": DEPLOYERS,
     "Control/RemoveService": DEPLOYERS,
     "Control/*": {"manager"},
+    "Exec/Run": DEPLOYERS,
+    "Exec/*": {"worker", "manager"},
     "Scheduler/*": SCHEDULERS,
     "ClientCertificates/*": {"manager"},
     "Slots/*": {"manager"},
@@ -125,10 +128,12 @@ def certificate(
     return Credentials(root_pem=own.cert_pem, cert_pem=cert, key_pem=key)
 
 
-async def call(channel: grpc.aio.Channel, method: Any, metadata: Any = ()) -> str:
+async def call(
+    channel: grpc.aio.Channel, method: Any, metadata: Any = (), *, is_allowed: bool = False
+) -> str:
     """Make one call with an empty request; return its status name."""
     path = f"/{method.containing_service.full_name}/{method.name}"
-    is_quiet = method.name == "ListenSubscriptions"  # until a client wants logs
+    is_quiet = is_allowed and method.name.startswith("Listen")  # until a client wants something
     try:
         if method.server_streaming:
             timeout = 1 if is_quiet else 10
@@ -175,7 +180,7 @@ async def test_every_rpc_accepts_exactly_the_callers_of_the_protocol(swarm: Any)
         for service in SERVICES:
             for method in service.methods:
                 path = f"/{service.full_name}/{method.name}"
-                code = await call(channel, method)
+                code = await call(channel, method, is_allowed=name in allowed(path))
                 denied = code == "PERMISSION_DENIED"
                 broken = code in {"UNAVAILABLE", "INTERNAL", "DEADLINE_EXCEEDED", "UNKNOWN"}
                 if broken or denied is (name in allowed(path)):

@@ -1,0 +1,123 @@
+"""An additional command in a container of Docker or Podman."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any, Final
+
+from agent.engines.adapter import Adapter
+from agent.runtime.session import END_OF_TRANSMISSION, CommandSession
+from agent.tasks.container import Command
+from swarm.docker.client import EngineError
+from swarm.docker.frames import split_frames
+from swarm.docker.upgrade import RawStream, upgrade
+from swarm.errors import HostError, SwarmError, UnavailableError
+
+STATE_TIMEOUT: Final = 30.0
+"""Seconds by which the engine's description of a command may lag behind its streams."""
+
+POLL: Final = 0.05
+
+
+async def execute(engine: Adapter, container_id: str, command: Command) -> CommandSession:
+    """Start a command; raise a SwarmError if the engine refuses."""
+    request = {
+        "Cmd": list(command.argv),
+        "Env": [f"{name}={value}" for name, value in command.env.items()],
+        "WorkingDir": command.cwd,
+        "User": command.user,
+        "Tty": command.tty,
+        "AttachStdin": command.stdin,
+        "AttachStdout": True,
+        "AttachStderr": True,
+    }
+    exec_id = (await engine.api.call("POST", f"/containers/{container_id}/exec", request))["Id"]
+    start: dict[str, Any] = {"Tty": command.tty}
+    has_size = command.tty and all(command.size)
+    if has_size:  # for Docker from API 1.42 on, and for Podman
+        start |= {"ConsoleSize": list(command.size), "h": command.size[0], "w": command.size[1]}
+    stream = await upgrade(engine.path, f"/exec/{exec_id}/start", start)
+    session = _EngineExec(engine, container_id, exec_id, stream, tty=command.tty)
+    try:
+        if has_size:
+            await session.resize(*command.size)
+    except BaseException:
+        stream.close()
+        raise
+    return session
+
+
+class _EngineExec(CommandSession):
+    def __init__(
+        self, engine: Adapter, container_id: str, exec_id: str, stream: RawStream, *, tty: bool
+    ) -> None:
+        self._engine = engine
+        self._container_id = container_id
+        self._path = f"/exec/{exec_id}"
+        self._stream = stream
+        self._tty = tty
+        self._rest = b""  # of an incomplete frame
+
+    async def __aiter__(self) -> AsyncIterator[tuple[str, bytes]]:
+        while data := await self._stream.read():
+            if self._tty:
+                yield "stdout", data
+                continue
+            frames, self._rest = split_frames(self._rest + data)
+            for frame in frames:
+                yield frame
+        try:
+            state = await self._state(lambda it: not it["Running"] and it["ExitCode"] is not None)
+        except SwarmError as error:
+            raise UnavailableError(
+                f"the task or its container engine has stopped, so the result of the command is unknown: {error}"
+            ) from error
+        self.exit_code = state["ExitCode"]
+
+    async def write_stdin(self, data: bytes) -> None:
+        await self._stream.write(data)
+
+    async def close_stdin(self) -> None:
+        if self._tty:  # Docker would end the output, too
+            await self._stream.write(END_OF_TRANSMISSION)
+        else:
+            self._stream.end_input()
+
+    async def resize(self, rows: int, columns: int) -> None:
+        if self._tty:
+            with contextlib.suppress(EngineError):  # the command has ended
+                query = {"h": str(rows), "w": str(columns)}
+                await self._engine.api.call("POST", f"{self._path}/resize", query=query)
+
+    async def signal(self, number: int) -> None:
+        """Engines have no call for this, so the signal is sent through the engine's ``/proc``."""
+        state = await self._state(lambda it: it["Pid"] or it["ExitCode"] is not None)
+        if not state["Running"]:
+            return
+        directory = self._engine.root / f"proc/{state['Pid']}"
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            process = os.open(directory, os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                if self._container_id.encode() not in (directory / "cgroup").read_bytes():
+                    raise HostError("the daemon cannot send signals to the engine's processes")
+                signal.pidfd_send_signal(process, number)
+            finally:
+                os.close(process)
+
+    async def _state(self, is_settled: Callable[[Mapping[str, Any]], object]) -> Mapping[str, Any]:
+        now = asyncio.get_running_loop().time
+        deadline = now() + STATE_TIMEOUT
+        while True:
+            state: Mapping[str, Any] = await self._engine.api.call("GET", f"{self._path}/json")
+            if is_settled(state):
+                return state
+            if now() > deadline:
+                raise UnavailableError("the engine does not report what became of it")
+            await asyncio.sleep(POLL)
+
+    async def __aexit__(self, *_: object) -> None:
+        self._stream.close()

@@ -1,0 +1,73 @@
+"""Finds the running task that a user means."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from manager.store import View
+from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
+from swarm.lookup import lookup
+from swarm.model import Service, Task, TaskState
+
+MAX_NAMED: Final = 5
+"""Tasks that an error suggests."""
+
+
+def running_task(view: View, reference: str) -> Task:
+    """Return the task for ``SERVICE.SLOT``, ``SERVICE.NODE``, a task's full name or id, or a service with one task.
+
+    A task counts while it waits for its first health check. Of two in a slot, the newer one is chosen once it runs.
+
+    Raises:
+        NotFoundError: nothing has this name.
+        PreconditionError: it has no running task.
+        InvalidArgumentError: it has several.
+    """
+    name, _, place = reference.partition(".")
+    service = view.services.get(name) or view.services.find(name)
+    if service is None:
+        tasks = (task for task in view.tasks if task.service_id)
+        task = lookup("task", reference, tasks, lambda each: (each.id, ""))
+        if task is None:
+            raise NotFoundError(f"no such service or task: {reference[:200]}")
+        if not _is_running(task):
+            raise PreconditionError(f"task {task.id} is not running")
+        return task
+    running = [
+        task
+        for task in view.tasks.by_service(service.id)
+        if _is_running(task) and (not place or place in _places(view, task))
+    ]
+    if not running:
+        raise PreconditionError(
+            f"{reference[:200]} has no running task: see 'swarm service ps {name}'"
+        )
+    staying = [task for task in running if task.desired_state < TaskState.SHUTDOWN] or running
+    if len({task.slot or task.node_id for task in staying}) > 1:
+        raise InvalidArgumentError(
+            f"{reference} has several tasks; name one: {_names(view, service, staying)}"
+        )
+    return max(staying, key=lambda task: (task.status.state, task.meta.created_at or 0))
+
+
+def _is_running(task: Task) -> bool:
+    return task.status.state in {TaskState.STARTING, TaskState.RUNNING}
+
+
+def _hostname(view: View, task: Task) -> str:
+    node = view.nodes.get(task.node_id)
+    return (node and node.description and node.description.hostname) or task.node_id
+
+
+def _places(view: View, task: Task) -> set[str]:
+    """Return what may follow the service's name. A number is always a slot, even if a host has that name."""
+    own, hostname = str(task.slot or task.node_id), _hostname(view, task)
+    names = {own, f"{own}.{task.id}", task.node_id}
+    return names if task.slot and hostname.isdecimal() else {*names, hostname}
+
+
+def _names(view: View, service: Service, tasks: Sequence[Task]) -> str:
+    places = sorted({(task.slot, "" if task.slot else _hostname(view, task)) for task in tasks})
+    names = [f"{service.spec.annotations.name}.{slot or host}" for slot, host in places]
+    return ", ".join(names[:MAX_NAMED]) + (", ..." if len(names) > MAX_NAMED else "")

@@ -1,0 +1,90 @@
+"""Calls of the Engine API that turn their connection into a raw stream in both directions."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+from pathlib import Path
+from typing import Final
+
+from swarm.docker.client import EngineError, error_message
+from swarm.errors import UnavailableError
+
+TIMEOUT: Final = 60.0
+"""Seconds for the engine to answer."""
+
+MAX_HEAD: Final = 64 * 1024
+READ_SIZE: Final = 64 * 1024
+
+
+class RawStream:
+    """Such a connection. Unlike with an asyncio transport, a failed write does not discard what is still to be read."""
+
+    def __init__(self, sock: socket.socket, received: bytes = b"") -> None:
+        self._socket = sock
+        self._received = received
+
+    async def read(self) -> bytes:
+        """Return some data; nothing at the end."""
+        data, self._received = self._received, b""
+        try:
+            return data or await asyncio.get_running_loop().sock_recv(self._socket, READ_SIZE)
+        except ConnectionError:  # the engine has closed it with unread input
+            return b""
+
+    async def write(self, data: bytes) -> None:
+        """Send data, unless the engine takes no more."""
+        with contextlib.suppress(ConnectionError):
+            await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    def end_input(self) -> None:
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+async def upgrade(engine: Path, path: str, body: object) -> RawStream:
+    """POST some JSON to the engine at a socket, and return the stream.
+
+    Raises:
+        EngineError: the engine rejected the call.
+        UnavailableError: it does not answer.
+    """
+    data = json.dumps(body).encode()
+    request = (
+        f"POST {path} HTTP/1.1\r\nHost: engine\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n"
+        f"Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n"
+    )
+    with contextlib.ExitStack() as stack:
+        sock = stack.enter_context(socket.socket(socket.AF_UNIX))
+        sock.setblocking(False)
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                await asyncio.get_running_loop().sock_connect(sock, str(engine))
+                await RawStream(sock).write(request.encode() + data)
+                received = await _read_response(RawStream(sock))
+        except OSError as error:
+            raise UnavailableError(f"the container engine at {engine} is not responding") from error
+        stack.pop_all()
+    return RawStream(sock, received)
+
+
+async def _read_response(stream: RawStream) -> bytes:
+    """Read the head, and return what has arrived after it."""
+    received = b""
+    while b"\r\n\r\n" not in received:
+        if len(received) > MAX_HEAD or not (data := await stream.read()):
+            raise ConnectionError
+        received += data
+    head, _, rest = received.partition(b"\r\n\r\n")
+    status = head.partition(b" ")[2][:3]
+    if status in {b"101", b"200"}:
+        return rest
+    stream.end_input()  # so that the engine closes the connection after its reason
+    while len(rest) < MAX_HEAD and (data := await stream.read()):
+        rest += data
+    raise EngineError(int(status) if status.isdigit() else 500, error_message(rest))

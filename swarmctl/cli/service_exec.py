@@ -1,0 +1,54 @@
+"""``swarm service exec``."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import Client
+from swarm.errors import InvalidArgumentError
+from swarmctl.cli.container import exec_options, exit_code_125
+from swarmctl.cli.inputs import environment
+from swarmctl.cli.options import command_argument, pass_client
+from swarmctl.cli.stream import run_stream, terminal_size
+
+
+@click.command("exec", context_settings={"allow_interspersed_args": False})
+@exec_options
+@click.argument("task")
+@command_argument
+@exit_code_125()
+@pass_client
+def exec_(
+    client: Client,
+    task: str,
+    argv: tuple[str, ...],
+    env: tuple[str, ...],
+    env_file: tuple[str, ...],
+    workdir: str,
+    user: str,
+    interactive: bool,
+    tty: bool,
+) -> int:
+    """Execute a command in a task on any node.
+
+    TASK is SERVICE.SLOT, SERVICE.NODE, the ID of a task, or the name of a service with one task. If this command is
+    interrupted, the command in the task gets SIGHUP.
+    """
+    if tty and interactive and not sys.stdin.isatty():
+        raise InvalidArgumentError("the input is not a terminal: omit -t")
+    rows, columns = terminal_size()
+    first = local_pb2.StreamOpen(
+        container=task,
+        argv=argv,
+        cwd=workdir,
+        user=user,
+        tty=tty,
+        stdin_open=interactive,
+        env=environment(env_file, env),
+        rows=rows,
+        columns=columns,
+    )
+    return run_stream(client.exec.Run, first, remote=True)
