@@ -123,6 +123,9 @@ SCHEDULER_LABEL: Final = "overswarm.scheduler"
 STICKY_LABEL: Final = "overswarm.sticky"
 """On a service: ``true`` keeps each slot on the node that has its data, and ``false`` says that it may move."""
 
+UPDATABLE_LABEL: Final = "overswarm.updatable"
+"""On a secret or config: ``true`` lets its content change, by a rolling update of the services that use it."""
+
 PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 """Label of networks that every engine has by default."""
 

@@ -680,6 +680,7 @@ class Secret:
     meta: Meta = Meta()
     spec: SecretSpec = SecretSpec()
     internal: bool = False
+    retired: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -689,6 +690,7 @@ class Config:
     id: str = ""
     meta: Meta = Meta()
     spec: ConfigSpec = ConfigSpec()
+    retired: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

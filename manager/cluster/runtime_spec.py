@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -37,6 +39,20 @@ def _files_of(container: bytes) -> tuple[FileReference, ...]:
         *(FileReference("secret", each.secret_id, each.secret_name) for each in spec.secrets),
         *(FileReference("config", each.config_id, each.config_name) for each in spec.configs),
     )
+
+
+def with_file_ids(task: TaskSpec, ids: Mapping[str, str]) -> TaskSpec:
+    """Return a spec in which some ids of secrets and configs are replaced."""
+    if not files_of(task):
+        return task
+    container = container_of(task)
+    for secret in container.secrets:
+        secret.secret_id = ids.get(secret.secret_id, secret.secret_id)
+    for config in container.configs:
+        config.config_id = ids.get(config.config_id, config.config_id)
+    if (credentials := container.privileges.credential_spec).config in ids:
+        credentials.config = ids[credentials.config]
+    return replace(task, container=container.SerializeToString(deterministic=True))
 
 
 def check_generic(generic: GenericRuntimeSpec) -> None:

@@ -7,14 +7,15 @@ Source: SwarmKit ``manager/controlapi/secret.go`` and ``config.go``.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from manager.cluster.annotations import check_labels
 from manager.cluster.runtime_spec import files_of
 from manager.store import Table, Transaction
+from swarm.contract import UPDATABLE_LABEL
 from swarm.docker.task_templates import check_driver
 from swarm.errors import ConflictError, InvalidArgumentError, UnimplementedError
+from swarm.local_data import check_switch
 from swarm.model import Config, ConfigSpec, Secret, SecretSpec, TaskSpec
 
 File: TypeAlias = Secret | Config
@@ -37,6 +38,7 @@ def check_file(spec: FileSpec) -> None:
             " character must be [a-zA-Z0-9]"
         )
     check_labels(spec.annotations.labels)
+    check_switch(spec.annotations.labels, UPDATABLE_LABEL)
     if isinstance(spec, SecretSpec) and spec.driver is not None:
         raise UnimplementedError(
             "secret drivers are not supported: create the secret from a file instead"
@@ -56,24 +58,6 @@ def create_file(tx: Transaction, item: File) -> None:
         tx.create(item)
     else:
         tx.create(item)
-
-
-def update_file(tx: Transaction, item: File, spec: FileSpec) -> None:
-    """Change the labels of a secret or config; tasks rely on its data."""
-    check_labels(spec.annotations.labels)
-    current = item.spec
-    changed = replace(
-        spec, annotations=replace(spec.annotations, labels=current.annotations.labels)
-    )
-    if not spec.data:  # clients may leave it out, and do not know that of a secret
-        changed = replace(changed, data=current.data)
-    if changed != current:
-        raise InvalidArgumentError("only updates to Labels are allowed")
-    annotations = replace(current.annotations, labels=spec.annotations.labels)
-    if isinstance(item, Secret):
-        tx.update(replace(item, spec=replace(item.spec, annotations=annotations)))
-    else:
-        tx.update(replace(item, spec=replace(item.spec, annotations=annotations)))
 
 
 def remove_file(tx: Transaction, item: File) -> None:

@@ -7,6 +7,7 @@ Source: SwarmKit ``manager/controlapi/service.go``.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -14,6 +15,7 @@ from manager.cluster import homes
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
 from manager.cluster.requirements import use_features
+from manager.cluster.runtime_spec import files_of, with_file_ids
 from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job, mode_of, service_networks
@@ -73,7 +75,7 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
         # Clients expect a new version.
         updated = replace(service, spec_version=_next_spec_version(service))
     elif (
-        same_tasks
+        (same_tasks or _has_only_new_files(service))
         and state in {UpdateState.UPDATING, UpdateState.PAUSED}
         and service.previous_spec is not None
     ):
@@ -92,6 +94,15 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
                 state=UpdateState.UPDATING, started_at=tx.now, message="update in progress"
             )
     _store(tx, updated, status)
+
+
+def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str]) -> None:
+    """Update a service to other versions of its secrets and configs. A job uses them when it next runs."""
+    spec = replace(service.spec, task=with_file_ids(service.spec.task, ids))
+    if service.job_status is None:
+        update_service(tx, service, spec)
+    else:
+        tx.update(_with_spec(service, spec))
 
 
 def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -> None:
@@ -128,6 +139,18 @@ def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
 def _for_tasks(spec: ServiceSpec) -> object:
     """Return the parts of a spec that its tasks depend on."""
     return spec.task, spec.endpoint, addressing_of(spec), is_limited(spec)
+
+
+def _has_only_new_files(service: Service) -> bool:
+    """Return whether the last update only changed the content of secrets or configs.
+
+    ``docker stack deploy`` sends each file and then the service. A rollback must undo all of these updates.
+    """
+    if service.previous_spec is None:
+        return False
+    old, new = service.previous_spec.task, service.spec.task
+    names = {file.id: file.name for file in (*files_of(old), *files_of(new))}
+    return files_of(old) != files_of(new) and with_file_ids(old, names) == with_file_ids(new, names)
 
 
 def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:

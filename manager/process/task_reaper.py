@@ -4,6 +4,7 @@
 - Of the tasks in a slot of a service, the newest are kept as history, up to the cluster's limit.
 - A network that was removed while its tasks were shutting down is deleted after them.
 - An attachment that ended is kept for a minute, in which its engine normally detaches it.
+- An earlier version of a secret or config is deleted when no service, rollback or task needs it.
 
 Source: SwarmKit ``manager/orchestrator/taskreaper``.
 """
@@ -19,12 +20,18 @@ import structlog
 
 from manager.clock import Clock
 from manager.cluster.changes import ChangeFeed, transact_in_batches
+from manager.cluster.file_versions import (
+    delete_if_unused,
+    retired_files,
+    unused,
+    unused_by_services,
+)
 from manager.cluster.networks import finish_removal
 from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, remove_task
 from manager.store import Change, Store, Transaction, View, holds_addresses
 from swarm.errors import InvariantError, SwarmError
-from swarm.model import Network, Node, Service, Task, TaskState
+from swarm.model import Config, Network, Node, Secret, Service, Task, TaskState
 from swarm.specs import restart_policy_of
 
 ATTACHMENT_SECONDS: Final = 60
@@ -52,9 +59,10 @@ class TaskReaper:
         self._slots: set[Slot] = set()  # slots in which a task has ended
         self._attachments: dict[str, int] = {}  # ended attachment -> when to delete it
         self._networks: set[str] = set()  # removed, but not deleted yet
+        self._files: set[str] = set()  # retired, and at most in use by tasks
 
     async def run(self) -> None:
-        changes = ChangeFeed(self._store, Network, Node, Service, Task)
+        changes = ChangeFeed(self._store, Network, Node, Service, Task, Secret, Config)
         failed = False
         while True:
             found = await changes.next(RETRY_SECONDS if failed or self._attachments else None)
@@ -66,6 +74,8 @@ class TaskReaper:
             self._networks |= {
                 each.id for each in networks if isinstance(each, Network) and each.pending_delete
             }
+            if found is None or any(isinstance(it.item, Service | Secret | Config) for it in found):
+                self._files = unused_by_services(view, retired_files(view))
             failed = False
             try:
                 await self._reap()
@@ -114,6 +124,8 @@ class TaskReaper:
         await transact_in_batches(self._store, task_ids, _remove)
         for task_id in task_ids:
             del self._remove[task_id]
+        file_ids = sorted(unused(self._store.view, self._files))
+        await transact_in_batches(self._store, file_ids, delete_if_unused)
 
     def _trim_history(self) -> None:
         """Remove the oldest ended tasks of slots that exceed the history limit."""

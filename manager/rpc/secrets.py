@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from manager.cluster.secrets import check_file, create_file, remove_file, update_file
+from manager.cluster.file_versions import update_file
+from manager.cluster.secrets import check_file, create_file, remove_file
 from manager.rpc.access import Caller
 from manager.rpc.filters import has_labels, select
 from manager.rpc.requests import StoreClient, check_version, required, required_field
-from manager.store import Table, Transaction, View
+from manager.store import Table, TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.model import Config, ConfigSpec, Secret, SecretSpec
@@ -41,6 +42,7 @@ class Files:
             self._encode(each)
             for each in found
             if has_labels(each.spec.annotations.labels, filters.labels)
+            and (not each.retired or each.id in filters.id_prefixes)
         ]
         answer: Any = getattr(pb, f"List{self._kind.__name__}sResponse")
         return answer(**{f"{self._name}s": shown})
@@ -60,10 +62,16 @@ class Files:
         def build(tx: Transaction) -> None:
             item = self._table(tx).require(item_id)
             check_version(item, version)
-            update_file(tx, item, spec)
+            update_file(tx, item, spec, new_id=caller.new_id())
 
-        view = await self._client.write(caller, build)
-        return self._answer("Update", self._table(view).require(item_id))
+        try:
+            table = self._table(await self._client.write(caller, build))
+        except TooLargeError as error:
+            raise TooLargeError(
+                f"the old and the new content of {spec.annotations.name} and the services that use it"
+                f" exceed 1 MiB together: give the new {self._name} another name"
+            ) from error
+        return self._answer("Update", table.find(spec.annotations.name) or table.require(item_id))
 
     async def remove(self, request: Any, caller: Caller) -> Any:
         item_id = self._id(request)

@@ -84,9 +84,9 @@ def claims_of(item: StoreObject | None) -> Claims:
             )
         case Cluster():
             return Claims(keys=frozenset(_name_key("cluster", item.spec.annotations.name)))
-        case Secret():
+        case Secret(retired=False):
             return Claims(keys=frozenset(_name_key("secret", item.spec.annotations.name)))
-        case Config():
+        case Config(retired=False):
             return Claims(keys=frozenset(_name_key("config", item.spec.annotations.name)))
     return _NOTHING
 

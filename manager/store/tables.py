@@ -264,11 +264,17 @@ class SecretTable(Table[Secret]):
 
     id = TableId.SECRET
 
+    def _keys(self, item: Secret) -> Iterator[IndexKey]:
+        return iter(()) if item.retired else super()._keys(item)
+
 
 class ConfigTable(Table[Config]):
     """Configs."""
 
     id = TableId.CONFIG
+
+    def _keys(self, item: Config) -> Iterator[IndexKey]:
+        return iter(()) if item.retired else super()._keys(item)
 
 
 class TaskTable(Table[Task]):

@@ -7,6 +7,7 @@ from typing import Any, BinaryIO, Final
 
 import click
 
+from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import InvalidArgumentError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.groups import Group, for_each
@@ -36,10 +37,13 @@ from swarmctl.cli.output import (
 MAX_FILE: Final = 1 << 20
 """Bytes that are read at most. The managers enforce the exact limit for each kind."""
 
+_UPDATABLE: Final = {UPDATABLE_LABEL: "true"}
+
 
 def _group(kind: str) -> Group:
     group = Group(name=kind, help=f"Manage Swarm {kind}s.")
     names_argument = click.argument("names", metavar=f"{kind.upper()}...", nargs=-1, required=True)
+    updatable_option = flag("--updatable", f"Allow later changes of the {kind}'s content")
 
     @group.command(
         help=f"Create a {kind} from a file, or from standard input if FILE is '-'.\n\nThe content is stored byte for byte."
@@ -48,17 +52,33 @@ def _group(kind: str) -> Group:
     @click.argument("file", type=click.File("rb"))
     @repeatable("-l, --label", f"Add a label to the {kind}", type=KEY_VALUE)
     @option("--template-driver", "Expand the content as a template for each task", metavar="golang")
+    @updatable_option
     @pass_api
-    def create(api: Api, name: str, file: BinaryIO, label: Any, template_driver: str) -> None:
-        data = file.read(MAX_FILE + 1)
-        if len(data) > MAX_FILE:
-            raise InvalidArgumentError(
-                f"{file.name} is too large for a {kind}: put it in an image or a volume"
-            )
-        spec = {"Name": name, "Labels": dict(label), "Data": base64.b64encode(data).decode()}
+    def create(
+        api: Api, name: str, file: BinaryIO, label: Any, template_driver: str, updatable: bool
+    ) -> None:
+        labels = dict(label) | (_UPDATABLE if updatable else {})
+        spec = {"Name": name, "Labels": labels, "Data": _read(file, kind)}
         if template_driver:
             spec["Templating"] = {"Name": template_driver}
         click.echo(api.call("POST", f"/{kind}s/create", spec)["ID"])
+
+    @group.command(
+        help=f"Replace the content of an updatable {kind}, and update the services that use it."
+    )
+    @click.argument("name", metavar=kind.upper())
+    @click.argument("file", type=click.File("rb"))
+    @updatable_option
+    @pass_api
+    def update(api: Api, name: str, file: BinaryIO, updatable: bool) -> None:
+        data = _read(file, kind)
+        if not data:  # the API would keep the old content
+            raise InvalidArgumentError(f"{file.name} is empty, which a {kind} cannot be")
+        item = api.get(path(f"{kind}s", name))
+        item["Spec"]["Labels"] |= _UPDATABLE if updatable else {}
+        target = path(f"{kind}s", item["ID"], "update", version=item["Version"]["Index"])
+        api.call("POST", target, item["Spec"] | {"Data": data})
+        click.echo(name)
 
     @group.command(help=f"List {kind}s.")
     @list_options("id", "label", "name", "names")
@@ -88,6 +108,15 @@ def _group(kind: str) -> Group:
         return for_each(names, lambda name: api.call("DELETE", path(f"{kind}s", name)))
 
     return group
+
+
+def _read(file: BinaryIO, kind: str) -> str:
+    data = file.read(MAX_FILE + 1)
+    if len(data) > MAX_FILE:
+        raise InvalidArgumentError(
+            f"{file.name} is too large for a {kind}: put it in an image or a volume"
+        )
+    return base64.b64encode(data).decode()
 
 
 def _row(item: Row) -> Row:

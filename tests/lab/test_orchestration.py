@@ -99,3 +99,47 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
     swarm(hosts, "service", "update", "--sticky=false", "app_db")
     swarm(hosts, "service", "update", "--label-rm", "overswarm.sticky", "app_db")
     assert "app_db writes to app_data on its node" in set_availability(hosts, "m1", "drain")
+
+
+def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: Path) -> None:
+    def command(version: int, labels: dict[str, str]) -> list[str]:
+        files = {}
+        for kind in ("config", "secret"):
+            (tmp_path / kind).write_text(f"{kind} {version} ")
+            files[f"{kind}s"] = {kind: {"file": str(tmp_path / kind), "labels": labels}}
+        # While the update is monitored, all steps of the deployment count as one.
+        policies = {"update_config": {"monitor": "1h"}, "rollback_config": {"monitor": "1s"}}
+        web = {
+            "command": ["sh", "-c", IDLE],
+            "configs": ["config"],
+            "secrets": ["secret"],
+            "environment": {"VERSION": str(version)},
+            "deploy": policies | {"placement": {"constraints": ["node.hostname==w1"]}},
+        }
+        return deploy_command(tmp_path, {"web": web}, **files)
+
+    def contents() -> list[str]:
+        script = "cat /config /run/secrets/secret; echo $VERSION"
+        return [
+            hosts.lab.run("w1", "docker", "exec", container, "sh", "-c", script).stdout.strip()
+            for container in hosts.docker("w1", "ps", "-q").split()
+        ]
+
+    hosts.docker("m1", *command(1, {}))
+    first = hosts.docker("m1", "config", "ls", "-q")
+    eventually(contents, ["config 1 secret 1 1"])
+    refusal = hosts.refusal("m1", *command(2, {}))
+    assert "only updates to Labels are allowed" in refusal
+    assert "overswarm.updatable=true" in refusal
+
+    hosts.docker("m1", *command(2, {"overswarm.updatable": "true"}))
+    eventually(contents, ["config 2 secret 2 2"])
+    assert hosts.docker("m1", "config", "ls", "--format", "{{.Name}}") == "app_config"
+    hosts.docker("m1", "service", "rollback", "-d", "app_web")
+    eventually(contents, ["config 1 secret 1 1"])
+
+    (tmp_path / "config").write_text("config 3 ")
+    swarm(hosts, "config", "update", "app_config", str(tmp_path / "config"))
+    eventually(contents, ["config 3 secret 1 1"])
+    hosts.docker("m1", "service", "rm", "app_web")
+    eventually(lambda: hosts.lab.run("m1", "docker", "config", "inspect", first).returncode, 1)

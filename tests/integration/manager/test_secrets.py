@@ -60,7 +60,35 @@ async def test_only_labels_can_be_changed(swarm: Any) -> None:
     request.secret_version.CopyFrom(updated.meta.version)
     request.spec.data = b"other"
     code, text = await refused(swarm.control.UpdateSecret(request))
-    assert (code, text) == ("INVALID_ARGUMENT", "only updates to Labels are allowed")
+    assert (code, text) == (
+        "INVALID_ARGUMENT",
+        "only updates to Labels are allowed, unless the secret has the label overswarm.updatable=true",
+    )
+
+
+async def test_a_change_of_content_must_fit_into_a_transaction(swarm: Any) -> None:
+    spec = {"annotations": {"name": "big", "labels": {"overswarm.updatable": "true"}}}
+    request = pb.CreateConfigRequest(spec=spec | {"data": b"a" * 600_000})
+    made = (await swarm.control.CreateConfig(request)).config
+    reference = {"config_id": made.id, "config_name": "big", "file": {"name": "big"}}
+    task = {"container": {"image": "app", "configs": [reference]}}
+    service = {"annotations": {"name": "web"}, "task": task, "replicated": {}}
+    await swarm.control.CreateService(pb.CreateServiceRequest(spec=service))
+
+    def update(size: int) -> Any:
+        return swarm.control.UpdateConfig(
+            pb.UpdateConfigRequest(
+                config_id=made.id,
+                config_version=made.meta.version,
+                spec=spec | {"data": bytes(size)},
+            )
+        )
+
+    assert "give the new config another name" in (await refused(update(600_000)))[1]
+    new = (await update(400_000)).config
+    for filters, wanted in ({}, new.id), ({"id_prefixes": [made.id]}, made.id):
+        listed = await swarm.control.ListConfigs(pb.ListConfigsRequest(filters=filters))
+        assert [config.id for config in listed.configs] == [wanted]
 
 
 async def test_what_is_refused(swarm: Any) -> None:

@@ -6,7 +6,9 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
 from manager.cluster.homes import homes_of
+from manager.cluster.runtime_spec import files_of
 from support.managers.scheduling.data import DataRules, is_sticky
+from support.managers.scheduling.files import FileRules
 from support.managers.scheduling.services import SECOND, constraints_of
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 
@@ -55,7 +57,12 @@ def slot_of(service, task):
 
 
 def revision_of(task):
-    return task.spec.force_update, task.job_iteration
+    return task.spec.force_update, task.job_iteration or files_of(task.spec)
+
+
+def is_same(one, other):
+    """Whether two task specs have the same revision and the same versions of their files."""
+    return (one.force_update, files_of(one)) == (other.force_update, files_of(other))
 
 
 def allows(task_spec, node):
@@ -89,6 +96,7 @@ class Checker:
         self.counts = Counter()
         self.last_action = 0
         self.data = DataRules(world, self)
+        self._files = FileRules(world, self)
 
     def require(self, condition, rule, *about):
         assert condition, f"{rule}, at {self._world.clock.now} ms: {about}"
@@ -106,6 +114,7 @@ class Checker:
         for change in changes:
             old, new = change.old, change.new
             self.data.check(old, new)
+            self._files.check(old, new)
             if isinstance(new, Node):
                 self._node_changed(old, new)
             elif isinstance(new, Service):
@@ -154,7 +163,7 @@ class Checker:
             old is not None
             and old.node_id
             and is_active(old)
-            and new.spec.force_update == service.spec.task.force_update
+            and is_same(new.spec, service.spec.task)
         ):
             # After a rollback, a task that start-first has kept represents the slot again.
             earlier = record
@@ -265,10 +274,9 @@ class Checker:
         others = [it for it in self._tasks(service, slot) if is_active(it)]
         if service.job_status or any(it.status.state is RUNNING for it in others):
             return
-        revision = self._world.revision_of(service.spec.task)
         if self._running_since.get(task.id, 0) < self._spec_changed[service.id]:
             self.require(
-                task.spec.force_update != revision.number, "a task is replaced needlessly", task.id
+                not is_same(task.spec, service.spec.task), "a task is replaced needlessly", task.id
             )
         if not any(node.role for node in self._view.nodes):
             self.require(others, "nothing is prepared while a task stops", task.id)
@@ -365,12 +373,12 @@ class Checker:
         is_strict = not revision.ratio and revision.action != "continue"
         for slot in self._wanted_slots(service):
             record, tasks = self._slots[slot], self._tasks(service, slot)
-            active = [task.spec.force_update for task in tasks if is_active(task)]
-            is_new = record.revision == (revision.number, None)
+            active = [is_same(task.spec, service.spec.task) for task in tasks if is_active(task)]
+            is_new = record.revision == (revision.number, files_of(service.spec.task))
             if not is_new:
-                self.require(set(active) <= {revision.number}, "completed with an old task", slot)
+                self.require(all(active), "completed with an old task", slot)
             elif record.created_at > service.update_status.started_at:
-                is_waiting = revision.number in active and not record.has_run
+                is_waiting = any(active) and not record.has_run
                 self.require(not is_waiting, "completed before a task has run", slot)
                 self.require(
                     not (is_strict and record.failed_early and self._was_watched(slot, record)),
@@ -385,6 +393,7 @@ class Checker:
 
     def check_converged(self):
         """Check that all is as specified, some time after the last fault."""
+        self._files.check_converged()
         for service in self._view.services:
             slots = self._wanted_slots(service)
             tasks = self._view.tasks.by_service(service.id)
@@ -443,9 +452,7 @@ class Checker:
         record, tasks = self._slots[slot], self._tasks(service, slot)
         running = [task for task in tasks if task.status.state is RUNNING]
         self.require(len(running) <= 1, "a slot runs twice in the end", slot)
-        if running and (
-            may_be_old or running[0].spec.force_update == service.spec.task.force_update
-        ):
+        if running and (may_be_old or is_same(running[0].spec, service.spec.task)):
             return
         if self._is_pending(service, slot) and not self._has_room(service, slot):
             return

@@ -33,6 +33,8 @@ def simulate(seed, checker=Checker):
         world.latency = world.rng.choice((0, 0, 40))
         if seed % 10 == 9:
             world.edit_node("n1", _with_first_release)
+        if user.has_extensions:
+            world.put_config("settings", b"0")
         user.create("a")
         if seed % 4 == 0:
             user.create("b")
@@ -63,11 +65,17 @@ class _User:
     """Deploys services, and causes faults. With ``has_extensions``, also uses what Docker does not have."""
 
     def __init__(self, world, *, has_extensions):
-        self._has_extensions = has_extensions
+        self.has_extensions = has_extensions
         self._world = world
         self._choice = world.rng.choice
         self._modes = {}
-        extensions = (self._stick, self._release, self._availability, self._connection)
+        extensions = (
+            self._stick,
+            self._release,
+            *[self._change_config] * 3,
+            self._availability,
+            self._connection,
+        )
         self._actions = (
             *[self._update] * 5,
             *[self._scale, self._availability, self._crash, self._leader] * 2,
@@ -80,7 +88,7 @@ class _User:
         self._modes[name] = self._choice(MODES)
         constraints = self._choice(((), (), ("node.labels.ok==yes",)))
         spec = self._spec(name, self._choice((1, 2, 3)), constraints, faulty=0.2)
-        if self._has_extensions and spec.replicated and self._choice((True, False)):
+        if self.has_extensions and spec.replicated and self._choice((True, False)):
             spec = labelled(spec, {STICKY_LABEL: "true"})
         self._world.create(spec)
 
@@ -147,6 +155,9 @@ class _User:
         if self._modes[name] == "replicated":
             labels = {STICKY_LABEL: self._choice(("true", "true", "false"))}
             self._world.update(name, lambda spec: labelled(spec, labels))
+
+    def _change_config(self, *_):
+        self._world.put_config("settings", self._choice((b"0", b"1", b"2", b"3")))
 
     def _release(self, name, node_id):
         self._world.release(name, self._choice((1, 2)), self._choice(("", node_id)))

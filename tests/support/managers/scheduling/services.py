@@ -15,6 +15,7 @@ from swarm.model import (
     ServiceSpec,
     TaskSpec,
 )
+from swarm.specs import container_of
 
 MS = 1_000_000
 SECOND = 1000 * MS
@@ -95,7 +96,17 @@ def constraints_of(task_spec):
 
 
 def with_token(spec, token):
-    container = specs_pb2.ContainerSpec(image="app", pull_options={"registry_auth": token})
+    container = container_of(spec.task)
+    container.pull_options.registry_auth = token
+    return replace(spec, task=replace(spec.task, container=container.SerializeToString()))
+
+
+def with_configs(spec, configs):
+    container = container_of(spec.task)
+    container.ClearField("configs")
+    for config in configs:
+        name = config.spec.annotations.name
+        container.configs.add(config_id=config.id, config_name=name, file={"name": name})
     return replace(spec, task=replace(spec.task, container=container.SerializeToString()))
 
 

@@ -10,7 +10,9 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from manager.clock import Clock
+from manager.cluster.file_versions import update_file
 from manager.cluster.homes import release_slot
+from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import create_service, update_service
 from manager.process import task_reaper
 from manager.scheduler import scheduler
@@ -19,8 +21,9 @@ from support.managers.clock import VirtualClock
 from support.managers.loop import VirtualLoop
 from support.managers.scheduling.agents import Agents
 from support.managers.scheduling.checks import Checker
-from support.managers.scheduling.services import MS, SECOND, Revision, make_spec
+from support.managers.scheduling.services import MS, SECOND, Revision, make_spec, with_configs
 from swarm import model
+from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
 
@@ -77,6 +80,7 @@ class World:
         self._writer = self.loop.spawn(self.store.run(self))
         self._duties = []
         self._writes = set()
+        self._numbers = itertools.count()
         orchestration = model.OrchestrationConfig(task_history_retention_limit=history)
         cluster = model.Cluster(id="c", spec=model.ClusterSpec(orchestration=orchestration))
         made = [cluster, *map(_node, range(1, nodes + 1))]
@@ -159,12 +163,29 @@ class World:
         return make_spec(name, mode, replicas, revision, constraints)
 
     def create(self, spec):
-        self.write(lambda tx: create_service(tx, spec, service_id=spec.annotations.name))
+        name = spec.annotations.name
+        self.write(lambda tx: create_service(tx, _mounting(tx, spec), service_id=name))
 
     def update(self, name, change):
         def build(tx):
             service = tx.services.require(name)
-            update_service(tx, service, change(service.spec))
+            update_service(tx, service, _mounting(tx, change(service.spec)))
+
+        self.write(build)
+
+    def put_config(self, name, data):
+        """Create an updatable config, or change its content."""
+        annotations = model.Annotations(name=name, labels={UPDATABLE_LABEL: "true"})
+        spec, new_id = (
+            model.ConfigSpec(annotations=annotations, data=data),
+            f"c{next(self._numbers)}",
+        )
+
+        def build(tx):
+            if config := tx.configs.find(name):
+                update_file(tx, config, spec, new_id=new_id)
+            else:
+                tx.create(model.Config(id=new_id, spec=spec))
 
         self.write(build)
 
@@ -217,6 +238,13 @@ class World:
             if node.status.state is NodeState.READY and node.id not in self.agents.cut_off:
                 self.set_state(node.id, NodeState.UNKNOWN)
                 self.clock.after(self.rng.randrange(100, 1500), lambda n=node.id: register(n))
+
+
+def _mounting(view, spec):
+    """Give a spec without configs the current version of each, as ``docker stack deploy`` does."""
+    configs = [config for config in view.configs if not config.retired]
+    configs.sort(key=lambda config: config.spec.annotations.name)
+    return with_configs(spec, configs) if configs and not files_of(spec.task) else spec
 
 
 def _node(number):

@@ -1,0 +1,104 @@
+"""New content for secrets and configs.
+
+The content that belongs to an id never changes, so running tasks see no change, whatever their node runs. New content
+gets a new id and takes over the name, and services are updated to that id. The old version is *retired*: it stays,
+hidden, for as long as a task or a rollback may need it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+from manager.cluster.annotations import check_labels
+from manager.cluster.features import require_feature
+from manager.cluster.runtime_spec import files_of
+from manager.cluster.secrets import File, FileSpec, check_file
+from manager.cluster.services import switch_files
+from manager.store import Table, Transaction, View, name_of
+from swarm.contract import UPDATABLE_LABEL
+from swarm.errors import InvalidArgumentError, PreconditionError
+from swarm.features import Feature
+from swarm.local_data import check_switch
+from swarm.model import Secret, TaskState
+
+
+def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> None:
+    """Change the labels of a secret or config, and its content if they allow that."""
+    table: Table[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
+    current, labels = item.spec, spec.annotations.labels
+    if item.retired:
+        raise PreconditionError(
+            f"{item.id} is an earlier version of {table.id.noun} {name_of(item)}: update it by name"
+        )
+    check_labels(labels)
+    check_switch(labels, UPDATABLE_LABEL)
+    if not spec.data:  # clients may leave it out, and do not know that of a secret
+        spec = replace(spec, data=current.data)
+    if spec.annotations != replace(current.annotations, labels=labels):
+        raise InvalidArgumentError("only updates to Labels are allowed")
+    if _content(spec) == _content(current):
+        _write(tx, item, spec=spec)
+        return
+    if labels.get(UPDATABLE_LABEL) != "true":
+        raise InvalidArgumentError(
+            f"only updates to Labels are allowed, unless the {table.id.noun} has the label"
+            f" {UPDATABLE_LABEL}=true"
+        )
+    check_file(spec)
+    require_feature(tx.nodes.managers(), Feature.SCHEDULING, f"label {UPDATABLE_LABEL}")
+    tx.use_features(scheduling=True)
+    versions = [other for other in table if name_of(other) == name_of(item)]
+    if unused(tx, {item.id}):
+        tx.delete(item)
+    else:
+        _write(tx, item, retired=True)
+    # Content that returns gets its old id, so services that were rolled back to it need no update.
+    earlier = next((it for it in versions if _content(it.spec) == _content(spec)), None)
+    if earlier is None:
+        created: Any = type(item)(id=new_id)
+        tx.create(replace(created, spec=spec))
+    else:
+        _write(tx, earlier, spec=spec, retired=False)
+    target = earlier.id if earlier else new_id
+    ids = {version.id: target for version in versions if version.id != target}
+    for service in tx.services:
+        if any(file.id in ids for file in files_of(service.spec.task)):
+            switch_files(tx, service, ids)
+
+
+def retired_files(view: View) -> set[str]:
+    """Return the ids of all earlier versions."""
+    files: tuple[File, ...] = (*view.secrets, *view.configs)
+    return {file.id for file in files if file.retired}
+
+
+def unused_by_services(view: View, ids: Collection[str]) -> set[str]:
+    """Return the files that no service uses, or would use after a rollback."""
+    specs = (spec for it in view.services for spec in (it.spec, it.previous_spec) if spec)
+    return set(ids) - {file.id for spec in specs for file in files_of(spec.task)} if ids else set()
+
+
+def unused(view: View, ids: Collection[str]) -> set[str]:
+    """Return the files that neither a service nor a task needs."""
+    left = unused_by_services(view, ids)
+    for task in view.tasks if left else ():
+        if task.status.state <= TaskState.RUNNING:
+            left.difference_update(file.id for file in files_of(task.spec))
+    return left
+
+
+def delete_if_unused(tx: Transaction, file_id: str) -> None:
+    """Delete an earlier version, unless it is needed again."""
+    file = tx.secrets.get(file_id) or tx.configs.get(file_id)
+    if file is not None and file.retired and unused(tx, {file_id}):
+        tx.delete(file)
+
+
+def _content(spec: FileSpec) -> object:
+    return spec.data, spec.templating, getattr(spec, "driver", None)
+
+
+def _write(tx: Transaction, item: Any, **fields: Any) -> None:
+    tx.update(replace(item, **fields))
