@@ -20,6 +20,11 @@ BLOCK_SIZE: Final = 32 * 1024
 
 def serve(port: int) -> int:
     """Serve a web page with the names of server and client until killed."""
+    # First, so that early clients wait instead of being refused: the import takes most of the start.
+    both = socket.has_dualstack_ipv6()
+    listener = socket.create_server(
+        ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+    )
     import http.server
 
     class Page(http.server.BaseHTTPRequestHandler):
@@ -32,17 +37,10 @@ def serve(port: int) -> int:
             self.end_headers()
             self.wfile.write(body)
 
-    class Server(http.server.ThreadingHTTPServer):
-        """Listens on IPv4 and IPv6, if the kernel has both."""
-
-        address_family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
-
-        def server_bind(self) -> None:
-            if self.address_family == socket.AF_INET6:
-                self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-            super().server_bind()
-
-    Server(("", port), Page).serve_forever()
+    server = http.server.ThreadingHTTPServer(("", port), Page, bind_and_activate=False)
+    server.socket.close()
+    server.socket = listener
+    server.serve_forever()
     return 0
 
 
