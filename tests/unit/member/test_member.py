@@ -158,6 +158,7 @@ async def test_renewed_certificate_of_another_role_changes_the_role(tmp_path: Pa
             assert KeyStore(tmp_path / "state" / "certificates").load() == renewed
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_member_is_restarted_after_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -37,6 +37,7 @@ async def test_the_error_without_a_session_says_why(
             await networks.attach(request())
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_an_attachment_that_is_assigned_too_late_is_released(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -49,6 +50,7 @@ async def test_an_attachment_that_is_assigned_too_late_is_released(
         await until(lambda: ("release", "task2") in world.log)
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_an_attachment_that_is_assigned_during_another_attach_is_released(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +114,7 @@ async def test_an_attach_survives_the_end_of_the_session(
     assert ("release", task_id) not in world.log
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_an_attach_without_a_new_session_ends_with_the_reason(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -196,6 +196,7 @@ async def test_backends_of_dead_nodes_are_the_last_choice(world: World) -> None:
 
 
 @pytest.mark.parametrize("end", ["host dies", "replaced", "removed", "address reused", "too long"])
+@pytest.mark.usefixtures("steady_clock")
 async def test_names_of_an_absent_agent_stay_while_its_host_answers(
     world: World, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
