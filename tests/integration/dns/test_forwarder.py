@@ -90,7 +90,9 @@ async def servers(*behaviours: Behaviour) -> AsyncIterator[list[FakeServer]]:
 
 
 @pytest.fixture
-def forwarder() -> Forwarder:
+def forwarder(monkeypatch: pytest.MonkeyPatch) -> Forwarder:
+    """It takes no server for slow, however busy the machine is."""
+    monkeypatch.setattr(module, "HEDGE", 3600.0)
     return Forwarder(rng=random.Random(5), clock=lambda: 1000.0)
 
 
@@ -119,9 +121,8 @@ async def test_the_next_server_is_asked_if_the_first_is_slow(
 
 @pytest.mark.parametrize("rcode", [dns.rcode.SERVFAIL, dns.rcode.REFUSED])
 async def test_the_next_server_is_asked_at_once_if_the_first_fails(
-    forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch, rcode: dns.rcode.Rcode
+    forwarder: Forwarder, rcode: dns.rcode.Rcode
 ) -> None:
-    monkeypatch.setattr(module, "HEDGE", 3600.0)
     async with servers(code(rcode), good("192.0.2.2")) as (one, two):
         found = await forwarder.ask(QUERY, (one.upstream, two.upstream), tcp=False)
         assert address(found) == "192.0.2.2"

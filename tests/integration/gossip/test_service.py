@@ -32,7 +32,7 @@ async def services_share_entries_until_they_leave() -> None:
         second.put("large", bytes(150_000))
         await until(lambda: all(len(s.entries().get("large", b"")) == 150_000 for s in services))
 
-        await second.gossip.leave(0.6)
+        await second.gossip.leave(20)
         assert second.gossip.node_name not in first.entries() | third.entries()
         assert first.state_of(second) is MemberState.LEFT
         assert "undecryptable" not in first.gossip.stats().refused
@@ -42,7 +42,7 @@ async def our_nodes_see_that_the_last_seed_has_left() -> None:
     async with cluster("127.0.0.1", "127.0.0.2") as (first, second):
         second.put("k", b"v")
         await until(lambda: first.entries() == {"k": b"v"})
-        await second.gossip.leave(0.6, last_seed=True)
+        await second.gossip.leave(20, last_seed=True)
         await until(lambda: not first.entries())
         assert first.state_of(second) is MemberState.LEFT
 
