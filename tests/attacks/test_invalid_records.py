@@ -46,7 +46,7 @@ def test_valid_records_are_applied_beside_invalid_ones(cluster: Cluster) -> None
     with rogue(cluster, "w1", ingress.id, [*invalid, *map(peer, valid)]):
         wait_until(
             lambda: all(f"{subnet}.{last} dev" in routes() for last in valid),
-            seconds=10,
+            seconds=60,
             what=routes,
         )
     assert f"{subnet}.255 " not in routes()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from support.cluster import Cluster
+from support.waiting import eventually
 
 from agent.dataplane.names import TUNNEL_TABLE
 from swarmctl.lab.processes import wait_until
@@ -36,6 +37,7 @@ def removed(cluster: Cluster) -> Iterator[list[str]]:
     """The keys of w3, which was a member for a moment."""
     lab = cluster.lab
     lab.join("w3", lab.state.require("m1").address, lab.tokens("m1")["worker"])
+    eventually(lambda: cluster.attempt("w3", "gossip").returncode, 0)  # it starts after the join
     known = keys(cluster, "w3")
     remove_w3(cluster)
     yield known
@@ -48,12 +50,12 @@ def test_its_certificate_is_refused_and_its_keys_are_rotated(
     """The first rotation is immediate; three more follow, ten seconds apart."""
     wait_until(
         lambda: all(removed[0] not in keys(cluster, host) for host in ("m1", "w1", "w2")),
-        seconds=20,
+        seconds=60,
         what=lambda: f"{keys(cluster, 'm1')} and {removed} have the oldest key in common",
     )
     wait_until(
         lambda: "was removed from this cluster" in cluster.attempt("w3", "info").stdout,
-        seconds=20,
+        seconds=60,
         what=lambda: cluster.attempt("w3", "info").stdout,
     )
 
@@ -63,7 +65,7 @@ def test_after_a_minute_no_node_accepts_its_keys(cluster: Cluster, removed: list
     def common() -> set[str]:
         return {key for host in ("m1", "w1", "w2") for key in keys(cluster, host)} & set(removed)
 
-    wait_until(lambda: not common(), seconds=60, what=lambda: str(common()))
+    wait_until(lambda: not common(), seconds=120, what=lambda: str(common()))
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from support.cluster import Cluster
+from support.waiting import eventually
 
 from agent.member.state import RunDirectory
 
@@ -35,7 +36,11 @@ def test_a_cluster_is_healthy_and_the_bundle_has_no_secrets(
     cluster.swarm(
         "m1", "run", "-d", "--name", "doc", "--network", "doc-a", "-e", f"X={secret}", "sleep", "99"
     )
-    checks = examine(cluster, "m1", "--bundle", str(tmp_path / "report.tar.gz"))
+    # After a stall of the machine, gossip's health score needs some probes to recover.
+    checks = eventually(
+        lambda: examine(cluster, "m1", "--bundle", str(tmp_path / "report.tar.gz")),
+        lambda checks: checks["gossip"]["Status"] == "ok",
+    )
     cluster.remove("m1", "doc")
     cluster.remove_network("doc-a")
     for name in ("kernel", "nodes", "managers", "agents", "gossip", "ports", "tunnels"):

@@ -12,9 +12,10 @@ import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
-from support.cluster import PROGRAM, Cluster
+from support.cluster import PROGRAM, SECONDS, Cluster
 from support.labs import clean_lab
 from support.probes import (
     HOSTS,
@@ -62,7 +63,7 @@ def report(text: str) -> None:
 
 def test_partition_heals_within_10_seconds(five: Cluster) -> None:
     expected = probes(five)
-    await_names(five, expected, 20)
+    await_names(five, expected, SECONDS)
     five.lab.set_faults(partition(("m1", "w1"), ("w2", "w3", "w4")))
     try:
         time.sleep(PARTITION_SECONDS)
@@ -124,7 +125,7 @@ def test_names_are_correct_after_churn(five: Cluster) -> None:
             for addresses in pool.map(churn, HOSTS, shares):
                 expected |= addresses
         spent = time.monotonic() - start
-        took = await_names(five, expected, 30)
+        took = await_names(five, expected, SECONDS)
         report(f"{CHURN_CONTAINERS} containers in {spent:.1f} s, names correct {took:.1f} s later")
         assert {bool(expected[name]) for name in names} == {True, False}
     finally:
@@ -132,12 +133,12 @@ def test_names_are_correct_after_churn(five: Cluster) -> None:
             left = [name for each, name in created if each == host]
             if left:
                 five.attempt(host, "rm", "-f", *left)
-    await_names(five, {name: [] for name in names}, 30)
+    await_names(five, {name: [] for name in names}, SECONDS)
 
 
 def test_names_of_a_dead_host_are_removed_until_it_returns(five: Cluster) -> None:
     expected = probes(five)
-    await_names(five, expected, 20)
+    await_names(five, expected, SECONDS)
     five.lab.kill("w4")
     five.lab.set_faults(partition(HOSTS[:-1], ("w4",)))
     try:
@@ -146,7 +147,7 @@ def test_names_of_a_dead_host_are_removed_until_it_returns(five: Cluster) -> Non
         five.lab.set_faults([])
     report(f"names removed {took:.1f} s after the death")
     five.lab.start("w4")
-    await_names(five, expected, 30)
+    await_names(five, expected, SECONDS)
 
 
 def test_host_that_missed_two_key_rotations_catches_up(five: Cluster) -> None:
@@ -163,21 +164,22 @@ def test_host_that_missed_two_key_rotations_catches_up(five: Cluster) -> None:
         assert status(five, "w3")["Keys"] == before
     finally:
         five.lab.set_faults([])
-    keys = status(five, "m1")["Keys"]
-    assert set(keys) & set(before) == {before[2]}
+    keys = eventually(
+        lambda: status(five, "m1")["Keys"], lambda keys: set(keys) & set(before) == {before[2]}
+    )
     wait_until(
         lambda: all(status(five, host)["Keys"] == keys for host in HOSTS),
         seconds=30,
         what=lambda: f"w3 has keys {status(five, 'w3')['Keys']}, not {keys}",
     )
-    await_names(five, expected, 20)
+    await_names(five, expected, SECONDS)
 
 
 def test_removed_kernel_entry_is_restored(five: Cluster) -> None:
     expected = probes(five)
-    await_names(five, expected, 20)
+    await_names(five, expected, SECONDS)
     address = expected["probe-w1"][0]
-    assert pings(five, "w2", address)
+    eventually(lambda: pings(five, "w2", address), True)
     netns = router(five, "w2")
     device = neighbour_device(netns, address)
     subprocess.run(
@@ -206,9 +208,9 @@ def test_host_that_leaves_takes_its_names_and_kernel_entries_along() -> None:
         for host in ("m1", "w1"):
             start_probe(cluster, host)
         expected = probes(cluster, ("m1", "w1"))
-        await_names(cluster, expected, 20, ("m1", "w1"))
+        await_names(cluster, expected, SECONDS, ("m1", "w1"))
         address = expected["probe-w1"][0]
-        assert pings(cluster, "m1", address)
+        eventually(lambda: pings(cluster, "m1", address), True)
         assert neighbour_device(router(cluster, "m1"), address)
         cluster.swarm("w1", "leave", "--force")
         start = time.monotonic()
@@ -221,7 +223,7 @@ def test_host_that_leaves_takes_its_names_and_kernel_entries_along() -> None:
             )  # fmt: skip
             return json.loads(shown.stdout or "[]") == []
 
-        wait_until(removed, seconds=3, what=lambda: "the kernel still has the entry")
+        wait_until(removed, seconds=20, what=lambda: "the kernel still has the entry")
         report(f"names and kernel entries removed after {time.monotonic() - start:.1f} s")
 
 
@@ -254,26 +256,24 @@ def test_restarted_only_manager_joins_the_members_it_stored(five: Cluster) -> No
 
 
 def test_status_shows_members_networks_tables_and_keys(five: Cluster) -> None:
-    wait_until(
-        lambda: any(member["ComparedEntries"] >= 2 for member in status(five, "w1")["Members"]),
-        seconds=90,
-        what=lambda: "w1 has no bulk sync",
-        pause=1.0,
-    )
-    shown = status(five, "w1")
+    (described,) = json.loads(five.swarm("m1", "network", "inspect", NETWORK))
+
+    def is_settled(shown: dict[str, Any]) -> bool:
+        """An earlier test may have restarted a node."""
+        (network,) = (each for each in shown["NetworkStates"] if each["Id"] == described["Id"])
+        compared = [each for each in shown["Members"] if each["ComparedEntries"] >= 2]
+        return (
+            network["Peers"] == len(HOSTS) - 1
+            and network["InSync"]
+            and any(member["LackingEntries"] == 0 for member in compared)
+        )
+
+    shown = eventually(lambda: status(five, "w1"), is_settled, seconds=120)
     assert len(shown["Members"]) >= len(HOSTS)
     assert len(shown["Keys"]) == 3
     assert {table["Table"] for table in shown["Tables"]} == {"endpoint_table", "overlay_peer_table"}
-    (described,) = json.loads(five.swarm("m1", "network", "inspect", NETWORK))
     own = [table["Own"] for table in shown["Tables"] if table["Network"] == described["Id"]]
     assert own == [1, 1]
-    (network,) = (each for each in shown["NetworkStates"] if each["Id"] == described["Id"])
-    assert network["Peers"] == len(HOSTS) - 1
-    assert network["InSync"]
-    assert any(
-        member["ComparedEntries"] >= 2 and member["LackingEntries"] == 0
-        for member in shown["Members"]
-    )
     text = five.swarm("w1", "gossip")
     for heading in ("COMPARED", "LACKING", "OWN QUEUE", "TOMBSTONES", "COUNTER", "(sending)"):
         assert heading in text

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
-from support.cluster import PROGRAM, Cluster
+from support.cluster import PROGRAM, Cluster, await_listener
+from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until
 
@@ -98,14 +99,14 @@ def test_full_size_packets_cross_hosts(cluster: Cluster) -> None:
         "10000000",
     )
     address = cluster.address("w1", "give-c")
+    await_listener(cluster.process_directory("w1", "give-c"), 9000)
+    cluster.start_client("w2", "take-c", "net-c", address)
     mtu = cluster.swarm("w1", "exec", "give-c", "cat", "/sys/class/net/eth0/mtu")
     assert int(mtu) == 1450
-    received = cluster.swarm(
-        "w2", "run", "--rm", "--network", "net-c", "--", *PROGRAM, "receive", address, "9000"
-    )
-    sent = cluster.swarm("w1", "logs", "give-c")
-    assert received.split()[:2] == sent.split()
+    received = cluster.swarm("w2", "exec", "take-c", *PROGRAM, "receive", address, "9000")
+    eventually(lambda: cluster.swarm("w1", "logs", "give-c").split(), received.split()[:2])
     cluster.remove("w1", "give-c")
+    cluster.remove("w2", "take-c")
     cluster.remove_network("net-c")
 
 
@@ -143,7 +144,9 @@ def test_networks_are_apart_and_a_container_may_be_on_two(cluster: Cluster) -> N
         "100",
     )
     for target in ("web-e", "web-f"):
-        page = cluster.swarm("w1", "exec", "both", *PROGRAM, "fetch", f"http://{target}:8080/")
+        page = cluster.eventually_executes(
+            "w1", "both", *PROGRAM, "fetch", f"http://{target}:8080/"
+        )
         assert page.startswith("hello from")
     links = cluster.swarm("w1", "exec", "both", "ls", "/sys/class/net").split()
     assert {"eth0", "eth1", "lo"} <= set(links)
@@ -224,20 +227,11 @@ def test_foreign_namespaces_are_attached_and_detached(cluster: Cluster) -> None:
                 ).splitlines()
             ]
             assert "guest" in {row["Name"] for row in listed}
-            reached = subprocess.run(
-                [
-                    "nsenter",
-                    f"--net={path}",
-                    *PROGRAM,
-                    "fetch",
-                    f"http://{cluster.address('w2', 'web-j')}:8080/",
-                ],
-                capture_output=True,
-                text=True,
-                check=False,
-                timeout=20,
+            url = f"http://{cluster.address('w2', 'web-j')}:8080/"
+            eventually(
+                lambda: cluster.lab.run("w1", "nsenter", f"--net={path}", *PROGRAM, "fetch", url),
+                lambda result: result.stdout.startswith("hello from"),
             )
-            assert reached.stdout.startswith("hello from"), reached.stderr
             cluster.swarm("w1", "detach", "guest")
             left = cluster.swarm("w1", "endpoints", "--format", "{{.Name}}").split()
             assert "guest" not in left
@@ -268,25 +262,30 @@ def test_agent_killed_during_a_transfer(cluster: Cluster) -> None:
         "10000000",
     )
     address = cluster.address("w1", "give-k")
+    sender = cluster.process_directory("w1", "give-k")
+    await_listener(sender, 9000)
+    cluster.start_client("w2", "take-k", "net-k", address)
     argv, environment = cluster.lab.argv(
-        "w2",
-        ("swarm", "run", "--rm", "--network", "net-k", "--", *PROGRAM, "receive", address, "9000"),
+        "w2", ("swarm", "exec", "take-k", *PROGRAM, "receive", address, "9000")
     )
+    established = re.compile(rf":{9000:04X} \w+:\w+ 01 ")
     with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as transfer:
         try:
-            time.sleep(1)  # the transfer must be under way; the test is right however far it is
+            eventually((sender / "net/tcp").read_text, established.search)
             cluster.lab.kill("w1")
             cluster.lab.start("w1")
             output, _ = transfer.communicate(timeout=60)
         finally:
             transfer.kill()
-    assert output.split()[:2] == cluster.swarm("w1", "logs", "give-k").split()
+    assert output
+    eventually(lambda: cluster.swarm("w1", "logs", "give-k").split(), output.split()[:2])
     # The restarted agent knows its containers, answers for them, and works on.
     assert "give-k" in cluster.swarm("w1", "ps", "-a", "--format", "{{.Names}}").split()
     cluster.lab.await_ready("m1", 3)
     cluster.serve("w1", "web-k", "net-k")
     cluster.eventually_fetches("w2", "net-k", "http://web-k:8080/")
     cluster.remove("w1", "give-k", "web-k")
+    cluster.remove("w2", "take-k")
     cluster.remove_network("net-k")
 
 
@@ -294,8 +293,7 @@ def test_manager_killed_and_restarted_keeps_everything(cluster: Cluster) -> None
     """Networks, addresses and traffic survive the manager's death; it comes back by itself."""
     identifier = cluster.network("net-l")
     address = cluster.serve("w1", "web-l", "net-l")
-    cluster.eventually_fetches("w2", "net-l", "http://web-l:8080/")
-    cluster.swarm("w2", "run", "-d", "--name", "peer-l", "--network", "net-l", "--", "sleep", "100")
+    cluster.start_client("w2", "peer-l", "net-l", address)
     cluster.lab.kill("m1", manager_only=True)
     page = cluster.swarm("w2", "exec", "peer-l", *PROGRAM, "fetch", f"http://{address}:8080/")
     assert page.startswith("hello from")
@@ -307,7 +305,6 @@ def test_manager_killed_and_restarted_keeps_everything(cluster: Cluster) -> None
     other = cluster.serve("w2", "more-l", "net-l")
     assert other != address
     cluster.eventually_fetches("w1", "net-l", "http://more-l:8080/")
-    cluster.lab.await_ready("m1", 3)
     cluster.remove("w1", "web-l")
     cluster.remove("w2", "peer-l", "more-l")
     cluster.remove_network("net-l")

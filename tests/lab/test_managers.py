@@ -17,6 +17,7 @@ from support.majority import (
     MANAGERS,
     SPARE,
     as_formed,
+    await_lock,
     await_managers,
     await_managers_anywhere,
     await_writes,
@@ -260,17 +261,10 @@ def test_a_locked_manager_that_missed_its_demotion_needs_no_unlock_key() -> None
     """Like any promoted worker, it gets the key from the other managers."""
     with clean_lab("back") as lab:
         lab.up(managers=3, workers=0)
-        cluster, keys = Cluster(lab), KeyStore(lab.state.state_dir("m3") / "certificates")
-
-        def is_locked() -> bool:
-            try:
-                keys.load()
-            except LockedError:
-                return True
-            return False
-
+        cluster = Cluster(lab)
         cluster.swarm("m1", "update", "--autolock=true")
-        wait_until(is_locked, seconds=20, what="m3 has not locked its key")
+        await_lock(lab, "m3", locked=True)
         demote_and_promote_unnoticed(cluster)
         await_managers(lab, "m1", 3)
-        assert is_locked()
+        with pytest.raises(LockedError):
+            KeyStore(lab.state.state_dir("m3") / "certificates").load()

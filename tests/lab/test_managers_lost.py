@@ -17,6 +17,7 @@ from support.majority import (
     MANAGERS,
     SPARE,
     as_formed,
+    await_lock,
     await_managers,
     await_writes,
     form,
@@ -149,7 +150,7 @@ def test_a_manager_restored_from_an_old_copy_is_refused(managers: Cluster, tmp_p
     for _ in range(2):
         wait_until(
             lambda: "restored from an old copy" in info_error(managers, host),
-            seconds=20,
+            seconds=60,
             what=lambda: info_error(managers, host),
         )
         lab.kill(host)
@@ -169,11 +170,12 @@ def test_a_locked_manager_takes_part_only_after_its_key(managers: Cluster) -> No
     assert managers.swarm("m2", "unlock-key", "-q").strip() == key
     host = others(leader_of(lab, "m1"))[0]
     answering = next(each for each in MANAGERS if each != host)
+    await_lock(lab, host, locked=True)
     lab.kill(host)
     lab.start(host)
     wait_until(
         lambda: "Swarm: locked" in managers.swarm(host, "info"),
-        seconds=20,
+        seconds=60,
         what=lambda: managers.swarm(host, "info"),
     )
     wrong = lab.run(host, "swarm", "unlock", stdin="SWMKEY-1-" + "A" * 43 + "\n")
@@ -186,6 +188,7 @@ def test_a_locked_manager_takes_part_only_after_its_key(managers: Cluster) -> No
     assert rotated != key
     managers.swarm("m1", "update", "--autolock=false")
     assert "no unlock key" in managers.refused("m2", "unlock-key", "-q")
+    await_lock(lab, host, locked=False)
     lab.kill(host)
     lab.start(host)
     await_managers(lab, answering, 3)
@@ -200,7 +203,7 @@ def test_a_lost_quorum_is_restored_by_force_new_cluster(managers: Cluster) -> No
         lab.kill(host)
     wait_until(
         lambda: "does not have a leader" in managers.attempt(last, "node", "ls").stderr,
-        seconds=20,
+        seconds=60,
         what=lambda: managers.attempt(last, "node", "ls").stderr,
     )
     assert "lose the consensus" in managers.refused(last, "leave")

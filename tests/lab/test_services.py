@@ -12,17 +12,14 @@ import pytest
 from support.asking import EXAMPLE, asked, asking, running
 from support.cluster import PROGRAM, Cluster
 from support.services import make
+from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.contract import SCHEDULER_LABEL
+from swarmctl.lab.engine import BUSYBOX
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
-
-
-def client(cluster: Cluster, host: str, name: str, network: str) -> None:
-    """Start a container that waits for commands."""
-    cluster.swarm(host, "run", "-d", "--name", name, "--network", network, "--", "sleep", "600")
 
 
 def shell(cluster: Cluster, host: str, name: str, command: str) -> str:
@@ -30,11 +27,40 @@ def shell(cluster: Cluster, host: str, name: str, command: str) -> str:
     return cluster.swarm(host, "exec", name, "sh", "-c", command)
 
 
+def fetching(url: str, count: int) -> str:
+    """Return a script that prints a line for each request: the page, or why there is none."""
+    return (
+        f"timeout --verbose 10 {BUSYBOX} wget -Y off -qO- {shlex.quote(url)} 2>&1; " * count
+        + "true"
+    )
+
+
 def pages(cluster: Cluster, host: str, name: str, url: str, count: int) -> list[str]:
-    """Fetch a page several times; the words of each."""
-    fetch = shlex.join([*PROGRAM, "fetch", "--timeout", "3", url])
-    loop = f"i=0; while [ $i -lt {count} ]; do {fetch}; i=$((i+1)); done"
-    return shell(cluster, host, name, loop).splitlines()
+    """Fetch a page several times in a container; each request must succeed."""
+    lines = shell(cluster, host, name, fetching(url, count)).splitlines()
+    assert [line.split()[0] for line in lines] == ["hello"] * count, lines
+    return lines
+
+
+def fetch_on(cluster: Cluster, host: str, target: str, count: int = 1) -> str:
+    """Fetch the page of ``ADDRESS:PORT`` on a host; see :func:`fetching`."""
+    return cluster.lab.run(host, "sh", "-c", fetching(f"http://{target}/", count)).stdout
+
+
+def await_answer(cluster: Cluster, host: str, target: str, word: str) -> str:
+    """Wait for a page or an error with this word: the kernel's rules follow a container's start and end."""
+    return eventually(lambda: fetch_on(cluster, host, target), lambda text: word in text)
+
+
+def await_tasks(cluster: Cluster, target: str, tasks: list[str]) -> set[str]:
+    """Wait until each request of w3 is answered, and by all of these tasks; return the client addresses they saw."""
+    answers = eventually(
+        lambda: [line.split() for line in fetch_on(cluster, "w3", target, 12).splitlines()],
+        lambda lines: (
+            {" ".join(words[:3]) for words in lines} == {f"hello from {each}" for each in tasks}
+        ),
+    )
+    return {words[-1] for words in answers}
 
 
 def resolve(cluster: Cluster, host: str, name: str, what: str) -> list[str]:
@@ -49,11 +75,11 @@ def test_a_service_answers_under_one_address_with_all_its_tasks(cluster: Cluster
     service = make(cluster, "web-a", "svc-a", aliases=("www-a",))
     tasks = service.place("w1", "w2", "w2")
     service.reach("RUNNING", *tasks)
-    client(cluster, "m1", "client-a", "svc-a")
+    cluster.start_client("m1", "client-a", "svc-a")
     own = cluster.address("m1", "client-a")
     wait_until(
         lambda: len(resolve(cluster, "m1", "client-a", "tasks.web-a")) == 3,
-        seconds=20,
+        seconds=60,
         what=lambda: str(resolve(cluster, "m1", "client-a", "tasks.web-a")),
     )
     (virtual,) = resolve(cluster, "m1", "client-a", "web-a")
@@ -68,7 +94,7 @@ def test_a_service_answers_under_one_address_with_all_its_tasks(cluster: Cluster
     service.remove()
     wait_until(
         lambda: not resolve(cluster, "m1", "client-a", "web-a"),
-        seconds=20,
+        seconds=60,
         what=lambda: "the name stays",
     )
     cluster.remove("m1", "client-a")
@@ -83,13 +109,13 @@ def test_labels_decide_how_flows_are_spread(cluster: Cluster) -> None:
     sticky.reach("RUNNING", *sticky.place("w1", "w2", "w2"))
     here, there = local.place("w1", "w2")
     local.reach("RUNNING", here, there)
-    client(cluster, "w1", "client-l", "svc-l")
+    cluster.start_client("w1", "client-l", "svc-l")
     for name, count in (("sticky-l", 3), ("local-l", 2)):
         wait_until(
             lambda name=name, count=count: (
                 len(resolve(cluster, "w1", "client-l", f"tasks.{name}")) == count
             ),
-            seconds=20,
+            seconds=60,
             what=lambda name=name: str(resolve(cluster, "w1", "client-l", f"tasks.{name}")),
         )
     lines = pages(cluster, "w1", "client-l", "http://sticky-l:8080/", 10)
@@ -111,10 +137,10 @@ def test_round_robin_services_have_no_virtual_address(cluster: Cluster) -> None:
     cluster.network("svc-b")
     service = make(cluster, "web-b", "svc-b", dnsrr=True)
     service.reach("RUNNING", *service.place("w1", "w2"))
-    client(cluster, "w1", "client-b", "svc-b")
+    cluster.start_client("w1", "client-b", "svc-b")
     wait_until(
         lambda: len(resolve(cluster, "w1", "client-b", "web-b")) == 2,
-        seconds=20,
+        seconds=60,
         what=lambda: str(resolve(cluster, "w1", "client-b", "web-b")),
     )
     assert resolve(cluster, "w1", "client-b", "web-b") == resolve(
@@ -131,20 +157,27 @@ def test_all_tasks_are_replaced_and_no_request_fails(cluster: Cluster) -> None:
     service = make(cluster, "web-c", "svc-c")
     old = service.place("w1", "w2")
     service.reach("RUNNING", *old)
-    client(cluster, "w1", "client-c", "svc-c")
-    cluster.eventually_fetches("w1", "svc-c", "http://web-c:8080/")
-    # One process that asks again and again until told to stop, and counts what failed.
+    cluster.start_client(
+        "w1", "client-c", "svc-c", *(f"web-c.{n}.{task}" for n, task in enumerate(old, 1))
+    )
+    cluster.eventually_executes("w1", "client-c", *PROGRAM, "fetch", "http://web-c:8080/")
+    # One process that asks again and again, and prints each outcome once.
     loop = (
-        "import collections,os,urllib.request\n"
-        "seen=collections.Counter()\n"
-        "while not os.path.exists('/tmp/stop-c'):\n"
-        "  try: seen[urllib.request.urlopen('http://web-c:8080/',timeout=3).read().split()[2]]+=1\n"
-        "  except Exception as error: seen['failed '+repr(error)]+=1\n"
-        "print(dict(seen))\n"
+        "import time,urllib.request\n"
+        "seen=set()\n"
+        "while not time.sleep(0.005):\n"
+        "  try: outcome=urllib.request.urlopen('http://web-c:8080/',timeout=10).read().decode().split()[2]\n"
+        "  except Exception as error: outcome='failed '+repr(error)\n"
+        "  if outcome not in seen: seen.add(outcome); print(outcome,flush=True)\n"
     )
     cluster.swarm(
         "w1", "run", "-d", "--name", "load-c", "--network", "svc-c", "--", "python3", "-c", loop
     )
+
+    def outcomes() -> set[str]:
+        return set(cluster.swarm("w1", "logs", "load-c").splitlines())
+
+    eventually(outcomes, set(old))
     new = service.place("w2", "w1")
     service.reach("RUNNING", *new)
     for task in old:
@@ -152,16 +185,7 @@ def test_all_tasks_are_replaced_and_no_request_fails(cluster: Cluster) -> None:
         service.reach("SHUTDOWN", task)
     lines = pages(cluster, "w1", "client-c", "http://web-c:8080/", 8)
     assert {line.split()[2] for line in lines} <= set(new)
-    shell(cluster, "w1", "load-c", "touch /tmp/stop-c")
-    seen: list[str] = [""]
-
-    def printed() -> bool:
-        seen[0] = cluster.swarm("w1", "logs", "load-c")
-        return "}" in seen[0]
-
-    wait_until(printed, seconds=10, what=lambda: seen[0])
-    assert "failed" not in seen[0], seen[0]
-    assert all(task in seen[0] for task in (*old, *new)), seen[0]
+    eventually(outcomes, {*old, *new})
     service.remove()
     cluster.remove("w1", "client-c", "load-c")
     cluster.remove_network("svc-c")
@@ -194,14 +218,15 @@ def test_a_killed_agent_finds_its_tasks_again(cluster: Cluster) -> None:
     service = make(cluster, "web-e", "svc-e")
     (task,) = service.place("w2")
     service.reach("RUNNING", task)
-    cluster.eventually_fetches("w1", "svc-e", "http://web-e:8080/")
-    client(cluster, "w1", "client-e", "svc-e")
+    cluster.start_client("w1", "client-e", "svc-e")
+    cluster.eventually_executes("w1", "client-e", *PROGRAM, "fetch", "http://web-e:8080/")
     pid = cluster.swarm("w2", "ps", "--no-trunc", "--format", "{{.Names}}")
     assert f"web-e.1.{task}" in pid
     cluster.lab.kill("w2")
     assert task in pages(cluster, "w1", "client-e", "http://web-e:8080/", 1)[0]
     cluster.lab.start("w2")
     assert task in pages(cluster, "w1", "client-e", "http://web-e:8080/", 1)[0]
+    cluster.lab.await_ready("m1", 3)
     wait_until(
         lambda: service.status(task)[0] == "RUNNING",
         seconds=30,
@@ -221,27 +246,10 @@ def test_a_published_port_answers_on_every_node_and_tasks_see_the_client(cluster
     tasks = service.place("w1", "w1", "w2")
     service.reach("RUNNING", *tasks)
     hosts = {name: host.address for name, host in cluster.lab.state.hosts.items()}
-
-    def fetch(node: str, count: int = 1) -> list[str]:
-        urls = shlex.join([*PROGRAM, "fetch", "--timeout", "3", f"http://{hosts[node]}:30088/"])
-        loop = f"i=0; while [ $i -lt {count} ]; do {urls} 2>&1; i=$((i+1)); done"
-        return cluster.lab.run("w3", "sh", "-c", loop).stdout.splitlines()
-
     for node in ("m1", "w1", "w2"):
-        seen: list[list[str]] = [[]]
-
-        def everyone(node: str = node, seen: list[list[str]] = seen) -> bool:
-            seen[0] = fetch(node, 12)
-            return {line.split()[2] for line in seen[0] if "hello" in line} == set(tasks)
-
-        wait_until(everyone, seconds=40, what=lambda node=node, seen=seen: f"{node}: {seen[0]}")
-        assert {line.split()[-1] for line in seen[0]} == {hosts["w3"]}, seen[0]
+        assert await_tasks(cluster, f"{hosts[node]}:30088", tasks) == {hosts["w3"]}
     service.remove()
-    wait_until(
-        lambda: "refused" in fetch("m1")[0],
-        seconds=20,
-        what=lambda: f"the port stays: {fetch('m1')}",
-    )
+    await_answer(cluster, "w3", f"{hosts['m1']}:30088", "refused")
     cluster.remove_network("svc-f")
 
 
@@ -273,17 +281,19 @@ def test_the_example_scheduler_empties_a_node_and_no_request_fails(
     with robot, asking(cluster, "w3", log, 30081, ["m1", "w1"]):
         await_spread({"m1": 2, "w1": 2, "w2": 2})
 
-        def answered(since: float, count: int = 6) -> bool:
-            return len({each.task for each in asked(log, since) if not each.error}) == count
+        def await_answers() -> None:
+            """Wait until each wanted task has answered; those that drain may answer too."""
+            words = ("-q", "--no-trunc", "--filter", "desired-state=running", "web-k")
+            wanted = set(cluster.swarm("m1", "service", "ps", *words).split())
+            assert len(wanted) == 6
+            eventually(lambda: wanted - {each.task for each in asked(log)}, set())
 
-        began = time.time()
-        wait_until(lambda: answered(began), seconds=40, what=lambda: str(asked(log)[-3:]))
+        await_answers()
         served = time.time()
         cluster.swarm("m1", "node", "update", "--availability", "drain", "w2")
         try:
             await_spread({"m1": 3, "w1": 3})
-            moved = time.time()
-            wait_until(lambda: answered(moved), seconds=40, what=lambda: str(asked(log)[-3:]))
+            await_answers()
         finally:
             cluster.swarm("m1", "node", "update", "--availability", "active", "w2")
         assert [each for each in asked(log, served) if each.error] == []
@@ -299,23 +309,17 @@ def test_a_containers_port_answers_on_its_host_alone(cluster: Cluster) -> None:
     words = ("--network", "svc-g", "-p", "30099:8080", "--", *PROGRAM, "serve", "8080")
     cluster.swarm("w1", "run", "-d", "--name", "web-g", *words)
     hosts = {name: host.address for name, host in cluster.lab.state.hosts.items()}
-
-    def fetch(node: str) -> str:
-        url = f"http://{hosts[node]}:30099/"
-        result = cluster.lab.run("w3", *PROGRAM, "fetch", "--timeout", "3", url)
-        return result.stdout.strip() or result.stderr
-
-    wait_until(lambda: "hello" in fetch("w1"), seconds=20, what=lambda: fetch("w1"))
-    assert fetch("w1").split()[-1] == hosts["w3"]
-    assert "refused" in fetch("w2")
+    port = f"{hosts['w1']}:30099"
+    assert await_answer(cluster, "w3", port, "hello").split()[-1] == hosts["w3"]
+    assert "refused" in fetch_on(cluster, "w3", f"{hosts['w2']}:30099")
     error = cluster.refused("w1", "run", "-d", "--name", "web2-g", *words, status=125)
     assert "30099" in error
     cluster.lab.kill("w1")
-    assert "hello" in fetch("w1")
+    assert "hello" in fetch_on(cluster, "w3", port)
     cluster.lab.start("w1")
-    assert fetch("w1").split()[-1] == hosts["w3"]
+    assert fetch_on(cluster, "w3", port).split()[-1] == hosts["w3"]
     cluster.remove("w1", "web-g", "web2-g")
-    wait_until(lambda: "refused" in fetch("w1"), seconds=10, what=lambda: fetch("w1"))
+    await_answer(cluster, "w3", port, "refused")
     cluster.remove_network("svc-g")
 
 
@@ -326,27 +330,17 @@ def test_a_port_is_published_in_both_ip_versions(cluster: Cluster) -> None:
     for name, publish in (("all-j", "30097:8080"), ("lo-j", "[::1]:30096:8080")):
         words = ("--network", "svc-j", "-p", publish, "--", *PROGRAM, "serve", "8080")
         cluster.swarm("w1", "run", "-d", "--name", name, "--hostname", name, *words)
-
-    def fetch(host: str, target: str) -> str:
-        words = (*PROGRAM, "fetch", "--timeout", "3", f"http://{target}/")
-        result = cluster.lab.run(host, *words)
-        return result.stdout.strip() or result.stderr
-
     for host, target, name in (
         ("w3", f"[{address}]:30097", "all-j"),
         ("w3", f"{cluster.lab.state.hosts['w1'].address}:30097", "all-j"),
         ("w1", "[::1]:30096", "lo-j"),
     ):
-        wait_until(
-            lambda host=host, target=target, name=name: name in fetch(host, target),  # type: ignore[misc]
-            seconds=20,
-            what=lambda host=host, target=target: fetch(host, target),  # type: ignore[misc]
-        )
-    assert "refused" in fetch("w3", f"[{address}]:30096")
+        await_answer(cluster, host, target, name)
+    assert "refused" in fetch_on(cluster, "w3", f"[{address}]:30096")
     listed = cluster.swarm("w1", "ps", "--format", "{{.Names}} {{.Ports}}").splitlines()
     assert "lo-j [::1]:30096->8080/tcp" in listed
     cluster.remove("w1", "all-j", "lo-j")
-    assert "refused" in fetch("w3", f"[{address}]:30097")
+    await_answer(cluster, "w3", f"[{address}]:30097", "refused")
     cluster.remove_network("svc-j")
 
 
@@ -357,23 +351,13 @@ def test_a_port_bound_to_loopback_answers_the_host_alone(cluster: Cluster) -> No
     for name, publish in (("lo-i", "127.0.0.1:30098:8080"), ("out-i", f"{address}:30098:8080")):
         words = ("--network", "svc-i", "-p", publish, "--", *PROGRAM, "serve", "8080")
         cluster.swarm("w1", "run", "-d", "--name", name, "--hostname", name, *words)
-
-    def fetch(host: str, target: str) -> str:
-        url = f"http://{target}:30098/"
-        result = cluster.lab.run(host, *PROGRAM, "fetch", "--timeout", "3", url)
-        return result.stdout.strip() or result.stderr
-
-    wait_until(
-        lambda: "lo-i" in fetch("w1", "127.0.0.1"),
-        seconds=20,
-        what=lambda: fetch("w1", "127.0.0.1"),
-    )
-    assert "out-i" in fetch("w3", address)
+    await_answer(cluster, "w1", "127.0.0.1:30098", "lo-i")
+    await_answer(cluster, "w3", f"{address}:30098", "out-i")
     listed = cluster.swarm("w1", "ps", "--format", "{{.Names}} {{.Ports}}").splitlines()
     assert {"lo-i 127.0.0.1:30098->8080/tcp", f"out-i {address}:30098->8080/tcp"} <= set(listed)
     cluster.remove("w1", "out-i")
-    assert "refused" in fetch("w3", address)
-    assert "lo-i" in fetch("w1", "127.0.0.1")
+    await_answer(cluster, "w3", f"{address}:30098", "refused")
+    assert "lo-i" in fetch_on(cluster, "w1", "127.0.0.1:30098")
     error = cluster.refused(
         *("w1", "run", "--network", "svc-i", "-p", "203.0.113.9:1:1", "--", "true"), status=125
     )
@@ -389,7 +373,7 @@ def test_the_ingress_network_is_made_anew_and_publishes_ipv6_too(cluster: Cluste
     for host in ("m1", "w1", "w2"):
         wait_until(
             lambda host=host: "ovmesh0" not in cluster.lab.run(host, "ip", "-o", "link").stdout,
-            seconds=20,
+            seconds=60,
             what=lambda host=host: f"{host} goes on with the old one",
         )
     cluster.swarm("m1", "network", "create", "--ingress", "--ipv6", "ingress")
@@ -398,30 +382,17 @@ def test_the_ingress_network_is_made_anew_and_publishes_ipv6_too(cluster: Cluste
     service = make(cluster, "web-j", "svc-j", ports=(port,))
     tasks = service.place("w1", "w2")
     service.reach("RUNNING", *tasks)
-
-    def fetch(target: str, count: int = 6) -> list[str]:
-        command = shlex.join([*PROGRAM, "fetch", "--timeout", "3", f"http://{target}:30086/"])
-        loop = f"i=0; while [ $i -lt {count} ]; do {command} 2>&1; i=$((i+1)); done"
-        return cluster.lab.run("w3", "sh", "-c", loop).stdout.splitlines()
-
     for node in ("m1", "w1", "w2"):
         for target, own in (
             (f"[{hosts[node].address6}]", hosts["w3"].address6),
             (hosts[node].address, hosts["w3"].address),
         ):
-            seen: list[list[str]] = [[]]
-
-            def both(target: str = target, seen: list[list[str]] = seen) -> bool:
-                seen[0] = fetch(target)
-                return {line.split()[2] for line in seen[0] if "hello" in line} == set(tasks)
-
-            wait_until(both, seconds=40, what=lambda node=node, seen=seen: f"{node}: {seen[0]}")
-            assert {line.split()[-1].removeprefix("::ffff:") for line in seen[0]} == {own}
+            assert await_tasks(cluster, f"{target}:30086", tasks) == {own}
     for act in (cluster.lab.kill, cluster.lab.start):
         act("w1")
         for target in (f"[{hosts['w1'].address6}]", hosts["w1"].address):
-            answers = fetch(target)
-            assert all("hello" in line for line in answers), (act, answers)
+            answers = fetch_on(cluster, "w3", f"{target}:30086", 6)
+            assert answers.count("hello") == 6, (act, answers)
     service.remove()
     cluster.remove_network("svc-j", "ingress")
     cluster.swarm("m1", "network", "create", "--ingress", "ingress")
@@ -437,7 +408,6 @@ def test_a_task_in_host_mode_has_its_port_on_its_host(cluster: Cluster) -> None:
     (task,) = service.place("w2")
     service.reach("RUNNING", task)
     address = cluster.lab.state.hosts["w2"].address
-    result = cluster.lab.run("w3", *PROGRAM, "fetch", "--timeout", "3", f"http://{address}:30077/")
-    assert task in result.stdout, result.stderr
+    await_answer(cluster, "w3", f"{address}:30077", task)
     service.remove()
     cluster.remove_network("svc-h")

@@ -34,17 +34,23 @@ def test_upgrade_and_go_back(tmp_path: Path) -> None:
             *("--constraint", "node.hostname==w1", "--", *PROGRAM, "serve", "8080"),
         )
         tasks = partial(cluster.swarm, "m1", "service", "ps", "-q", "--no-trunc", "shop")
-        task = tasks()
+        task = eventually(tasks, bool)
         pings = []
+
+        def answered(host: str, name: str) -> list[int]:
+            output = cluster.swarm(host, "logs", name)
+            return [int(n) for n in re.findall(r"from .* icmp_seq=(\d+) ttl", output)]
+
         with Writer(lab, MANAGERS, "new").running() as ledger:
             for name, install in (("old", upgrade), ("new", partial(downgrade, release=release))):
                 # The other release takes over containers that this one has started.
                 address = cluster.serve("w1", name, "blue")
                 for host in MANAGERS:
-                    cluster.eventually_fetches(host, "blue", f"http://{address}:8080/")
                     run = ("run", "-d", "--name", f"to-{name}", "--network", "blue")
                     cluster.swarm(host, *run, "--", "ping", "-n", "-i", "0.1", address)
                     pings.append((host, f"to-{name}"))
+                for ping in pings:  # the first requests may leave before gossip has arrived
+                    eventually(partial(answered, *ping), bool)
                 leader = leader_of(lab, "m1")
                 for host in (*others(leader), leader, "w1"):
                     await_writes(ledger, 3)
@@ -58,16 +64,8 @@ def test_upgrade_and_go_back(tmp_path: Path) -> None:
         for host in MANAGERS:
             check(lab, host, ledger)
 
-        def answered(host: str, name: str) -> list[int]:
-            return [
-                int(n)
-                for n in re.findall(
-                    r"from .* icmp_seq=(\d+) ttl", cluster.swarm(host, "logs", name)
-                )
-            ]
-
         for ping in pings:
             before = len(answered(*ping))
             numbers = eventually(partial(answered, *ping), lambda now, old=before: len(now) > old)
-            lost = set(range(1, max(numbers))) - set(numbers)
+            lost = set(range(min(numbers), max(numbers))) - set(numbers)
             assert not lost, f"{ping} has lost packets"

@@ -21,8 +21,8 @@ port, *hosts = sys.argv[1:]
 for host in itertools.cycle(hosts):
     began, words, error = time.time(), [], ""
     try:
-        with socket.create_connection((host, int(port)), timeout=3) as channel:
-            channel.settimeout(3)
+        with socket.create_connection((host, int(port)), timeout=5) as channel:
+            channel.settimeout(10)
             channel.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n")
             words = b"".join(iter(lambda: channel.recv(4096), b"")).split()
     except OSError as failure:

@@ -2,15 +2,33 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 
+from support.waiting import eventually
+from swarm.api.overswarm.v1 import local_pb2
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
 PROGRAM = (sys.executable, "-m", "swarmctl.lab.workloads")
+SECONDS = 60
+"""For what takes a moment on a quiet machine. If gossip loses a message, the next bulk sync is 30 s away."""
+
+
+def await_listener(process: Path, port: int) -> None:
+    """Wait until a TCP port is open beside ``/proc/PID``: a container is on its network before its program has started."""
+    listening = re.compile(rf":{port:04X} 0+:0000 0A ")
+    wait_until(
+        lambda: any(
+            listening.search((process / "net" / name).read_text()) for name in ("tcp", "tcp6")
+        ),
+        seconds=SECONDS,
+        what=f"{process} does not listen on port {port}",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,17 +61,38 @@ class Cluster:
         return self.swarm("m1", "network", "create", "--attachable", *flags, name).strip()
 
     def serve(self, host: str, name: str, *networks: str) -> str:
-        """Start a small web server as a container; its address on the first network."""
+        """Start a small web server as a container and wait until it listens; its address on the first network."""
         wishes = [word for network in networks for word in ("--network", network)]
         self.swarm(host, "run", "-d", "--name", name, *wishes, "--", *PROGRAM, "serve", "8080")
+        await_listener(self.process_directory(host, name), 8080)
         return self.address(host, name)
+
+    def _container(self, host: str, name: str) -> local_pb2.Container:
+        with self.lab.client(host) as client:
+            request = local_pb2.ListContainersRequest(all=True, container=name)
+            (found,) = client.local.ListContainers(request, timeout=SECONDS).containers
+        return found
+
+    def process_directory(self, host: str, container: str) -> Path:
+        """The ``/proc`` directory of a running container."""
+        return Path(f"/proc/{self._container(host, container).pid}")
 
     def address(self, host: str, container: str) -> str:
         """The first address of a container."""
-        text = self.swarm(
-            host, "ps", "--no-trunc", "--filter", f"name={container}", "--format", "{{.Networks}}"
-        )
-        return text.split("(")[1].split(")")[0].split(",")[0]
+        return self._container(host, container).endpoints[0].addresses[0].partition("/")[0]
+
+    def eventually_executes(self, host: str, container: str, *argv: str) -> str:
+        """Run a command in a container until it succeeds, as when it needs gossip; its output."""
+        return eventually(
+            lambda: self.attempt(host, "exec", container, *argv),
+            lambda result: result.returncode == 0,
+        ).stdout
+
+    def start_client(self, host: str, name: str, network: str, *targets: str) -> None:
+        """Start an idle container and wait until it reaches the targets; it keeps its node on the network."""
+        self.swarm(host, "run", "-d", "--name", name, "--network", network, "--", "sleep", "900")
+        for target in targets:
+            self.eventually_executes(host, name, "ping", "-n", "-c1", "-W1", target)
 
     def fetch(
         self, host: str, network: str, url: str, timeout: float = 3
@@ -82,7 +121,7 @@ class Cluster:
             pages.append(result.stdout or result.stderr)
             return result.returncode == 0
 
-        wait_until(fetched, seconds=20, what=lambda: f"{url} from {host}: {pages[-1]}")
+        wait_until(fetched, seconds=SECONDS, what=lambda: f"{url} from {host}: {pages[-1]}")
         return pages[-1]
 
     def remove(self, host: str, *containers: str) -> None:
@@ -91,11 +130,8 @@ class Cluster:
 
     def remove_network(self, *names: str) -> None:
         """Remove networks as soon as nothing uses them any more."""
-        seen: list[str] = []
-
-        def gone() -> bool:
-            result = self.attempt("m1", "network", "rm", *names)
-            seen.append(result.stderr)
-            return result.returncode == 0 or "not found" in result.stderr
-
-        wait_until(gone, seconds=20, what=lambda: f"networks {names} stay: {seen[-1]}")
+        for name in names:
+            eventually(
+                lambda name=name: self.attempt("m1", "network", "rm", name),
+                lambda result: result.returncode == 0 or "not found" in result.stderr,
+            )

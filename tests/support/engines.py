@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from support import firewalld
-from support.cluster import PROGRAM, Cluster
+from support.cluster import PROGRAM, SECONDS, Cluster
 from support.mixed import Mixed, engine_lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 from swarmctl.lab.processes import wait_until
@@ -45,7 +45,7 @@ class Engines:
             seen[0] = result.stdout or result.stderr
             return result.returncode == 0
 
-        wait_until(fetched, seconds=20, what=lambda: f"{url} from {host}: {seen[0]}")
+        wait_until(fetched, seconds=SECONDS, what=lambda: f"{url} from {host}: {seen[0]}")
         return seen[0]
 
     def page(self, host: str, container: str, name: str) -> str:
@@ -59,7 +59,7 @@ class Engines:
             seen[0] = result.stdout or result.stderr
             return result.returncode == 0
 
-        wait_until(fetched, seconds=10, what=lambda: f"{name} from {container}: {seen[0]}")
+        wait_until(fetched, seconds=SECONDS, what=lambda: f"{name} from {container}: {seen[0]}")
         return seen[0]
 
     def await_network(self, host: str, name: str, *, exists: bool = True) -> None:
@@ -70,14 +70,14 @@ class Engines:
             return (name in listed) is exists
 
         what = f"the engine of {host} does not know {name}" if exists else f"{name} stays on {host}"
-        wait_until(settled, seconds=20, what=what)
+        wait_until(settled, seconds=SECONDS, what=what)
 
     def await_attachments(self, network: str, count: int) -> None:
         """Wait until the managers have this number of addresses of containers on a network."""
         mixed = Mixed(self.cluster, self.engines)
         wait_until(
             lambda: len(mixed.tasks(network)) == count,
-            seconds=30,
+            seconds=SECONDS,
             what=lambda: f"{network} has {len(mixed.tasks(network))} attachments, not {count}",
         )
 

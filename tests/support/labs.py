@@ -11,8 +11,11 @@ from pathlib import Path
 import pytest
 
 from support import forks
+from swarm.api.overswarm.v1 import local_pb2
+from swarm.errors import SwarmError
+from swarm.model import NodeState
 from swarmctl.lab import processes
-from swarmctl.lab.cluster import Lab
+from swarmctl.lab.cluster import READY_TIMEOUT, Lab
 from swarmctl.lab.leftovers import find_leftovers
 
 SWARM = Path(__file__).with_name("swarm_command.py")
@@ -35,6 +38,35 @@ class ForkingLab(Lab):
             stdin=stdin or "",
             timeout=timeout * processes.TIMEOUT_FACTOR,
         )
+
+    def await_ready(self, manager: str, count: int) -> None:
+        """Also wait for the sessions: after a restart on either side, a node still counts as ready without one."""
+        super().await_ready(manager, count)
+        without: list[str] = []
+
+        def have_sessions() -> bool:
+            try:
+                with self.client(manager) as client:
+                    nodes = client.nodes()
+                ready = {node.id for node in nodes if node.status.state is NodeState.READY}
+                without[:] = [
+                    f"{node.hostname}: {node.error}"
+                    for node in self._daemons()
+                    if node.node_id in ready and node.lifecycle != local_pb2.NODE_LIFECYCLE_ACTIVE
+                ]
+            except SwarmError as error:
+                without[:] = [str(error)]
+            return not without
+
+        processes.wait_until(
+            have_sessions, seconds=READY_TIMEOUT, what=lambda: f"no session: {without}"
+        )
+
+    def _daemons(self) -> Iterator[local_pb2.InfoResponse]:
+        for host in self.state.hosts.values():
+            if processes.is_running(host.pid, host.started):
+                with self.client(host.name) as client:
+                    yield client.info()
 
 
 @contextmanager

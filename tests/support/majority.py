@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from support.cluster import Cluster
+from support.waiting import eventually
 from support.writer import Ledger
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.errors import SwarmError
+from swarm.identity.keystore import KeyStore, LockedError
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
@@ -41,12 +43,17 @@ def statuses(lab: Lab, host: str) -> dict[str, types_pb2.ManagerStatus]:
 
 
 def await_managers(lab: Lab, host: str, count: int) -> None:
-    """Wait until so many managers are reachable, one of them leading."""
+    """Wait until so many managers are reachable and answer, one of them leading.
+
+    The leader alone is not enough: it takes a while to notice that another one has been restarted.
+    """
     seen: list[str] = []
 
     def settled() -> bool:
         try:
             found = statuses(lab, host)
+            for other in found.keys() - {host}:
+                statuses(lab, other)
         except SwarmError as error:
             seen.append(str(error))
             return False
@@ -57,7 +64,20 @@ def await_managers(lab: Lab, host: str, count: int) -> None:
         )
         return len(found) == good == count and any(each.leader for each in found.values())
 
-    wait_until(settled, seconds=40, what=lambda: f"no {count} managers: {seen[-1]}")
+    wait_until(settled, seconds=90, what=lambda: f"no {count} managers: {seen[-1]}")
+
+
+def await_lock(lab: Lab, host: str, *, locked: bool) -> None:
+    """Wait until a manager has applied a change of autolock to its files; its private key is the last of them."""
+
+    def is_locked() -> bool:
+        try:
+            KeyStore(lab.state.state_dir(host) / "certificates").load()
+        except LockedError:
+            return True
+        return False
+
+    eventually(is_locked, locked)
 
 
 def leader_of(lab: Lab, host: str) -> str:
@@ -70,7 +90,7 @@ def await_writes(ledger: Ledger, count: int) -> None:
     seen = len(ledger.times)
     wait_until(
         lambda: len(ledger.times) >= seen + count,
-        seconds=40,
+        seconds=90,
         what=lambda: f"{len(ledger.times) - seen} of {count} writes: {ledger.failures[-3:]}",
     )
 
@@ -96,7 +116,7 @@ def await_managers_anywhere(managers: Cluster, count: int) -> None:
             return len(found) == good == count and any(each.leader for each in found.values())
         return False
 
-    wait_until(ready, seconds=40, what=lambda: f"there are no {count} managers")
+    wait_until(ready, seconds=90, what=lambda: f"there are no {count} managers")
 
 
 def node_id(managers: Cluster, host: str) -> str:

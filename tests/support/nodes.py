@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from support.cluster import PROGRAM, Cluster
+from support.waiting import eventually
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import SwarmError
 from swarmctl.lab.processes import wait_until
@@ -17,12 +18,7 @@ def info(cluster: Cluster, host: str) -> local_pb2.InfoResponse:
 
 def await_info(cluster: Cluster, host: str, condition) -> local_pb2.InfoResponse:
     """Wait until what a node says about itself meets a condition."""
-    wait_until(
-        lambda: condition(info(cluster, host)),
-        seconds=60,
-        what=lambda: str(info(cluster, host)),
-    )
-    return info(cluster, host)
+    return eventually(lambda: info(cluster, host), condition)
 
 
 def await_active(cluster: Cluster, *hosts: str) -> None:

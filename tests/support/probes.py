@@ -4,35 +4,22 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
+import dns.exception
+import dns.resolver
+
 from support.cluster import Cluster
 from support.labs import clean_lab
+from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
 
 HOSTS = ("m1", "w1", "w2", "w3", "w4")
 NETWORK = "gossip-net"
-
-RESOLVE = """
-import json, sys
-import dns.exception, dns.resolver
-resolver = dns.resolver.Resolver(configure=False)
-resolver.nameservers, resolver.lifetime = ["127.0.0.11"], 2.0
-found = {}
-for name in json.load(sys.stdin):
-    try:
-        found[name] = sorted(str(each) for each in resolver.resolve(name, "A"))
-    except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
-        found[name] = []
-    except dns.exception.DNSException as error:
-        found[name] = [type(error).__name__]
-print(json.dumps(found))
-"""
 
 
 @contextmanager
@@ -61,11 +48,18 @@ def probes(cluster: Cluster, hosts: tuple[str, ...] = HOSTS) -> dict[str, list[s
 
 def resolved(cluster: Cluster, host: str, names: list[str]) -> dict[str, list[str]]:
     """Resolve names in the container of a host."""
-    argv = ("swarm", "exec", "-i", f"probe-{host}", sys.executable, "-c", RESOLVE)
-    result = cluster.lab.run(host, *argv, stdin=json.dumps(names), timeout=120)
-    assert result.returncode == 0, result.stderr
-    answers: dict[str, list[str]] = json.loads(result.stdout)
-    return answers
+    resolver = dns.resolver.Resolver(configure=False)
+    resolver.nameservers, resolver.lifetime = ["127.0.0.11"], 2.0
+    found = {}
+    with in_netns(cluster.process_directory(host, f"probe-{host}") / "ns/net"):
+        for name in names:
+            try:
+                found[name] = sorted(str(each) for each in resolver.resolve(name, "A"))
+            except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+                found[name] = []
+            except dns.exception.DNSException as error:
+                found[name] = [type(error).__name__]
+    return found
 
 
 def everywhere(

@@ -98,11 +98,16 @@ def downgrade(lab: Lab, host: str, release: Release) -> None:
     assert source_of(lab, host) == release.source
 
 
-def _restart(lab: Lab, host: str) -> None:
+def stop(lab: Lab, host: str) -> None:
+    """Stop a daemon as a service manager does, and wait for its end."""
     stopped = lab.kill(host, number=signal.SIGTERM)
     processes.wait_until(
         lambda: not any(map(processes.start_time, stopped)),
         seconds=30,
         what=f"the daemon of {host} does not end",
     )
+
+
+def _restart(lab: Lab, host: str) -> None:
+    stop(lab, host)
     lab.start(host)
