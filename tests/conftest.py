@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import settings
 from support.cluster import Cluster
-from support.labs import clean_lab
+from support.labs import ForkingLab, clean_lab
 from support.ports import private_ports
 
 from swarm import footprint
@@ -35,6 +35,8 @@ _FAILURES = pytest.StashKey[int]()
 # On a busy machine any example may be slow, which is not a failure.
 settings.register_profile("overswarm", deadline=None)
 settings.load_profile("overswarm")
+
+ForkingLab.forks_daemons = True
 
 
 def pytest_report_header() -> str:

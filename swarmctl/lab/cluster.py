@@ -402,8 +402,11 @@ class Lab:
         hosts.set_addresses(lab, host)
         return host
 
+    def _spawn_daemon(self, lab: LabState, name: str) -> int:
+        return processes.start_daemon(lab, name)
+
     def _start_daemon(self, lab: LabState, name: str) -> None:
-        pid = processes.start_daemon(lab, name)
+        pid = self._spawn_daemon(lab, name)
         started = processes.start_time(pid)
         lab.hosts[name] = dataclasses.replace(lab.hosts[name], pid=pid, started=started)
         lab.save()

@@ -62,20 +62,25 @@ API_PORT: Final = 2376
 """On every host of a lab, for ``docker --tlsverify``."""
 
 
-def start_daemon(lab: LabState, host: str) -> int:
-    """Start the daemon of a host in a session of its own, append its output to the log, and return its process id."""
+def prepare_daemon(lab: LabState, host: str) -> tuple[str, ...]:
+    """Create the directories of a host's daemon, and return its options."""
     lab.run_dir(host).mkdir(parents=True, exist_ok=True)
     lab.state_dir(host).mkdir(parents=True, exist_ok=True)
     directories = ("--state-dir", str(lab.state_dir(host)), "--run-dir", str(lab.run_dir(host)))
     # Containers of the lab run this Python and this source.
     shared = {sys.prefix, sys.base_prefix, str(Path(__file__).parents[2])} - {"/usr"}
-    options = (
+    return (
         *directories,
         *("--engine", str(lab.engine_socket(host))),
         *("--metrics-addr", with_port(lab.require(host).local_address, METRICS_PORT)),
         *("--api-addr", with_port(lab.require(host).local_address, API_PORT)),
         *(word for path in sorted(shared) for word in ("--share", path)),
     )
+
+
+def start_daemon(lab: LabState, host: str) -> int:
+    """Start the daemon of a host in a session of its own, append its output to the log, and return its process id."""
+    options = prepare_daemon(lab, host)
     # -P: modules in the current directory must not run, least of all as root.
     argv = command(lab, host, [sys.executable, "-P", "-m", "agent", *options])
     with lab.log(host).open("ab") as log, Path(os.devnull).open("rb") as null:
@@ -115,12 +120,16 @@ def processes_of(lab: LabState, host: str) -> Iterator[int]:
         netns = lab.netns(host).stat()
     except OSError:
         netns = None
+    entry = lab.hosts.get(host)
+    daemon = entry.pid if entry is not None and is_running(entry.pid, entry.started) else 0
     for process in Path("/proc").iterdir():
         if not process.name.isdigit() or int(process.name) == os.getpid():
             continue
         try:
-            if belongs_to_lab(process, variable, directory) or (
-                netns is not None and os.path.samestat(netns, (process / "ns/net").stat())
+            if (
+                int(process.name) == daemon
+                or belongs_to_lab(process, variable, directory)
+                or (netns is not None and os.path.samestat(netns, (process / "ns/net").stat()))
             ):
                 yield int(process.name)
         except OSError:

@@ -20,6 +20,7 @@ import pytest
 from kernel import machine
 from netns.dataplane import child
 from netns.dataplane.conftest import Child, Node, World, network_of
+from support.labs import ForkingLab
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 2000
@@ -151,6 +152,7 @@ def pytest_collection_finish() -> None:
     """Spare the garbage collector all that was imported. In a fork, its passes would copy every page."""
     if INSIDE:
         gc.freeze()
+        ForkingLab.forks_daemons = True
 
 
 class Forked:

@@ -1,6 +1,6 @@
 """The encrypted demo for the guest, where starting Python takes seconds and the demo types some forty commands.
 
-They run as forks of one process, with the same arguments, namespaces and environment.
+They and the daemons run as forks of one process, with the same arguments, namespaces and environment.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from swarmctl.cli.main import invoke
 
 def run_demo() -> int:
     """Run ``swarm lab demo --encrypted`` and return its exit status."""
+    ForkingLab.forks_daemons = True
     with mock.patch("swarmctl.lab.demo.Lab", ForkingLab):
         return invoke(["lab", "demo", "--encrypted"])
 

@@ -1,6 +1,6 @@
 """Starts the child processes of tests as forks of one process, because imports take most of a child's CPU time.
 
-pytest itself has threads and must not fork. ``python -m support.forks SCRIPT`` is the process that does.
+pytest itself has threads and must not fork. ``python -m support.forks SCRIPT PACKAGE...`` is the process that does.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from swarm import footprint
+
 TESTS = Path(__file__).parents[1]
 PRELOADED = {
     "child.py": ("agent.dataplane", "agent.balancer", "agent.policy"),
+    "daemon_command.py": ("agent",),
     "swarm_command.py": ("swarmctl.cli", "swarmctl.diagnose"),
 }
-"""The packages that the children of each script find imported."""
+"""The packages that the children of each script find imported. A lab knows a daemon by ``agent`` in its arguments."""
 _MAX_REQUEST = 1 << 17
 _lock = threading.Lock()
 
@@ -121,7 +124,7 @@ def _server(script: Path) -> socket.socket:
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
         server = subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__, script],
+            [sys.executable, "-P", "-m", __name__, script, *PRELOADED[script.name]],
             stdin=theirs,
             stdout=subprocess.DEVNULL,
             env={**os.environ, "PYTHONPATH": f"{TESTS.parent}:{TESTS}"},
@@ -136,13 +139,16 @@ def _server(script: Path) -> socket.socket:
     return ours
 
 
-def _serve(script: str) -> None:
+def _serve(script: str, *packages: str) -> None:
     """Answer a request with three descriptors with the id of a new child, and the id of a child with its exit status."""
     code = compile(Path(script).read_text(encoding="utf-8"), script, "exec")
-    for package in PRELOADED[Path(script).name]:
+    if "agent" in packages:
+        footprint.prepare()
+    for package in packages:
         path = importlib.import_module(package).__path__
         for module in pkgutil.walk_packages(path, f"{package}."):
-            importlib.import_module(module.name)
+            if not module.name.endswith(".__main__"):
+                importlib.import_module(module.name)
     gc.freeze()  # or each child's collector would copy all pages
     channel = socket.socket(fileno=0)
     while True:
@@ -162,14 +168,15 @@ def _serve(script: str) -> None:
                 os.chdir(directory)
                 sys.argv = [script, *arguments]
                 exec(code, {"__name__": "__main__", "__file__": script})
+            except SystemExit:
+                raise
             except BaseException:  # noqa: BLE001  # a child must not return to this loop
                 traceback.print_exc()
-            finally:
-                os._exit(1)
+            os._exit(1)
         channel.send(str(answer).encode())
         for descriptor in descriptors:
             os.close(descriptor)
 
 
 if __name__ == "__main__":
-    _serve(sys.argv[1])
+    _serve(*sys.argv[1:])

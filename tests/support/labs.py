@@ -17,12 +17,47 @@ from swarm.model import NodeState
 from swarmctl.lab import processes
 from swarmctl.lab.cluster import READY_TIMEOUT, Lab
 from swarmctl.lab.leftovers import find_leftovers
+from swarmctl.lab.state import LabState
 
 SWARM = Path(__file__).with_name("swarm_command.py")
+DAEMON = Path(__file__).with_name("daemon_command.py")
 
 
 class ForkingLab(Lab):
-    """Runs ``swarm`` commands as forks of one process, which takes a fifth of the CPU time."""
+    """Runs ``swarm`` commands as forks of one process, which takes a fifth of the CPU time.
+
+    Attributes:
+        forks_daemons: the daemons are forks, too, which saves a second each. They share memory and skip their imports, so
+            this is not for measurements. A daemon with another interpreter or ``PYTHONPATH`` is always started anew.
+    """
+
+    forks_daemons = False
+    _plain_start = (processes.command, os.environ.get("PYTHONPATH"))
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._daemons: list[forks.Fork] = []
+
+    def _spawn_daemon(self, lab: LabState, name: str) -> int:
+        start = (processes.command, os.environ.get("PYTHONPATH"))
+        if not self.forks_daemons or start != self._plain_start:
+            return super()._spawn_daemon(lab, name)
+        options = processes.prepare_daemon(lab, name)
+        with lab.log(name).open("ab") as log, Path(os.devnull).open("rb") as null:
+            daemon = forks.Fork(
+                DAEMON,
+                *(str(lab.netns(name)), str(lab.uts(name)), *options),
+                environment=processes.environment(lab, name),
+                streams=(null.fileno(), log.fileno(), log.fileno()),
+            )
+        self._daemons.append(daemon)
+        return daemon.pid
+
+    def down(self) -> bool:
+        existed = super().down()
+        while self._daemons:
+            self._daemons.pop().wait(processes.KILL_TIMEOUT * processes.TIMEOUT_FACTOR)
+        return existed
 
     def run(
         self, host: str, *argv: str, timeout: float = 60.0, stdin: str | None = None

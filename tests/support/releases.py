@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -83,7 +84,7 @@ def source_of(lab: Lab, host: str) -> Path:
     (pid,) = processes.find_module(lab.state, host, "agent")
     variables = Path(f"/proc/{pid}/environ").read_text().split("\0")
     found = [each.partition("=")[2] for each in variables if each.startswith("PYTHONPATH=")]
-    return Path(found[0]) if found else PROJECT
+    return Path(found[0].partition(os.pathsep)[0]) if found else PROJECT
 
 
 def upgrade(lab: Lab, host: str) -> None:
