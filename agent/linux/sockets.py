@@ -1,21 +1,26 @@
 """Sockets that accept connections or datagrams, as the kernel lists them.
 
-Source: proc(5), ``/proc/PID/net/tcp`` and others.
+Source: sock_diag(7), and proc(5) for ``/proc/PID/net/tcp`` and others.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import socket
+import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Final
 
+from agent.linux.netlink import Message, NetlinkError, NetlinkSocket
+
 _LISTEN: Final = "0A"  # TCP_LISTEN, net/tcp_states.h
 _UNCONNECTED: Final = "07"  # TCP_CLOSE: a UDP socket without a peer
-_TABLES: Final = {"tcp": _LISTEN, "tcp6": _LISTEN, "udp": _UNCONNECTED, "udp6": _UNCONNECTED}
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
+_REQUEST: Final = struct.Struct("=BB2xI48x")  # inet_diag_req_v2: family, protocol, states
+_ANSWER: Final = struct.Struct("=4x2s2x16s44xI")  # inet_diag_msg: port, address, inode
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,14 +33,34 @@ class Listener:
     inode: str
 
 
-def listeners(directory: Path = Path("/proc/thread-self/net")) -> Iterator[Listener]:
-    """Yield the listeners of a network namespace, by default that of the calling thread."""
-    for name, state in _TABLES.items():
+def listeners() -> Iterator[Listener]:
+    """Yield the listeners in the network namespace of the calling thread."""
+    try:
+        yield from list(_ask_for_tcp())
+    except (OSError, NetlinkError):  # the module tcp_diag is optional
+        yield from _read_tables("tcp", _LISTEN)
+    yield from _read_tables("udp", _UNCONNECTED)
+
+
+def _ask_for_tcp() -> Iterator[Listener]:
+    """Ask for listeners alone. For ``/proc``, the kernel searches the whole host's table of connections, for milliseconds."""
+    with NetlinkSocket(_NETLINK_SOCK_DIAG) as netlink:
+        for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
+            request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << int(_LISTEN, 16))
+            for body in netlink.dump(Message(_SOCK_DIAG_BY_FAMILY, 0, request)):
+                port, address, inode = _ANSWER.unpack_from(body)
+                ip = ipaddress.ip_address(address[:size])
+                yield Listener(protocol="tcp", ip=ip, port=int.from_bytes(port), inode=str(inode))
+
+
+def _read_tables(protocol: str, state: str) -> Iterator[Listener]:
+    for name in (protocol, f"{protocol}6"):
+        path = Path("/proc/thread-self/net", name)
         try:
-            with (directory / name).open(encoding="ascii", errors="replace") as table:
-                yield from parse(table, name.removesuffix("6"), state)
+            with path.open(encoding="ascii", errors="replace") as table:
+                yield from parse(table, protocol, state)
         except OSError:
-            continue  # without IPv6, or the process has ended
+            continue  # without IPv6
 
 
 def parse(table: Iterable[str], protocol: str, state: str = _LISTEN) -> Iterator[Listener]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from ipaddress import ip_address
@@ -31,11 +32,19 @@ def test_only_sockets_without_a_peer_are_listeners() -> None:
     assert (str(found.ip), found.port) == ("fe80::5054:ff:fe0d:c2b8", 80)
 
 
-def test_the_kernels_own_tables() -> None:
+@pytest.mark.parametrize("has_sock_diag", [True, False])
+def test_the_kernels_own_tables(has_sock_diag, monkeypatch) -> None:
+    if not has_sock_diag:
+        monkeypatch.setattr("agent.linux.sockets._NETLINK_SOCK_DIAG", 31)  # no such protocol
     with (
         socket.create_server(("127.0.0.1", 0)) as tcp,
+        socket.create_server(("::1", 0), family=socket.AF_INET6) as tcp6,
         socket.socket(type=socket.SOCK_DGRAM) as udp,
+        socket.create_connection(tcp.getsockname()) as client,
     ):
         udp.bind(("127.0.0.1", 0))
-        found = {(each.protocol, each.port) for each in listeners()}
-        assert {("tcp", tcp.getsockname()[1]), ("udp", udp.getsockname()[1])} <= found
+        found = set(listeners())
+        for protocol, each in (("tcp", tcp), ("tcp", tcp6), ("udp", udp), ("tcp", client)):
+            (ip, port, *_), inode = each.getsockname(), str(os.fstat(each.fileno()).st_ino)
+            listener = Listener(protocol=protocol, ip=ip_address(ip), port=port, inode=inode)
+            assert (listener in found) == (each is not client)
