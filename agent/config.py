@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from agent.dataplane.model import check_outbound_pools
 from swarm.contract import DAEMON_CONFIG, RUN_DIR, SOCKET_GROUP, STATE_DIR, SWARM_CONFIG
+from swarm.devices import is_path
 from swarm.errors import InvalidArgumentError
 from swarm.log import LEVELS
 from swarm.net.sockets import split_target
@@ -43,6 +44,8 @@ class Options:
     outbound_pool6: IPv6Network | None = None
     fast_path: bool = True
     service_exec: bool = True
+    allow_devices: tuple[str, ...] = ()
+    allow_privileged: bool = False
     log_level: str = "info"
 
 
@@ -71,6 +74,15 @@ def _directory(text: str) -> Path:
     if not Path(text).is_dir():
         raise InvalidArgumentError(f"{text} is not a directory")
     return Path(text).resolve()
+
+
+def _device_pattern(text: str) -> str:
+    pattern = text.removesuffix("/")
+    if not is_path(pattern) or not f"{pattern}/".startswith("/dev/"):
+        raise InvalidArgumentError(
+            f"{text!r} is not a path below /dev without colons, such as /dev/fuse or /dev/ttyUSB*"
+        )
+    return pattern
 
 
 def _pool(text: str) -> IPv4Network:
@@ -104,6 +116,7 @@ _CONVERTERS: Final[Mapping[str, Callable[[str], object]]] = {
     "engine": lambda text: Path(text.removeprefix("unix://")).absolute(),
     "outbound-pool": _pool,
     "outbound-pool6": _pool6,
+    "allow-devices": _device_pattern,
     "log-level": _one_of(*LEVELS),
 }
 

@@ -30,6 +30,7 @@ class Feature(StrEnum):
     MULTICAST_FLOWS = "multicast-flows"
     """Flows include the multicast and broadcast packets that a rule allows."""
     EXEC = "exec"
+    DEVICES = "devices"
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

@@ -12,7 +12,7 @@ from typing import Final
 
 import structlog
 
-from swarm import addressing, balancing, policy
+from swarm import addressing, balancing, devices, policy
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
@@ -29,6 +29,7 @@ _FOR_SCHEDULER: Final = (STICKY_LABEL,)
 _SERVICE_LABELS: Final = frozenset(
     {
         *_FOR_SCHEDULER,
+        *(devices.DEVICES, devices.PRIVILEGED),
         *(balancing.AFFINITY, balancing.PREFER, balancing.WEIGHT, balancing.GRACE),
         *(policy.ALLOW, policy.OUTBOUND, SCHEDULER_LABEL),
         *("overswarm.connectivity", "overswarm.job.literal-zero"),  # set by our own programs

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import platform
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
 from agent.engines.host import HostEngine
 from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
+from swarm.devices import DEVICES, PRIVILEGED
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, tls_info
 from swarm.model import (
@@ -36,6 +38,7 @@ def describe(
     host_engine: HostEngine,
     facts: NodeDescription,
     routes: str,
+    offer: Mapping[str, str],
 ) -> NodeDescription:
     """Describe this node. The result changes only with the issuer of the certificate, the hardware, the engine or the routes.
 
@@ -45,6 +48,7 @@ def describe(
         host_engine: its container engine.
         facts: what that engine says; see :mod:`agent.member.engine`.
         routes: the subnets that the host reaches; see :mod:`swarm.routes`.
+        offer: the labels for its devices and privileges, which the engine's own labels cannot replace.
 
     Raises:
         CertificateError: the certificate was not issued under the trusted roots.
@@ -63,7 +67,8 @@ def describe(
         engine=EngineDescription(
             engine_version=version(),
             labels={
-                **engine.labels,
+                **{k: v for k, v in engine.labels.items() if k not in {DEVICES, PRIVILEGED}},
+                **offer,
                 **({ENGINE_PROBLEM_LABEL: problem} if problem else {}),
                 ROUTES_LABEL: routes,
                 FEATURES_LABEL: SUPPORTED,

@@ -45,6 +45,7 @@ from agent.session.events import (
 )
 from agent.session.service import Session
 from agent.supervision import supervise
+from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost
 from agent.tasks.runner import TaskRunner
 from agent.watched import Changes
@@ -122,6 +123,7 @@ class RunningMember:
         self._address_problem = address_problem
         self._routes = routes_label()
         self._engine = EngineWatcher(plugins.engine, self._state_dir)
+        self._devices = DeviceWatcher(settings)
         saved = self._run_dir.load_session()
         self._node = saved.node
         self._former_nodes = self._run_dir.former_nodes(info.node_id)
@@ -155,6 +157,7 @@ class RunningMember:
                 host_engine=plugins.engine,
                 facts=self._engine.facts,
                 routes=self._routes,
+                offer=self._devices.labels,
             ),
             on_event=self._on_event,
             problem=lambda: self.problem,
@@ -231,6 +234,7 @@ class RunningMember:
                 group.create_task(companion(self.session))
             group.create_task(self._renewer.run())
             group.create_task(self._engine.run(self.session.update_description))
+            group.create_task(self._devices.run(self.session.update_description))
             group.create_task(self._report_problems())
             await self._changes.until(lambda: self._node)
             await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))

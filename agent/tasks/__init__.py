@@ -16,6 +16,7 @@ each, which runs the task's command or image as a container on the task's networ
 - ``spec``, ``endpoints``: the command, names, ports and load balancing options of a task.
 - ``logs``: sends output to ``service logs``; ``engine_logs`` parses an engine's.
 - ``exec``: runs the commands of ``service exec``; ``engine_exec`` has an engine do that.
+- ``devices``: the devices and privileges that this node offers.
 - ``health``: the health check of a container.
 - ``listening``: whether a command accepts connections; only then is the task announced.
 

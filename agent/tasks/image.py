@@ -19,6 +19,7 @@ from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
 from agent.tasks.container import Command, ContainerLostError, LogOptions, Observed
+from agent.tasks.devices import check_offered
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
@@ -212,6 +213,7 @@ class ImageContainer:
     async def _fetch(self) -> None:
         engine = await self._engine.require()
         image_spec.check_supported(self._task, self._spec, engine.version)
+        await check_offered(self._host.settings, self._task)
         await engine.pull(self._spec.image, self._spec.pull_options.registry_auth)
 
     async def _create(self) -> None:
@@ -266,6 +268,8 @@ class ImageContainer:
                 raise
 
     async def _start(self) -> None:
+        # An earlier agent, with other settings, may have created the container.
+        await check_offered(self._host.settings, self._task)
         async with self._wiring.starting(self._id, self._spec):
             await self._call("POST", "start", timeout=CREATE_TIMEOUT)
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from agent.engines.detect import EngineVersion
 from agent.tasks.spec import has_restricted_host_port, resource_variables, task_labels
-from swarm import specs
+from swarm import devices, specs
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.convert import to_json
 from swarm.docker.task_templates import expand_container
@@ -204,6 +204,7 @@ def container_request(
             "DnsSearch": list(dns.search),
             "DnsOptions": list(dns.options),
             **_limits(task, spec),
+            **_access(task),
         },
     }
     if spec.HasField("init"):
@@ -241,6 +242,19 @@ def _limits(task: Task, spec: specs_pb2.ContainerSpec) -> dict[str, Any]:
     if spec.ulimits:
         limits["Ulimits"] = [to_json(each) for each in spec.ulimits]
     return limits
+
+
+def _access(task: Task) -> dict[str, Any]:
+    access = devices.parse(task.service_annotations.labels)
+    if access == devices.NONE:
+        return {}
+    return {
+        "Privileged": access.privileged,
+        "Devices": [
+            {"PathOnHost": source, "PathInContainer": target, "CgroupPermissions": permissions}
+            for source, target, permissions in access.devices
+        ],
+    }
 
 
 def _security_options(privileges: specs_pb2.Privileges) -> list[str]:

@@ -11,7 +11,7 @@ and changes the objects; nothing takes effect until the transaction is committed
 - ``placement``: tasks that a scheduler places on nodes; ``homes``: the nodes of sticky slots;
 - ``subnets``, ``addresses``, ``endpoints``: allocation of subnets, VNIs, IP addresses, virtual IPs and published ports;
 - ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``: validation;
-- ``fixed_addresses``, ``service_addressing``, ``network_options``, ``policy``: our own labels and driver options;
+- ``fixed_addresses``, ``service_addressing``, ``network_options``, ``policy``, ``devices``: our own labels and driver options;
 - ``features``, ``requirements``: settings that only some nodes can honour, and which of them are in use;
 - ``service_status``: which tasks of a service are running and up to date; ``task_lookup``: which one a user means;
 - ``network_keys``: the keys of gossip and IPsec;

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 from manager.cluster.addresses import AddressTakenError, allocate_addresses, assign_load_balancer
 from manager.cluster.annotations import MAX_NAME
+from manager.cluster.devices import why_not_offered
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.fixed_addresses import slot_addresses
 from manager.cluster.network_spec import check_platform, is_encrypted
@@ -316,6 +317,14 @@ class Placer:
                 RefusalReason.NODE_LACKS_DRIVER,
                 f"node {name_of(node) or node_id} {reason}",
                 "place the task on a node with the current Overswarm",
+                node_id=node_id,
+                service_id=service.id,
+            )
+        if reason := why_not_offered(node.description, service.spec.annotations.labels):
+            raise _refused(
+                RefusalReason.NODE_LACKS_DRIVER,
+                f"node {name_of(node) or node_id} {reason}",
+                "place the task on a node that offers it",
                 node_id=node_id,
                 service_id=service.id,
             )

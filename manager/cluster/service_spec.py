@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from manager.cluster.annotations import check_labels, check_name
+from manager.cluster.devices import check_devices
 from manager.cluster.homes import check_sticky
 from manager.cluster.runtime_spec import check_generic
 from manager.cluster.service_addressing import check_addressing
@@ -63,6 +64,7 @@ def check_service_spec(spec: ServiceSpec) -> None:
     if spec.endpoint is not None:
         _check_endpoint(spec.endpoint)
     check_addressing(spec)
+    check_devices(spec)
     check_sticky(spec)
 
 

@@ -21,6 +21,7 @@ from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job, mode_of, service_networks
 from manager.cluster.tasks import is_active, is_current
 from manager.store import Transaction, View
+from swarm import devices
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import (
     ConflictError,
@@ -138,7 +139,8 @@ def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
 
 def _for_tasks(spec: ServiceSpec) -> object:
     """Return the parts of a spec that its tasks depend on."""
-    return spec.task, spec.endpoint, addressing_of(spec), is_limited(spec)
+    access = devices.parse_lenient(spec.annotations.labels)
+    return spec.task, spec.endpoint, access, addressing_of(spec), is_limited(spec)
 
 
 def _has_only_new_files(service: Service) -> bool:

@@ -17,6 +17,7 @@ from manager.cluster.addresses import (
     assign_load_balancer,
     free_load_balancers,
 )
+from manager.cluster.devices import has_access
 from manager.cluster.network_spec import check_platform
 from manager.cluster.nodes import has_overlay_driver
 from manager.cluster.policy import check_node_policy, escapes_limits
@@ -144,8 +145,8 @@ def job_iteration(service: Service) -> Version | None:
 def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
     """Return whether a task matches its service's spec, so that an update leaves it alone.
 
-    Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.addressing`. Neither do placement rules
-    if the task's ``node`` meets the constraints, nor registry credentials once it has its image.
+    Replicas do not affect tasks, nor do labels other than those of :mod:`swarm.addressing` and :mod:`swarm.devices`.
+    Neither do placement rules if the task's ``node`` meets the constraints, nor registry credentials once it has its image.
 
     Source: SwarmKit ``manager/orchestrator/task.go``.
     """
@@ -154,6 +155,8 @@ def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
     if task.spec_version is not None and task.spec_version == service.spec_version:
         return True
     if not has_addressing(service.spec, task) or escapes_limits(service.spec, task):
+        return False
+    if not has_access(service.spec, task):
         return False
     if task.endpoint is not None and task.endpoint.spec != service.spec.endpoint:
         default = EndpointSpec()

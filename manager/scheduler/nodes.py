@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final, TypeAlias
 
+from manager.cluster.devices import why_not_offered
 from manager.cluster.nodes import can_run, engine_of
 from manager.cluster.policy import is_limited, why_unfit
 from manager.cluster.service_spec import service_networks
@@ -50,7 +51,7 @@ _NO_ENGINE: Final = "no container engine on {}: install Docker or Podman there"
 _ENGINE_DOWN: Final = "the container engine is down on {}"
 _NO_RUNTIME: Final = "unsupported kind of task on {}"
 _PORT_IN_USE: Final = "host-mode port already in use on {}"
-_NO_POLICY: Final = "unsupported setting on {}: it "
+_UNSUPPORTED: Final = "unsupported setting on {}: it "
 _FULL: Final = "max replicas per node limit exceed"
 
 _VOLUME_MOUNT: Final = 1
@@ -241,7 +242,9 @@ class NodeChooser:
             return _ENGINE_DOWN if has_engine_outage(node) else _NO_ENGINE
         limited = is_limited(self._service.spec)
         if reason := why_unfit(node.description, self._networks, limited=limited):
-            return _NO_POLICY + reason
+            return _UNSUPPORTED + reason
+        if reason := why_not_offered(node.description, self._service.spec.annotations.labels):
+            return _UNSUPPORTED + reason
         if capacity is not None and capacity.ports & self._ports:
             return _PORT_IN_USE
         if self._limit and self._count(node.id) - spare >= self._limit:

@@ -12,6 +12,7 @@ from functools import cached_property
 from itertools import chain, count, islice
 from typing import Final
 
+from manager.cluster.devices import has_lost_access
 from manager.cluster.homes import homes_of
 from manager.cluster.nodes import can_run
 from manager.cluster.service_addressing import addressing_of, has_stable_slots
@@ -419,10 +420,12 @@ class _Planner:
         return self._satisfied[node.id]
 
     def _must_leave(self, task: Task) -> bool:
-        """Return whether a task's node no longer meets its constraints, or has become too small for it."""
+        """Return whether a task's node no longer meets its constraints or offers its devices, or has become too small."""
         node = self._view.nodes.get(task.node_id)
         if node is None or _is_gone(node) or node.spec.availability is NodeAvailability.PAUSE:
             return False
+        if has_lost_access(node.description, task):
+            return True
         if task.spec.resources and node.description and node.description.resources:
             reserved = replace(resources_of(task.spec).reservations, generic=())
             if Capacity(node, ()).select(reserved) is None:

@@ -52,6 +52,8 @@ _UNIT: Final = "swarm.service"
 @option("--outbound-pool6", "IPv6 addresses for containers' outbound interfaces", metavar="CIDR")
 @flag("--fast-path/--no-fast-path", "Carry established connections on the fast path (default: on)")
 @flag("--service-exec/--no-service-exec", "Accept 'swarm service exec' for its tasks (default: on)")
+@repeatable("--allow-devices", "Device, directory or pattern below /dev that tasks may use", "PATH")
+@flag("--allow-privileged/--no-allow-privileged", "Run privileged tasks (default: off)")
 @option("--log-level", "Log level", type=click.Choice(LEVELS), default="info")
 @click.pass_context
 def daemon(ctx: click.Context, /, **flags: Any) -> None:

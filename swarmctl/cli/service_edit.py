@@ -10,6 +10,7 @@ import click
 
 from swarm.errors import NotFoundError
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.device_flags import device_options
 from swarmctl.cli.label_flags import label_options
 from swarmctl.cli.options import (
     COUNT,
@@ -43,6 +44,7 @@ def _options(*, for_update: bool) -> list[Any]:
         option("--max-concurrent", "Number of a job's tasks that run at a time", type=COUNT),
         *_collection_options(for_update=for_update),
         *label_options(),
+        *device_options(for_update=for_update),
         *policy_options(for_update=for_update),
         *addressing_options(for_update=for_update),
         *(

@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 
 from swarm.contract import PROCESS_KIND
+from swarmctl.cli.device_flags import edit_devices
 from swarmctl.cli.inputs import env_file
 from swarmctl.cli.label_flags import edit_labels
 from swarmctl.cli.options import put
@@ -122,6 +123,7 @@ class _Editor:
                 raise
         edit_labels(self._spec, self._flags)
         apply_addressing(self._spec, self._flags, suffix)
+        edit_devices(self._spec, self._flags, suffix)
         edit_rules(self._spec, self._flags, suffix)
 
     def set(self, option: str, path: str, value: object) -> None:

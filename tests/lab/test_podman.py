@@ -58,6 +58,8 @@ def run() -> Iterator[Podman]:
     if shutil.which("podman") is None:
         pytest.fail("install Podman: deploy/packages.sh podman")
     with clean_lab("pod") as lab:
+        lab.state.config("w1").parent.mkdir(parents=True)
+        lab.state.config("w1").write_text('allow-devices = ["/dev/zero"]\n')
         lab.build(["m1", "w1"])
         lab.form(["m1", "w1"])
         podman.load_image(lab.state, "w1")
@@ -343,6 +345,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
         "service", "create", "-d", "--name", "db", "--no-resolve-image", "--stop-signal", "KILL",
         "--network", name, "--network", "blue", "--hostname", "db{{.Task.Slot}}",
         "-p", "8180:8080", "-p", "mode=host,published=8181,target=8080",
+        "--label", "overswarm.devices=/dev/zero:/dev/stick",
         "--mount", f"type=volume,src={name},dst=/data,volume-nocopy,volume-driver=local,{options}",
         "sha256:" + run("image", "inspect", "--format", "{{.Id}}", IMAGE),
         "sh", "-c", "echo started; exec httpd -f -p 8080 -h /www",
@@ -374,6 +377,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
         )
     assert run("exec", container, "cat", "/data/file") == "precious"
     assert docker("service", "logs", "--raw", "db") == "started\n"
+    assert run("exec", container, "head", "-c1", "/dev/stick") == "\0"
     script = "cat; echo error >&2; exit 3"
     result = lab.run("m1", "swarm", "service", "exec", "-i", "db", "sh", "-c", script, stdin="in")
     assert (result.returncode, result.stdout, result.stderr) == (3, "in", "error\n")

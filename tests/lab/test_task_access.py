@@ -1,4 +1,4 @@
-"""``swarm service exec``, from a manager that does not lead."""
+"""``swarm service exec`` from a manager that does not lead, and tasks with devices and privileges."""
 
 from __future__ import annotations
 
@@ -44,7 +44,25 @@ services:
     stop_signal: SIGKILL
     deploy: {{placement: {{constraints: [node.hostname==m1]}}}}
 """
-SETTINGS = {"m1": "service-exec = false\n"}
+DEVICE_STACK = f"""
+version: "3.8"
+services:
+  stick: &service
+    image: {IMAGE}
+    command: sleep 10000
+    stop_signal: SIGKILL
+    deploy: {{replicas: 2, labels: {{overswarm.devices: "/dev/zero:/dev/stick:r"}}}}
+  root:
+    <<: *service
+    deploy: {{labels: {{overswarm.privileged: "true"}}}}
+  absent:
+    <<: *service
+    deploy: {{labels: {{overswarm.devices: /dev/no-such-device}}}}
+"""
+SETTINGS = {
+    "m1": "service-exec = false\n",
+    "w1": 'allow-devices = ["/dev/zer?", "/dev/no-such-device"]\nallow-privileged = true\n',
+}
 TASKS = ("shop_db.1", "plain")
 """A container of the engine, and a command of the host."""
 
@@ -226,3 +244,34 @@ def test_a_client_learns_that_the_result_is_unknown(swarm: Swarm, lost: str) -> 
     assert b"the result of the command is unknown" in errors
     for task in (*TASKS, "shop_db.2"):
         swarm.await_task(task)
+
+
+def test_devices_and_privileges_from_a_stack_file(swarm: Swarm) -> None:
+    def tasks() -> list[str]:
+        shown = ("--no-trunc", "--format={{.Name}} {{.Node}} {{.CurrentState}} {{.Error}}")
+        return sorted(swarm.docker("stack", "ps", *shown, "hw").splitlines())
+
+    def is_privileged(task: str) -> bool | None:
+        """Return whether it has CAP_SYS_ADMIN; None while it is being replaced."""
+        words = swarm.exec(task, "grep", "CapEff", "/proc/self/status").stdout.split()
+        return bool(int(words[1], 16) >> 21 & 1) if words else None
+
+    swarm.docker("stack", "deploy", "--resolve-image=never", "-c", "-", "hw", stdin=DEVICE_STACK)
+    try:
+        eventually(tasks, lambda found: sum(" w1 Running " in each for each in found) == 3)
+        eventually(tasks, lambda found: "does not offer device /dev/no-such-device" in found[0])
+        assert swarm.exec("hw_stick.2", "head", "-c2", "/dev/stick").stdout == "\0\0"
+        assert (is_privileged("hw_root"), is_privileged("hw_stick.1")) == (True, False)
+        update = swarm.lab.run(
+            "m1",
+            "swarm",
+            "service",
+            "update",
+            "--privileged=false",
+            "--constraint-add=node.hostname==w1",
+            "hw_root",
+        )
+        assert (update.returncode, update.stderr) == (0, "")
+        eventually(lambda: is_privileged("hw_root"), False)
+    finally:
+        swarm.docker("stack", "rm", "hw")

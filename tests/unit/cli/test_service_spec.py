@@ -319,3 +319,16 @@ def test_fixed_addresses_and_names_become_labels(run):
         stored(spec),
     )
     assert labels(changed) == {"address.2": "10.0.1.22", "srv.dns/udp": "53"}
+
+
+def test_devices_and_privileges_are_labels(run):
+    spec = run("create --image vpn --device /dev/net/tun --device /dev/a:/dev/x:r --privileged")
+    assert spec["Labels"] == {
+        "overswarm.devices": "/dev/a:/dev/x:r,/dev/net/tun",
+        "overswarm.privileged": "true",
+    }
+    spec = run("update --device-add /dev/b:/dev/x --device-rm /dev/net/tun vpn", spec)
+    assert spec["Labels"]["overswarm.devices"] == "/dev/b:/dev/x"
+    assert run("update --device-rm /dev/b --privileged=false vpn", spec)["Labels"] == {}
+    with pytest.raises(click.BadParameter, match="has no device /dev/c"):
+        run("update --device-rm /dev/c vpn", spec)

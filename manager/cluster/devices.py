@@ -1,0 +1,57 @@
+"""Services with devices or privileges: which are valid, and which nodes may run them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from manager.cluster.features import lacks
+from swarm import devices
+from swarm.errors import InvalidArgumentError
+from swarm.features import Feature
+from swarm.model import NodeDescription, ServiceSpec, Task
+
+
+def check_devices(spec: ServiceSpec) -> None:
+    access = devices.parse(spec.annotations.labels)
+    if access != devices.NONE and spec.task.container is None:
+        raise InvalidArgumentError(f"label {_label(access)} needs a service with an image")
+
+
+def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
+    """Yield what all managers must support: an older leader would place the tasks on any node."""
+    access = devices.parse_lenient(spec.annotations.labels)
+    if access is not None and access != devices.NONE:
+        yield Feature.SCHEDULING, f"label {_label(access)}"
+
+
+def has_access(spec: ServiceSpec, task: Task) -> bool:
+    """Return whether a task has exactly the devices and privileges that its service asks for."""
+    wanted, actual = spec.annotations.labels, task.service_annotations.labels
+    return devices.parse_lenient(wanted) == devices.parse_lenient(actual)
+
+
+def why_not_offered(description: NodeDescription | None, labels: Mapping[str, str]) -> str:
+    """Return why a node cannot run a task of a service with these labels, such as ``does not offer ...``; else empty."""
+    access = devices.parse_lenient(labels)
+    if access == devices.NONE:
+        return ""
+    if access is None:
+        return f"cannot read label {devices.DEVICES} or {devices.PRIVILEGED}, which is invalid"
+    if reason := lacks(description, Feature.DEVICES):
+        return f"{reason}, which does not support label {_label(access)}"
+    offer = description.engine.labels if description and description.engine else {}
+    return access.why_refused(
+        offer.get(devices.DEVICES, "").split(","), privileged=devices.PRIVILEGED in offer
+    )
+
+
+def has_lost_access(description: NodeDescription | None, task: Task) -> bool:
+    """Return whether a task's node no longer offers what the task has: it was unplugged, or is not allowed any more."""
+    labels = task.service_annotations.labels
+    if not why_not_offered(description, labels):
+        return False
+    return devices.parse_lenient(labels) is not None and not lacks(description, Feature.DEVICES)
+
+
+def _label(access: devices.Access) -> str:
+    return devices.PRIVILEGED if access.privileged else devices.DEVICES

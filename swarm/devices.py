@@ -1,0 +1,125 @@
+"""The labels that give a service's tasks devices or all privileges of their node. Pure.
+
+A node reports what it offers in engine labels with the same keys. See ``docs/devices.md``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from swarm.errors import InvalidArgumentError
+
+DEVICES: Final = "overswarm.devices"
+PRIVILEGED: Final = "overswarm.privileged"
+
+MAX_DEVICES: Final = 64
+"""Of one service."""
+
+MAX_PATH: Final = 255
+
+_PATH: Final = re.compile(r"(/(?!\.\.?(/|\Z))[^/,:\s\x00-\x1f]+)+")
+_PERMISSIONS: Final = re.compile(r"(?!.*(.).*\1)[rwm]{1,3}")
+_ALL: Final = "rwm"
+
+
+class Device(NamedTuple):
+    """A device, or a directory of them, with its paths on the node and in the container."""
+
+    source: str
+    target: str
+    permissions: str = _ALL
+
+    def __str__(self) -> str:
+        target = "" if self.target == self.source else f":{self.target}"
+        return self.source + target + ("" if self.permissions == _ALL else f":{self.permissions}")
+
+
+class Access(NamedTuple):
+    """What the tasks of a service need of their node."""
+
+    devices: tuple[Device, ...] = ()
+    privileged: bool = False
+
+    def why_refused(self, devices: Collection[str], *, privileged: bool) -> str:
+        """Return what a node with this offer lacks, such as ``does not offer ...``, and what to do; else empty."""
+        if self.privileged and not privileged:
+            return "does not allow privileged tasks: set allow-privileged in daemon.toml"
+        for source, _, _ in self.devices:
+            if source not in devices:
+                return f"does not offer device {source}: connect it, and list it under allow-devices in daemon.toml"
+        return ""
+
+
+NONE: Final = Access()
+
+
+def is_path(text: str) -> bool:
+    """Return whether a label can name this path."""
+    return len(text) <= MAX_PATH and _PATH.fullmatch(text) is not None
+
+
+def parse_devices(text: str) -> tuple[Device, ...]:
+    """Parse entries of the form ``SOURCE[:TARGET][:PERMISSIONS]``, separated by commas or white space."""
+    entries = text.replace(",", " ").split()
+    if len(entries) > MAX_DEVICES:
+        raise InvalidArgumentError(
+            f"a service may have at most {MAX_DEVICES} devices: name their directory instead"
+        )
+    found: dict[str, Device] = {}
+    for device in map(_device, entries):
+        if found.setdefault(device.target, device) != device:
+            raise InvalidArgumentError(f"two devices have the path {device.target} in the task")
+    return tuple(sorted(found.values()))
+
+
+def format_devices(devices: Iterable[Device]) -> str:
+    return ",".join(map(str, devices))
+
+
+def parse(labels: Mapping[str, str]) -> Access:
+    """Return what the labels of a service ask for.
+
+    Raises:
+        InvalidArgumentError: one is invalid.
+    """
+    if DEVICES not in labels and PRIVILEGED not in labels:
+        return NONE
+    return _parse(labels.get(DEVICES, ""), labels.get(PRIVILEGED, "false"))
+
+
+def parse_lenient(labels: Mapping[str, str]) -> Access | None:
+    """Like :func:`parse`, but return None for invalid labels, which other managers store unchecked."""
+    try:
+        return parse(labels)
+    except InvalidArgumentError:
+        return None
+
+
+@lru_cache(maxsize=256)
+def _parse(devices: str, privileged: str) -> Access:
+    if privileged not in {"true", "false"}:
+        raise InvalidArgumentError(
+            f"label {PRIVILEGED} must be true or false, not {privileged!r:.80}"
+        )
+    try:
+        return Access(parse_devices(devices), privileged == "true")
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"label {DEVICES}: {error}") from error
+
+
+def _device(text: str) -> Device:
+    source, *rest = text.split(":")
+    permissions = rest.pop() if rest and _PERMISSIONS.fullmatch(rest[-1]) else _ALL
+    source, *targets = (path.removesuffix("/") for path in (source, *rest))
+    if (
+        len(targets) > 1
+        or not source.startswith("/dev/")
+        or not all(map(is_path, (source, *targets)))
+    ):
+        raise InvalidArgumentError(
+            f"{text!r:.80} is not a device such as /dev/fuse or /dev/ttyUSB0:/dev/stick:rw"
+        )
+    return Device(source, (targets or [source])[0], "".join(it for it in _ALL if it in permissions))
