@@ -12,6 +12,7 @@ import subprocess
 
 import pytest
 from support.mixed import Mixed
+from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until
 
@@ -95,7 +96,8 @@ def test_network_inspect(mixed: Mixed, guests: Mixed, network: str) -> None:
         (ours,) = json.loads(mixed.cluster.swarm("m1", "network", "inspect", network))
     finally:
         guests.remove("d1", "one")
-        boss.attempt("network", "rm", "habit")
+        # The engine releases the container's address later.
+        eventually(lambda: boss.attempt("network", "rm", "habit").returncode, 0)
     mine = next(iter(ours["Containers"].values()))
     assert set(mine) == set(theirs["Containers"].popitem()[1])
     assert re.fullmatch(r"\d+\.\d+\.\d+\.\d+/24", mine["IPv4Address"])
@@ -234,7 +236,7 @@ def test_prune_leaves_what_is_used(mixed: Mixed, guests: Mixed, network: str) ->
         theirs = boss.docker("network", "prune", "--force", "--filter", "until=0s")
         return bool(theirs)  # an engine counts in whole seconds
 
-    wait_until(pruned, seconds=5, what=lambda: "the engine prunes nothing")
+    wait_until(pruned, seconds=30, what=lambda: "the engine prunes nothing")
     ours = cluster.swarm("m1", "network", "prune", "--force", "--filter", "until=0s")
     assert ours == theirs == "Deleted Networks:\nprunable\n\n"
     assert network in cluster.swarm("m1", "network", "ls", "--format", "{{.Name}}").split()

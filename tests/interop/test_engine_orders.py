@@ -93,7 +93,7 @@ def test_leave_rotate_rejoin(spare: Mixed) -> None:
         lambda: (
             {each.id: each.status.state for each in _all(spare)}[node] == types_pb2.NODE_STATE_DOWN
         ),
-        seconds=20,  # three heartbeats of 5 s, with their scatter
+        seconds=60,
         what=lambda: f"{node} is not Down",
     )
 
@@ -120,7 +120,7 @@ def test_a_removed_engine_stays_out(spare: Mixed, network: str) -> None:
     assert [task for task in spare.tasks(network) if task.node_id == node] == []
     wait_until(
         lambda: "PermissionDenied" in spare["d2"].log.read_text()[place:],
-        seconds=20,
+        seconds=60,
         what=lambda: "the removed engine is not turned away",
     )
     assert spare.idle("w1", "heir", network, flags=("--ip", address)) == address

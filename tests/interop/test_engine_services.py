@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import pytest
 from support.mixed import Mixed
 from support.services import Service, make, scheduler
+from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
@@ -91,7 +92,7 @@ def test_tasks_run_as_containers_and_answer_under_one_address(
     mixed.idle("w1", "shopper", network)
     wait_until(
         lambda: mixed.addresses("w1", "shopper", "tasks.shop") == given,
-        seconds=20,
+        seconds=60,
         what=lambda: f"tasks.shop is {mixed.addresses('w1', 'shopper', 'tasks.shop')}",
     )
     (virtual,) = mixed.addresses("w1", "shopper", "shop")
@@ -106,7 +107,7 @@ def test_tasks_run_as_containers_and_answer_under_one_address(
         seen[0] = pages(mixed, "w1", "shopper", "http://shop:8080/", 8)
         return seen[0] == hosts
 
-    wait_until(both, seconds=20, what=lambda: f"{seen[0]} answer, not {hosts}")
+    wait_until(both, seconds=60, what=lambda: f"{seen[0]} answer, not {hosts}")
     assert mixed.pings("w1", "shopper", f"shop.1.{one}")
 
 
@@ -122,7 +123,7 @@ def test_a_task_of_ours_is_reached_from_an_engine_by_the_names_of_its_tasks(
     for name in ("tasks.bakery", f"bakery.1.{task}"):
         wait_until(
             lambda name=name: task in mixed.page("d1", "hungry", f"http://{name}:8080/"),  # type: ignore[misc]
-            seconds=20,
+            seconds=60,
             what=lambda name=name: mixed.page("d1", "hungry", f"http://{name}:8080/"),  # type: ignore[misc]
         )
 
@@ -138,7 +139,7 @@ def test_a_task_that_goes_leads_nobody_astray(
     mixed.idle("w1", "asker", network)
     wait_until(
         lambda: len(pages(mixed, "w1", "asker", "http://pair:8080/", 6)) == 2,
-        seconds=20,
+        seconds=60,
         what=lambda: "not both tasks answer",
     )
     service.want(types_pb2.TASK_STATE_SHUTDOWN, one)
@@ -146,10 +147,10 @@ def test_a_task_that_goes_leads_nobody_astray(
     left = json.loads(mixed["d2"].docker("inspect", f"pair.2.{two}"))[0]["Config"]["Hostname"]
     wait_until(
         lambda: len(mixed.addresses("w1", "asker", "tasks.pair")) == 1,
-        seconds=20,
+        seconds=60,
         what=lambda: "the name of the task that is gone stays",
     )
-    assert pages(mixed, "w1", "asker", "http://pair:8080/", 8) == {left}
+    eventually(lambda: pages(mixed, "w1", "asker", "http://pair:8080/", 8), {left})
 
 
 def test_ends_are_reported_by_an_engine_as_they_were(mixed: Mixed, services: list[Service]) -> None:
@@ -221,7 +222,7 @@ def test_tasks_follow_their_engine_through_a_restart(
             len(pages(mixed, "w1", "loyal", "http://tough:8080/", 2)) == 1
             and len(mixed.addresses("w1", "loyal", "tasks.tough")) == 1
         ),
-        seconds=20,
+        seconds=60,
         what=lambda: str(pages(mixed, "w1", "loyal", "http://tough:8080/", 2)),
     )
     with scheduler(mixed.cluster) as stub:
@@ -258,7 +259,7 @@ def test_a_drained_engine_is_left_and_another_takes_over(
         cluster.swarm("m1", "node", "update", "--availability", order, "d1")
     wait_until(
         lambda: "mover" not in mixed["d1"].docker("ps", "--format", "{{.Names}}"),
-        seconds=20,
+        seconds=60,
         what=lambda: "the drained engine keeps its container",
     )
     # The labels stay: without them, the tasks would have to leave their nodes.

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.cluster import PROGRAM
 from support.mixed import Mixed
-from support.waiting import wait_until
+from support.waiting import eventually, wait_until
 
 from swarmctl.lab.engine import IMAGE
 
@@ -172,7 +172,10 @@ def test_a_megabyte_arrives_whole_on_an_engine(mixed: Mixed, network: str) -> No
     received = mixed["d2"].run_in(
         "sink", *PROGRAM, "receive", mixed.address("w1", "source", network), "9000"
     )
-    assert received.stdout.split()[:2] == mixed.cluster.swarm("w1", "logs", "source").split()
+    assert received.returncode == 0, received.stderr
+    eventually(
+        lambda: mixed.cluster.swarm("w1", "logs", "source").split(), received.stdout.split()[:2]
+    )
     assert mixed.execute("d2", "sink", "cat", "/sys/class/net/eth0/mtu").stdout.strip() == "1450"
 
 

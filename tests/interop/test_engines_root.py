@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.mixed import Mixed
+from support.waiting import eventually
 
 from swarm.api.docker.swarmkit import types_pb2
 from swarmctl.lab.processes import wait_until
@@ -53,7 +54,8 @@ def test_engines_follow_our_root(mixed: Mixed, network: str) -> None:
         new = await_end(mixed, old)
     for host, pem in before.items():
         assert (certificates(mixed, host) / "swarm-node.crt").read_bytes() != pem
-        assert (certificates(mixed, host) / "swarm-root-ca.crt").read_text().strip() == new.strip()
+        root = certificates(mixed, host) / "swarm-root-ca.crt"
+        eventually(lambda root=root: root.read_text().strip(), new.strip())
     mixed.cluster.lab.await_ready("m1", 4)
     mixed.idle("d2", "after", network)
     mixed.eventually_pings("d2", "after", "before")

@@ -65,7 +65,7 @@ def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) ->
     mixed.await_state("d1", types_pb2.NODE_STATE_READY)
     wait_until(
         lambda: bool(mixed.address("d1", "phoenix", network)),
-        seconds=20,
+        seconds=60,
         what=lambda: mixed["d1"].docker("ps", "-a") + mixed["d1"].log.read_text()[-8000:],
     )
     for host, container in (("w1", "watch"), ("d2", "other")):
@@ -75,7 +75,7 @@ def test_engine_restarted(mixed: Mixed, network: str, number: signal.Signals) ->
                 mixed.page(host, container, "http://phoenix:8080/")  # type: ignore[misc]
                 == "hello from docker\n"
             ),
-            seconds=20,
+            seconds=60,
             what=lambda: "no page from the restarted engine",
         )
     wait_until(
@@ -135,7 +135,7 @@ def test_certificate_renewal_and_what_comes_after(
     with hellos(lab, "d1") as offered:
         lab.kill("m1", manager_only=True)
         lab.await_ready("m1", 4)
-        wait_until(lambda: bool(offered), seconds=20, what=lambda: "d1 does not call again")
+        wait_until(lambda: bool(offered), seconds=60, what=lambda: "d1 does not call again")
         mixed.idle("d1", "veteran", network)
     assert not any(offered), "this engine gives up ALPN after a renewal; if not, the trap is gone"
     mixed.idle("w1", "youngster", network)

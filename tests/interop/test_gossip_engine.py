@@ -124,10 +124,13 @@ def test_tables_are_equal_after_key_rotations(mixed: Mixed, network: str) -> Non
         (status,) = json.loads(mixed.cluster.swarm(host, "gossip", "--format", "json"))
         for cause in ("malformed", "truncated", "replayed", "version", "overflow"):
             assert f"refused.{cause}" not in status["Counters"], "engines send no such messages"
-        assert {member["State"] for member in status["Members"] if member["State"] != "left"} <= {
-            "alive",
-            "dead",
-        }
+        # A node that has answered late is suspect for a moment.
+        eventually(
+            lambda host=host: json.loads(mixed.cluster.swarm(host, "gossip", "--format", "json")),
+            lambda shown: (
+                {each["State"] for each in shown[0]["Members"]} <= {"alive", "dead", "left"}
+            ),
+        )
 
 
 def test_an_engine_that_missed_rotations_can_follow(mixed: Mixed, network: str) -> None:

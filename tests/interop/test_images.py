@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from support.cluster import Cluster
 from support.mixed import engine_lab
+from support.waiting import eventually
 
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 from swarmctl.lab.processes import wait_until
@@ -108,10 +109,11 @@ def test_a_published_image_answers_on_every_node_and_sees_its_client(fleet: Flee
         for host in ("m1", "w1"):
             url = f"http://{lab.state.hosts[host].address}:8080/cgi-bin/who"
             answer = lab.run("user", "curl", "-sS", "-m", "3", url).stdout.strip()
-            answers.add(answer.replace("[::ffff:", "").rstrip("]"))  # of a socket for IPv6, too
+            if answer:  # none until gossip has told each node of the other's tasks
+                answers.add(answer.replace("[::ffff:", "").rstrip("]"))  # of a socket for IPv6, too
         return len(answers) >= 4
 
-    wait_until(all_answered, seconds=20, what=lambda: str(answers))
+    wait_until(all_answered, seconds=60, what=lambda: str(answers))
     assert {answer.split()[1] for answer in answers} == {client}
     assert {answer.split()[0].split("-")[0] for answer in answers} == {"m1", "w1"}
     inside = fleet.containers("w1", "web")[0]
@@ -166,7 +168,8 @@ def test_nobody_connects_before_a_task_is_healthy_and_a_sick_one_is_replaced(fle
     url = "http://sick:8080/"
     assert fleet.cluster.fetch("m1", "ward", url, timeout=1).returncode != 0
     (first,) = fleet.containers("w1", "sick")
-    fleet.engines["w1"].docker("exec", first, "sh", "-c", "echo >/www/well")
+    heal = ("exec", first, "sh", "-c", "echo >/www/well")
+    eventually(lambda: fleet.engines["w1"].attempt(*heal).returncode, 0)  # it may not run yet
     fleet.await_tasks("sick", ("w1", "Running"))
     fleet.cluster.eventually_fetches("m1", "ward", url)
     fleet.engines["w1"].docker("exec", first, "busybox", "rm", "/www/well")
@@ -225,7 +228,7 @@ def test_ends_are_reported_with_their_reasons(fleet: Fleet) -> None:
     ):
         fleet.create(name, *once, "--", *words)
         wait_until(
-            lambda name=name, state=state: fleet.tasks(name)[0][1] == state,  # type: ignore[misc]
+            lambda name=name, state=state: [each[1] for each in fleet.tasks(name)] == [state],  # type: ignore[misc]
             seconds=40,
             what=lambda name=name: str(fleet.tasks(name)),  # type: ignore[misc]
         )
@@ -233,7 +236,7 @@ def test_ends_are_reported_with_their_reasons(fleet: Fleet) -> None:
         fleet.remove(name)
     fleet.create("absent", "--image", "overswarm/absent", "--restart-condition", "none")
     wait_until(
-        lambda: fleet.tasks("absent")[0][1] == "Rejected",
+        lambda: [each[1] for each in fleet.tasks("absent")] == ["Rejected"],
         seconds=60,
         what=lambda: str(fleet.tasks("absent")),
     )

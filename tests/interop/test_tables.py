@@ -7,7 +7,7 @@ import signal
 from itertools import pairwise
 
 import pytest
-from support.mixed import Mixed
+from support.mixed import GOSSIP_SECONDS, Mixed
 
 from swarmctl.lab.processes import wait_until
 
@@ -34,9 +34,8 @@ def test_tables_are_equal_and_lose_what_goes(mixed: Mixed, network: str) -> None
     """Key, name, address, MAC, tunnel and owner agree on all hosts, after adding and after removing."""
     names = fill(mixed, network)
     identifier = network_id(mixed, network)
-    rows = mixed.await_equal_tables(identifier, EVERY, names)
     # One balancer address for each engine's part of the network; ours needs none.
-    assert len(rows) == 5
+    rows = mixed.await_equal_tables(identifier, EVERY, names, count=5)
     assert {row.vtep for row in rows} == {
         mixed.cluster.lab.state.require(host).address for host in EVERY
     }
@@ -46,8 +45,7 @@ def test_tables_are_equal_and_lose_what_goes(mixed: Mixed, network: str) -> None
     mixed.idle("w1", "row-new", network)
     mixed.remove("w1", "row-w1")
     # d1 has left the network with its last container, so it has no table any more.
-    rows = mixed.await_equal_tables(identifier, ("w1", "d2"), {"row-d2", "row-new"})
-    assert len(rows) == 3
+    mixed.await_equal_tables(identifier, ("w1", "d2"), {"row-d2", "row-new"}, count=3)
 
 
 def test_everybody_knows_every_member(mixed: Mixed) -> None:
@@ -66,7 +64,7 @@ def test_everybody_knows_every_member(mixed: Mixed) -> None:
             seen[host] = {each["Address"].rpartition(":")[0] for each in members}
         return all(known == expected for known in seen.values())
 
-    wait_until(all_known, seconds=30, what=lambda: f"not everybody is known: {seen}")
+    wait_until(all_known, seconds=GOSSIP_SECONDS, what=lambda: f"not everybody is known: {seen}")
 
 
 def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
@@ -82,7 +80,7 @@ def test_rows_of_a_killed_engine_go(mixed: Mixed, network: str) -> None:
                 not mixed.resolves("w1", "row-w1", "row-d2")
                 and not mixed.resolves("d1", "row-d1", "row-d2")
             ),
-            seconds=30,
+            seconds=GOSSIP_SECONDS,
             what=lambda: "the dead engine's name is still answered",
         )
         assert mixed.pings("w1", "row-w1", "row-d1"), "the others are not disturbed"
@@ -106,7 +104,7 @@ def test_rows_of_our_killed_agent_go_and_come_back(mixed: Mixed, network: str) -
     try:
         wait_until(
             lambda: "row-w1" not in {row.name for row in mixed.engine_table("d1", identifier)},
-            seconds=30,
+            seconds=GOSSIP_SECONDS,
             what=lambda: "the dead agent's rows stay on the engine",
         )
     finally:
@@ -130,7 +128,7 @@ def test_keys_rotate_under_traffic(mixed: Mixed, network: str) -> None:
     logged = {host: len(mixed[host].log.read_text()) for host in ("d1", "d2")}
     earlier = len(generations(mixed, "w1"))
     lab.kill("m1")
-    path.write_text(json.dumps({**json.loads(before), "key_rotation_ns": 9_000_000_000}))
+    path.write_text(json.dumps({**json.loads(before), "key_rotation_ns": 12_000_000_000}))
     lab.start("m1")
     try:
         lab.await_ready("m1", 4)

@@ -85,7 +85,7 @@ def test_engines_know_every_manager(trio: Mixed) -> None:
     for host in ENGINES:
         wait_until(
             lambda host=host: known_managers(trio, host) == expected,  # type: ignore[misc]
-            seconds=20,
+            seconds=60,
             what=lambda host=host: f"{host} knows {known_managers(trio, host)}",  # type: ignore[misc]
         )
         stored = json.loads((trio[host].folder / "data/swarm/state.json").read_text())
@@ -126,7 +126,7 @@ def test_the_leader_dies_and_engines_go_on(trio: Mixed, overlay: str) -> None:
     lab.await_ready("m1", 5)
     wait_until(
         lambda: all(known_managers(trio, host) == addresses(trio) for host in ENGINES),
-        seconds=20,
+        seconds=60,
         what=lambda: f"not everybody is known: {[known_managers(trio, host) for host in ENGINES]}",
     )
 

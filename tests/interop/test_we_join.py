@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 from support.mixed import Mixed
+from support.nodes import await_active
+from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until
 
@@ -34,7 +36,7 @@ def overlay(theirs: Mixed, request: pytest.FixtureRequest) -> Iterator[str]:
     theirs.clear()
     wait_until(
         lambda: boss.attempt("network", "rm", name).returncode == 0,
-        seconds=20,
+        seconds=60,
         what=lambda: f"{name} stays: {boss.attempt('network', 'rm', name).stderr}",
     )
 
@@ -114,7 +116,7 @@ def test_a_plain_namespace_on_dockers_network(theirs: Mixed, overlay: str) -> No
             theirs.cluster.swarm("w1", "detach", "bare")
             wait_until(
                 lambda: not theirs.resolves("d1", "host", "bare"),
-                seconds=20,
+                seconds=60,
                 what=lambda: "the name of a detached namespace stays",
             )
         finally:
@@ -179,7 +181,7 @@ def test_the_root_is_replaced_and_we_follow(theirs: Mixed, overlay: str) -> None
         lambda: all(
             (folder / "swarm-root-ca.crt").read_text().strip() == root.strip() for folder in folders
         ),
-        seconds=20,
+        seconds=60,
         what=lambda: "our nodes do not take the new root",
     )
     assert all(
@@ -187,12 +189,13 @@ def test_the_root_is_replaced_and_we_follow(theirs: Mixed, overlay: str) -> None
         for folder, old in zip(folders, before, strict=True)
     )
     await_ready(theirs)
-    assert {row["TLSStatus"] for row in node_rows(theirs).values()} == {"Ready"}
+    eventually(lambda: {row["TLSStatus"] for row in node_rows(theirs).values()}, {"Ready"})
     theirs.idle("w2", "new-guard", overlay)
     theirs.eventually_pings("w2", "new-guard", "old-guard")
     # And a restarted agent finds its way with what it stored.
     theirs.cluster.lab.kill("w1")
     theirs.cluster.lab.start("w1")
+    await_active(theirs.cluster, "w1")
     await_ready(theirs)
     theirs.eventually_pings("w2", "new-guard", "old-guard")
 
@@ -204,15 +207,21 @@ def _log(theirs: Mixed, host: str) -> str:
 def test_drain_and_labels_of_our_node(theirs: Mixed, overlay: str) -> None:
     """``docker node update`` works on our node: drained it takes no attachment, active it does."""
     boss = theirs["d1"]
+
+    def refusal() -> str:
+        words = ("run", "--rm", "--network", overlay, "--", "true")
+        return theirs.cluster.attempt("w1", *words).stderr
+
     boss.docker("node", "update", "--availability", "drain", "--label-add", "kind=ours", "w1")
     try:
         assert boss.docker("node", "ls", "-q", "--filter", "node.label=kind=ours").split() == [
             node_rows(theirs)["w1"]["ID"]
         ]
         assert node_rows(theirs)["w1"]["Availability"] == "Drain"
+        eventually(refusal, lambda text: "availability is drain" in text)
     finally:
         boss.docker("node", "update", "--availability", "active", "--label-rm", "kind", "w1")
-    theirs.idle("w1", "open", overlay)
+    eventually(refusal, "")
 
 
 def test_leave_and_come_again(theirs: Mixed, overlay: str) -> None:

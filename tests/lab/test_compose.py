@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.docker_clients import DockerLab, docker_lab
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 
@@ -54,9 +55,10 @@ def test_a_project_on_external_networks(tmp_path: Path) -> None:
         return result.stdout.strip()
 
     def page(lab: DockerLab, network: str, name: str) -> str:
-        """Fetch a page on another host."""
-        run = ("run", "--rm", "--network", network, "busybox")
-        return lab.docker("m1", *run, "wget", "-qO-", f"http://{name}/")
+        """Fetch a page on another host, whose node first has to learn the network's endpoints."""
+        run = ("docker", "run", "--rm", "--network", network, "busybox")
+        fetch = (*run, "wget", "-qO-", f"http://{name}/")
+        return eventually(lambda: lab.lab.run("m1", *fetch).stdout, bool).strip()
 
     with docker_lab("comp", "m1", "w1") as lab:
         lab.form("m1", "w1")

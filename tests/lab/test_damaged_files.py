@@ -133,6 +133,7 @@ def test_first_manager_joins_the_others_again_without_its_damaged_log():
         cluster = Cluster(lab)
         cluster.swarm("m1", "network", "create", "kept")
         await_info(cluster, "m1", lambda node: len(node.managers) == 3)
+        await_managers(lab, "m1", 3)
         boot_with_empty(cluster, "m1", "raft/raft.db")
         log = lab.state.state_dir("m1") / "raft"
         await_error(cluster, "m1", f"delete {log}")

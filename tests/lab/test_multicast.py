@@ -13,6 +13,7 @@ from support.docker_clients import docker_lab
 from support.groups import PORT, listeners, send
 from support.nodes import await_active
 from support.traces import trace
+from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until
 
@@ -185,7 +186,8 @@ def test_keepalived_fails_over_between_hosts(hosts, cluster, tmp_path):
 
     inside(clients[0], "ip", "addr", "add", f"{FLOATING[0]}/32", "dev", "eth0")
     hosts.lab.kill("w1")
-    assert page(clients[1], FLOATING[0]) == master, "other containers cannot take it"
+    answer = eventually(lambda: page(clients[1], FLOATING[0]), bool)
+    assert answer == master, "other containers cannot take it"
     inside(clients[0], "ip", "addr", "del", f"{FLOATING[0]}/32", "dev", "eth0")
     hosts.lab.start("w1")
     await_active(cluster, "w1")

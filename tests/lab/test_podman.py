@@ -9,11 +9,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
+from support.waiting import eventually
 
 from swarmctl.lab import podman
 from swarmctl.lab.cluster import Lab
@@ -41,6 +43,10 @@ class Podman:
     def attempt(self, *words: str) -> subprocess.CompletedProcess[str]:
         return self.cluster.lab.run("w1", "podman", *words, timeout=90)
 
+    def await_network(self, name: str, *, exists: bool = True) -> None:
+        """Wait until the agent has told Podman of a network, or of its removal."""
+        eventually(lambda: self("network", "ls"), lambda text: (name in text.split()) is exists)
+
     def eventually_fetches(self, container: str, url: str) -> str:
         seen = [""]
 
@@ -49,7 +55,7 @@ class Podman:
             seen[0] = result.stdout or result.stderr
             return result.returncode == 0
 
-        wait_until(fetched, seconds=20, what=lambda: f"{url} from {container}: {seen[0]}")
+        wait_until(fetched, seconds=60, what=lambda: f"{url} from {container}: {seen[0]}")
         return seen[0]
 
 
@@ -66,7 +72,9 @@ def run() -> Iterator[Podman]:
         cluster = Cluster(lab)
         cluster.network("blue", "--subnet", "10.5.0.0/24")
         cluster.serve("m1", "ours", "blue")
-        yield Podman(cluster)
+        run = Podman(cluster)
+        run.await_network("blue")
+        yield run
 
 
 @pytest.mark.distribution
@@ -99,8 +107,10 @@ def test_chosen_addresses_and_ports_survive_a_restart(run: Podman) -> None:
         assert "10.5.0.77/24" in interface
         assert "02:00:00:00:00:77" in interface
         for host, address in (("m1", own), ("w1", "127.0.0.1")):
-            page = run.cluster.lab.run(host, *FETCH, f"http://{address}:8080/")
-            assert page.stdout == "hello from podman\n", page.stderr
+            eventually(
+                partial(run.cluster.lab.run, host, *FETCH, f"http://{address}:8080/"),
+                lambda page: page.stdout == "hello from podman\n",
+            )
         run("restart", "-t0", "fixed")
     taken = run.attempt("run", "--rm", "--network", "blue", "--ip", "10.5.0.77", IMAGE, "ls")
     assert "10.5.0.77" in taken.stderr
@@ -109,6 +119,7 @@ def test_chosen_addresses_and_ports_survive_a_restart(run: Podman) -> None:
 
 def test_networks_of_a_running_container_change(run: Podman) -> None:
     run.cluster.network("green", "--subnet", "10.6.0.0/24")
+    run.await_network("green")
     run("run", "-d", "--name", "moving", "--network", "blue", *SERVER)
     run("network", "connect", "--alias", "second", "--ip", "10.6.0.9", "green", "moving")
     assert "10.6.0.9/24" in run("exec", "moving", "ip", "addr", "show", "eth1")
@@ -117,7 +128,7 @@ def test_networks_of_a_running_container_change(run: Podman) -> None:
     assert "eth1" not in run("exec", "moving", "ip", "addr")
     run("rm", "-f", "-t0", "moving")
     run.cluster.remove_network("green")
-    assert "green" not in run("network", "ls")
+    run.await_network("green", exists=False)
 
 
 START = """
@@ -185,7 +196,11 @@ def test_containers_of_ctr_find_ours_and_are_found(run: Podman, tmp_path: Path) 
         image = engine.ctr("images", "ls", "-q").split()[0]
         resolver = "type=bind,src=/etc/resolv.conf,dst=/etc/resolv.conf,options=rbind:ro"
         start = ("run", "--cni", "--mount", resolver)
-        page = engine.ctr(*start, "--rm", image, "client", "wget", "-qO-", "http://ours:8080/")
+        # Without another container, w1 learns the network's endpoints only now.
+        script = (
+            "for i in $(busybox seq 50); do wget -qO- http://ours:8080/ && break; sleep 1; done"
+        )
+        page = engine.ctr(*start, "--rm", image, "client", "sh", "-c", script)
         assert page.startswith("hello from")
         engine.ctr(*start, "-d", image, "theirs", "httpd", "-f", "-p", "8080", "-h", "/www")
         try:
@@ -268,7 +283,7 @@ def test_leaving_removes_everything_of_ours(run: Podman) -> None:
     assert not runtimes.exists()
     token = run.cluster.lab.tokens("m1")["worker"]
     run.cluster.lab.join("w1", run.cluster.lab.state.require("m1").address, token)
-    wait_until(lambda: "blue" in run("network", "ls"), seconds=20, what="the network is missing")
+    run.await_network("blue")
 
 
 class Api:

@@ -40,6 +40,7 @@ def test_one_that_is_away_and_a_leader_that_dies(tmp_path: Path) -> None:
         for host in (leader, "w1"):
             hosts.kill(host)
             hosts.start(host)
+        await_managers(hosts, rest[0], 3)
         hosts.await_ready(rest[0], 4)
         assert cluster.swarm(leader, "ca") == new
 

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
+from support.nodes import await_status
+from support.waiting import eventually
 
 from swarmctl.lab.processes import wait_until
 
@@ -36,7 +38,8 @@ def test_doctor_explains_nat_instead_of_blaming_the_firewall():
         lab.set_nat("w1", "one-to-one")
         lab.join("w1", lab.state.require("m1").address, token)
         lab.await_ready("m1", 2)
-        assert cluster.attempt("m1", "doctor").returncode == 0
+        # Gossip starts after the session.
+        eventually(lambda: cluster.attempt("m1", "doctor"), lambda result: result.returncode == 0)
         lab.set_nat("w1", "masquerade")  # only now, because 'swarm join' would refuse it
         lab.kill("w1")
         lab.start("w1")
@@ -46,6 +49,7 @@ def test_doctor_explains_nat_instead_of_blaming_the_firewall():
             what="NAT is not noticed",
             pause=1,
         )
+        await_status(cluster, "w1", "disconnected")
         for host in ("m1", "w1"):
             (report,) = json.loads(cluster.attempt(host, "doctor", "--format", "json").stdout)
             (failure,) = [each for each in report["Checks"] if each["Status"] == "failed"]

@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 from support.docker_clients import DockerLab
 from support.labs import clean_lab
-from support.releases import SECOND, Release, upgrade
+from support.releases import SECOND, Release, stop, upgrade
+from support.waiting import eventually
 
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
 from swarmctl.lab.image import IMAGE, busybox_image
@@ -145,7 +146,8 @@ def test_a_service_without_tasks_keeps_its_name(swarm: Swarm) -> None:
     )
     script = "nslookup -type=a idle.; nslookup -type=a lazy.; exec httpd -f"
     proxy = swarm.create("proxy", "--network", "front", IMAGE, "sh", "-c", script, host="w1")
-    assert swarm.docker("logs", proxy, host="w1").count(f"Address: {vip.split('/')[0]}") == 2
+    answer = f"Address: {vip.split('/')[0]}"
+    eventually(lambda: swarm.docker("logs", proxy, host="w1").count(answer), 2)
     swarm.docker("service", "rm", "idle")
     swarm.eventually("NXDOMAIN", "exec", proxy, "nslookup", "-type=a", "idle.", host="w1")
 
@@ -213,6 +215,7 @@ def test_the_engines_socket_templates_and_logs(swarm: Swarm) -> None:
     assert swarm.docker("exec", container, "ls", "-i", "/var/run/docker.sock").split()[0] == str(
         ours
     )
+    swarm.eventually("5000", "logs", "--tail", "1", container)  # the engine stores lines later
     lines = swarm.docker("service", "logs", "--raw", "tool").splitlines()
     assert lines == [str(number) for number in range(1, 5001)]
     assert "OS=linux 5000" in swarm.docker("service", "logs", "--details", "--tail", "1", "tool")
@@ -389,7 +392,7 @@ def test_tasks_of_the_last_release_keep_running(swarm: Swarm, tmp_path: Path) ->
     lab = swarm.hosts.lab
     swarm.docker("swarm", "leave", host="w1")
     swarm.docker("node", "rm", "-f", "w1")
-    lab.kill("w1", number=signal.SIGTERM)
+    stop(lab, "w1")
     with Release.extract(SECOND, tmp_path / "old").daemons():
         lab.start("w1")
     lab.join("w1", swarm.address("m1"), lab.tokens("m1")["worker"])

@@ -13,6 +13,7 @@ from support.checksums import partial_checksum
 from support.cluster import Cluster
 from support.labs import clean_lab
 from support.traces import trace
+from support.waiting import eventually
 
 from agent.linux import ethtool
 from swarm.linux.nftables import Nftables
@@ -30,8 +31,7 @@ def site() -> Iterator[Cluster]:
         cluster = Cluster(lab)
         cluster.network("net")
         cluster.serve("w1", "web", "net")
-        cluster.swarm("w2", "run", "-d", "--name", "client", "--network", "net", "sleep", "1000")
-        cluster.eventually_fetches("w2", "net", "http://web:8080/")
+        cluster.start_client("w2", "client", "net", "web")
         assert trace(cluster, "client", "web")["Works"]
         yield cluster
 
@@ -166,6 +166,7 @@ def test_a_dead_agent(site: Cluster) -> None:
     finally:
         site.lab.start("w1")
         site.lab.await_ready("m1", 3)
+        eventually(lambda: trace(site, "client", "web"), lambda found: found["Works"])
 
 
 def test_a_network_card_with_wrong_checksums(site: Cluster) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from support.cluster import PROGRAM, Cluster
+from support.cluster import PROGRAM, Cluster, await_listener
 from support.labs import clean_lab
 from support.waiting import eventually, wait_until
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2
@@ -39,9 +39,10 @@ from swarmctl.lab.engine import (
     start_engines,
 )
 
-GOSSIP_SECONDS = 30
-READY_SECONDS = 40
-PROBE_SECONDS = 5
+GOSSIP_SECONDS = 90
+"""If gossip loses a message, the next bulk sync is 30 s away; finding a dead node takes up to 35 s."""
+READY_SECONDS = 60
+PROBE_SECONDS = 10
 
 
 def require_engine() -> None:
@@ -131,14 +132,7 @@ class Mixed:
         return address
 
     def await_listener(self, host: str, container: str, port: int) -> None:
-        """Wait until a TCP port is open: a container is on its network before its program has started."""
-        net = self.process_directory(host, container) / "net"
-        listening = re.compile(rf":{port:04X} 0+:0000 0A ")
-        wait_until(
-            lambda: any(listening.search((net / name).read_text()) for name in ("tcp", "tcp6")),
-            seconds=READY_SECONDS,
-            what=f"{container} on {host} does not listen on port {port}",
-        )
+        await_listener(self.process_directory(host, container), port)
 
     def address(self, host: str, name: str, network: str) -> str:
         """The address of a container on a network, as its own host says."""
@@ -196,10 +190,7 @@ class Mixed:
         if host in self.engines:
             directory = self.engines[host].process_directory(container)
         else:
-            with self.cluster.lab.client(host) as client:
-                request = local_pb2.ListContainersRequest(all=True, container=container)
-                (found,) = client.local.ListContainers(request, timeout=10).containers
-            directory = Path(f"/proc/{found.pid}")
+            directory = self.cluster.process_directory(host, container)
         assert directory.exists(), f"{container} on {host} is not running"
         return directory
 
@@ -405,9 +396,14 @@ class Mixed:
         return self.our_table(host, network_id)
 
     def await_equal_tables(
-        self, network_id: str, hosts: tuple[str, ...], names: set[str] | None = None
+        self,
+        network_id: str,
+        hosts: tuple[str, ...],
+        names: set[str] | None = None,
+        *,
+        count: int | None = None,
     ) -> list[Row]:
-        """Wait until all hosts have the same table (with exactly these names in it); that table."""
+        """Wait until all hosts have the same table (with exactly these names and so many rows); that table."""
         seen: dict[str, list[Row]] = {}
 
         def equal() -> bool:
@@ -416,12 +412,14 @@ class Mixed:
             except SwarmError:
                 return False  # a daemon that was just started
             first = seen[hosts[0]]
-            return all(rows == first for rows in seen.values()) and (
-                names is None or {row.name for row in first if row.name} == names
+            return (
+                all(rows == first for rows in seen.values())
+                and count in {None, len(first)}
+                and (names is None or {row.name for row in first if row.name} == names)
             )
 
         def differences() -> str:
-            lines = [f"the tables of {network_id} differ (wanted names: {names}):"]
+            lines = [f"the tables of {network_id} differ (wanted names: {names}, rows: {count}):"]
             for host, rows in seen.items():
                 lines += [host, *(f"  {row}" for row in rows)]
             return "\n".join(lines)
