@@ -36,7 +36,7 @@ class ForkingLab(Lab):
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
-        self._daemons: list[forks.Fork] = []
+        self._forks: list[forks.Fork] = []
 
     def _spawn_daemon(self, lab: LabState, name: str) -> int:
         start = (processes.command, os.environ.get("PYTHONPATH"))
@@ -50,13 +50,13 @@ class ForkingLab(Lab):
                 environment=processes.environment(lab, name),
                 streams=(null.fileno(), log.fileno(), log.fileno()),
             )
-        self._daemons.append(daemon)
+        self._forks.append(daemon)
         return daemon.pid
 
     def down(self) -> bool:
         existed = super().down()
-        while self._daemons:
-            self._daemons.pop().wait(processes.KILL_TIMEOUT * processes.TIMEOUT_FACTOR)
+        while self._forks:
+            self._forks.pop().wait(processes.KILL_TIMEOUT * processes.TIMEOUT_FACTOR)
         return existed
 
     def run(
