@@ -4,6 +4,7 @@
 - ``engineapi``: the API process, which serves Docker's Engine API.
 - ``diagnose``: ``swarm doctor``, ``swarm trace`` and ``swarm connectivity``.
 - ``migrate``: ``swarm migrate``, which takes over a Docker swarm.
+- ``policy``: the checks of ``swarm policy check``.
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.
 - ``compat``: deprecated parts of the library.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -18,11 +18,14 @@ from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
 from swarm.errors import InvalidArgumentError
 from swarm.network_options import OPTIONS
+from swarmctl.label_spelling import advice, is_ours, meant_restriction
 
 log = structlog.get_logger(component="engineapi")
 
 MAX_WARNINGS: Final = 20
 """For one spec."""
+
+_CONNECTIVITY: Final = "overswarm.connectivity"
 
 _FOR_SCHEDULER: Final = (STICKY_LABEL,)
 
@@ -32,14 +35,21 @@ _SERVICE_LABELS: Final = frozenset(
         *(devices.DEVICES, devices.PRIVILEGED),
         *(balancing.AFFINITY, balancing.PREFER, balancing.WEIGHT, balancing.GRACE),
         *(policy.ALLOW, policy.OUTBOUND, SCHEDULER_LABEL),
-        *("overswarm.connectivity", "overswarm.job.literal-zero"),  # set by our own programs
+        *(_CONNECTIVITY, "overswarm.job.literal-zero"),  # set by our own programs
     }
 )
 _IPV6_OPTION: Final = "com.docker.network.enable_ipv6"
 
 
+class IgnoredLabel(NamedTuple):
+    key: str
+    value: str
+    warning: str
+
+
 def service_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
-    found = chain(_service_labels(spec), _negative_values(spec.task), _hidden_files(spec.task))
+    labels = (label.warning for label in ignored_service_labels(spec))
+    found = chain(labels, _negative_values(spec.task), _hidden_files(spec.task))
     return _logged(spec.annotations.name, found)
 
 
@@ -55,25 +65,42 @@ def _logged(name: str, found: Iterable[str]) -> list[str]:
     return warnings
 
 
-def _ours(keys: Iterable[str]) -> list[str]:
-    return sorted(key for key in keys if key.lower().startswith("overswarm."))
+def _ours(labels: Mapping[str, str]) -> list[tuple[str, str]]:
+    return sorted(label for label in labels.items() if is_ours(*label))
 
 
-def _service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[str]:
+def _ignored(key: str, value: str, reason: str, kind: str = "label") -> IgnoredLabel:
+    shown = repr(key[:80]) if " " in key else key[:80]
+    return IgnoredLabel(key, value, f"{kind} {shown} has no effect: {reason}")
+
+
+def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel]:
     labels = spec.annotations.labels
     settings = dict(addressing.own_labels(labels))
-    for key in _ours(labels):
+    for key, value in _ours(labels):
         if addressing.is_publish_key(key) and not spec.endpoint.ports:
-            yield f"label {key} has no effect: the service publishes no port"
+            yield _ignored(key, value, "the service publishes no port")
         elif key in _FOR_SCHEDULER and SCHEDULER_LABEL in labels:
-            yield f"label {key} has no effect: the service has an external scheduler"
+            yield _ignored(key, value, "the service has an external scheduler")
         elif key not in settings and key not in _SERVICE_LABELS:
-            yield f"label {key[:80]} has no effect: {_why_ignored(key, labels)}"
-    for key in _ours(spec.task.container.labels):
-        yield (
-            f"the container label {key[:80]} has no effect: set a label of the service with"
-            " --label, or under deploy.labels in a stack file"
-        )
+            yield _ignored(key, value, _why_ignored(key, labels))
+    for key, value in _ours(spec.task.container.labels):
+        reason = "set a label of the service with --label, or under deploy.labels in a stack file"
+        yield _ignored(key, value, reason, "the container label")
+
+
+def ignored_network_labels(spec: specs_pb2.NetworkSpec) -> Iterator[IgnoredLabel]:
+    """Yield the ignored labels, and the driver options that were meant as policy labels."""
+    labels = spec.annotations.labels
+    for key, value in () if _CONNECTIVITY in labels else _ours(labels):
+        if key in OPTIONS:
+            yield _ignored(key, value, "set it with --opt, or driver_opts in a stack file")
+        elif key != policy.MODE and not key.startswith(f"{policy.ALLOW}."):
+            hint = advice(key, value, [policy.MODE])
+            yield _ignored(key, value, f"networks have no such setting{hint}")
+    for key, value in sorted(spec.driver_config.options.items()):
+        if meant_restriction(key, value):
+            yield _ignored(key, value, "a policy is set with labels", "the option")
 
 
 def _why_ignored(key: str, labels: Mapping[str, str]) -> str:
@@ -82,7 +109,7 @@ def _why_ignored(key: str, labels: Mapping[str, str]) -> str:
             addressing.check_setting(key, labels[key])
     except InvalidArgumentError as error:
         return str(error).removeprefix(f"label {key[:80]}: ")
-    return "services have no such setting"
+    return f"services have no such setting{advice(key, labels[key], _SERVICE_LABELS)}"
 
 
 def _negative_values(task: specs_pb2.TaskSpec) -> Iterator[str]:
@@ -106,11 +133,7 @@ def _hidden_files(task: specs_pb2.TaskSpec) -> Iterator[str]:
 
 
 def _network_settings(spec: specs_pb2.NetworkSpec) -> Iterator[str]:
-    for key in _ours(spec.annotations.labels):
-        if key in OPTIONS:
-            yield f"label {key} has no effect: set it with --opt, or driver_opts in a stack file"
-        elif key != policy.MODE and not key.startswith(f"{policy.ALLOW}."):
-            yield f"label {key[:80]} has no effect: networks have no such setting"
+    yield from (label.warning for label in ignored_network_labels(spec))
     for key, value in sorted(spec.ipam.driver.options.items()):
         if (key, value) != (SERIAL_OPTION, "true"):
             yield f"the IPAM option {key[:80]} has no effect"
@@ -122,6 +145,8 @@ def _network_settings(spec: specs_pb2.NetworkSpec) -> Iterator[str]:
     for key in sorted(options):
         if key == _IPV6_OPTION:
             yield f"the option {key} has no effect: --ipv6 decides"
+        elif meant_restriction(key, options[key]):  # reported with the labels
+            continue
         elif not is_overlay_option(key.lower()):
             yield f"the option {key[:80]} has no effect on an overlay network"
         elif options.get(key.lower(), options[key]) != options[key]:

@@ -23,7 +23,7 @@ from swarmctl.cli.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.output import ListOptions, columns, natural
+from swarmctl.cli.output import ListOptions, columns, natural, print_warning
 
 ATTACH_TIMEOUT: Final = 60
 _network_argument = click.argument("name", metavar="NETWORK", shell_complete=complete_networks)
@@ -225,8 +225,8 @@ def _targets(added: Sequence[str], removed: Sequence[str]) -> dict[str, str]:
 
 
 def _set_policy(client: Client, request: networks_pb2.SetPolicyRequest) -> None:
-    from swarm.policy import Mode, mode_of
-    from swarmctl.policy_warnings import published
+    from swarmctl.policy.cluster import read_specs
+    from swarmctl.policy.findings import Fault
 
     try:
         network = client.subnets.SetPolicy(request).network
@@ -234,13 +234,11 @@ def _set_policy(client: Client, request: networks_pb2.SetPolicyRequest) -> None:
         raise PreconditionError(
             "the leader runs a release without network policies: upgrade all managers first"
         ) from error
-    names = {network.id, network.spec.annotations.name}
-    mode, warnings = mode_of(network.spec.annotations.labels), []
-    if mode is Mode.OPEN and any(request.targets.values()):
-        warnings.append("the network is open, so its rules have no effect: use --policy")
-    for spec in (service.spec for service in client.services()) if request.mode else ():
-        if any(config.target in names for config in spec.task.networks or spec.networks):
-            ports = [port.target_port for port in spec.endpoint.ports] if spec.endpoint else []
-            warnings += published(spec.annotations.name, ports, [mode])
-    for warning in warnings:
-        click.echo(f"Warning: {warning}", err=True)
+    specs, name = read_specs(client, network), network.spec.annotations.name
+    findings = list(specs.rules_of_network(name))
+    for service in sorted(specs.services) if request.mode else ():
+        if name in specs.networks_of(service):
+            findings += specs.rules_of_service(service)
+    for finding in findings:
+        if finding.fault is not Fault.AUDIT:
+            print_warning(str(finding))

@@ -104,7 +104,7 @@ def flows(
         _print_events(_rows(observed.new, observed.names, filters), form)
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, lazy={"check": "swarmctl.cli.policy_check:check"})
 def policy() -> None:
     """Work with network policies."""
 

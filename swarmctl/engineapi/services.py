@@ -12,13 +12,12 @@ from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types
 from swarm.contract import PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
-from swarm.policy import ALLOW, mode_of
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import unused_name
 from swarmctl.engineapi.networks import resolve_targets
+from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
 from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
-from swarmctl.policy_warnings import published, without_effect
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
@@ -70,7 +69,7 @@ async def create(call: Call) -> web.Response:
         services = await call.daemon.list("service")
         spec.annotations.name = unused_name({each.spec.annotations.name for each in services})
     await resolve_targets(call, spec.task.networks)
-    warnings += _job_warnings(spec) + await _policy_warnings(call, spec)
+    warnings += _job_warnings(spec) + await rule_warnings(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     made = await call.daemon.manager("CreateService", request)
@@ -94,7 +93,7 @@ async def update(call: Call) -> web.Response:
         # "service scale" sets only the completions, and no command of docker changes the other number.
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
-    warnings += _job_warnings(spec) + await _policy_warnings(call, spec)
+    warnings += _job_warnings(spec) + await rule_warnings(call, spec)
     if not _set_registry_auth(call, spec):
         source = service.spec
         if call.query.get("registryAuthFrom") == "previous-spec":
@@ -146,6 +145,7 @@ async def list_tasks(call: Call) -> web.Response:
         up_to_date="_up-to-date" in filters,
         runtimes=filters.get("runtime", _RUNTIMES),
     )
+    await add_stack_problems(call, filters.get("label", ()), tasks)
     shown = map(_with_completion, tasks)
     return answer_list(
         to_text(each) for each in shown if not states or each.desired_state in states
@@ -160,21 +160,6 @@ def _job_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
     size = job_size(spec)
     is_stalled = size.completions and not size.concurrent
     return ["the job starts no task, because MaxConcurrent is 0"] if is_stalled else []
-
-
-async def _policy_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
-    name, labels = spec.annotations.name, spec.annotations.labels
-    ports = [port.target_port for port in spec.endpoint.ports]
-    targets = {config.target for config in (*spec.task.networks, *spec.networks)}
-    modes = {}
-    if targets and (ports or ALLOW in labels):
-        modes = {
-            network.spec.annotations.name: mode_of(network.spec.annotations.labels)
-            for network in await call.daemon.list("network")
-            if targets & {network.id, network.spec.annotations.name}
-            and network.driver_state.name == "overlay"
-        }
-    return without_effect(name, labels, modes) + published(name, ports, modes.values())
 
 
 def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:

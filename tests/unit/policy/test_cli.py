@@ -1,4 +1,4 @@
-"""The options that edit rules, the warnings, and how a trace names a rule."""
+"""The options that edit rules, and how a trace names a rule."""
 
 from ipaddress import ip_address, ip_network
 
@@ -13,7 +13,6 @@ from agent.policy.network import NetworkTable
 from swarm.policy import ALLOW, OUTBOUND, Identity, Mode, parse_allow, parse_outbound
 from swarmctl.cli.policy_flags import edit_rules
 from swarmctl.diagnose.policy import judge_outbound, judge_policy
-from swarmctl.policy_warnings import published, without_effect
 
 
 def edited(labels, **flags):
@@ -32,16 +31,6 @@ def test_rules_are_added_and_removed_by_their_meaning():
 
 def test_removing_the_last_outbound_rule_does_not_lift_the_limit():
     assert edited({OUTBOUND: "443 to any"}, outbound_rm=["443 to any"]) == {OUTBOUND: "none"}
-
-
-def test_warnings():
-    rules = {ALLOW: "none"}
-    assert without_effect("db", {}, {"a": Mode.OPEN}) == []
-    assert without_effect("db", rules, {"a": Mode.AUDIT, "b": Mode.ENFORCE}) == []
-    assert "--policy enforce a" in without_effect("db", rules, {"a": Mode.OPEN})[0]
-    assert "on no overlay network" in without_effect("db", rules, {})[0]
-    assert published("db", [80], [Mode.OPEN]) == published("db", [], [Mode.ENFORCE]) == []
-    assert "publishes port 80," in published("db", [80], [Mode.OPEN, Mode.ENFORCE])[0]
 
 
 def verdict(source, target, port, mode=Mode.ENFORCE):

@@ -1,0 +1,65 @@
+"""Brings the findings of :mod:`swarmctl.policy` to clients.
+
+The docker command prints the warnings of an update, but drops those of a create in ``stack deploy``. So the problems of a
+stack also appear in ``docker stack ps``, the only other command of a stack that prints text from the server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from itertools import islice
+from typing import Final
+
+from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
+from swarm.policy import ALLOW, STACK_LABEL
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.request import Call
+from swarmctl.policy.findings import Specs
+from swarmctl.spec_warnings import MAX_WARNINGS
+
+PREFIX: Final = "policy warning: "
+
+
+async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
+    """Return the warnings about the rules and published ports of a service that is created or updated."""
+    if ALLOW not in spec.annotations.labels and not spec.endpoint.ports:
+        return []
+    findings = (await _specs(call, [spec])).rules_of_service(spec.annotations.name)
+    return [str(each) for each in islice(findings, MAX_WARNINGS)]
+
+
+async def add_stack_problems(
+    call: Call, labels: Collection[str], tasks: Sequence[objects_pb2.Task]
+) -> None:
+    """If the request is that of ``docker stack ps``, show each service's problems as the error of its running tasks.
+
+    Raises:
+        RefusedError: there are problems, but no task. The command fails in that case anyway.
+    """
+    pairs = (each.partition("=") for each in labels)
+    stack = next((value for key, _, value in pairs if key == STACK_LABEL), "")
+    if not stack or not call.request.headers.get("User-Agent", "").startswith("Docker-Client/"):
+        return
+    services = await call.daemon.list("service", labels={STACK_LABEL: stack})
+    specs, problems = await _specs(call, [each.spec for each in services]), {}
+    for service in services:
+        findings = specs.of_service(service.spec.annotations.name)
+        if texts := [str(each) for each in findings if each.is_problem]:
+            problems[service.id] = PREFIX + "; ".join(texts[:MAX_WARNINGS])
+    if problems and not tasks:
+        lines = [f"nothing found in stack: {stack}", *sorted(problems.values())[:MAX_WARNINGS]]
+        raise RefusedError(404, "\n".join(lines))
+    for task in tasks:
+        if task.desired_state <= types_pb2.TASK_STATE_RUNNING and not task.status.err:
+            task.status.err = problems.get(task.service_id, "")
+
+
+async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
+    """Return as much of the cluster as the checks of these services need."""
+    has_rules = any(ALLOW in each.annotations.labels for each in checked)
+    services = await call.daemon.list("service") if has_rules else ()
+    has_networks = any(each.task.networks or each.networks for each in checked)
+    networks = await call.daemon.list("network") if has_networks else ()
+    return Specs(
+        (*(each.spec for each in services), *checked), {each.id: each.spec for each in networks}
+    )

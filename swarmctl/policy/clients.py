@@ -1,0 +1,82 @@
+"""Explains why a selector of clients matches nobody."""
+
+from __future__ import annotations
+
+import difflib
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from swarm.policy import Client, Identity, Kind
+
+
+class Member(NamedTuple):
+    """A service, and the names of its overlay networks."""
+
+    identity: Identity
+    networks: frozenset[str]
+
+
+class Unmatched(NamedTuple):
+    """What a selector matches, and what to do. It is not ``certain`` if a standalone container may match."""
+
+    matches: str
+    fix: str
+    certain: bool = True
+
+
+class Clients:
+    """The services that rules can select, by name."""
+
+    def __init__(self, members: Mapping[str, Member]) -> None:
+        self._members = members
+        self._tagged: dict[str, list[Member]] = defaultdict(list)
+        for member in members.values():
+            for tag in member.identity.tags:
+                self._tagged[tag].append(member)
+
+    def unmatched(
+        self, client: Client, stack: str, networks: Collection[str], *, attachable: bool
+    ) -> Unmatched | None:
+        """Return why a selector of a server in ``stack`` matches nobody on its networks; None if it may match."""
+        if client.prefixes:
+            return None
+        selected = [each for tag in client.tags(stack) for each in self._tagged.get(tag, ())]
+        if any(not each.networks.isdisjoint(networks) for each in selected):
+            return None
+        if client.kind is Kind.CONTAINER:
+            return self._container(client.value, stack, attachable=attachable)
+        if client.kind is Kind.LABEL and attachable:
+            fix = "check its spelling, unless it is meant for standalone containers"
+            return Unmatched("no service", fix, certain=False)
+        if selected:
+            name = min(each.identity.service for each in selected)
+            fix = f"attach {name} to {min(networks)}, or remove the selector"
+            return Unmatched("no service on the same network", fix)
+        if client.kind in {Kind.NAME, Kind.SERVICE}:
+            return Unmatched("no service", self._instead_of(client.value, stack, networks))
+        return Unmatched("no service", "check its spelling, or remove it")
+
+    def _container(self, name: str, stack: str, *, attachable: bool) -> Unmatched | None:
+        """Standalone containers come and go, so one that does not exist now is no mistake."""
+        if not Client(Kind.NAME, name).tags(stack).isdisjoint(self._tagged):
+            fix = f"write {name!r} to select the service"
+            return Unmatched("only a standalone container", fix, certain=not attachable)
+        if attachable:
+            return None
+        return Unmatched("nobody", "standalone containers need an attachable network")
+
+    def _instead_of(self, name: str, stack: str, networks: Collection[str]) -> str:
+        if name.lower() in {"any", "all", "everyone"}:
+            return "write 'any' for every client"
+        if name.isdecimal() or name == "icmp":
+            return "ports come before 'from', and a semicolon separates two rules"
+        spellings = {
+            spelling.lower(): full.removeprefix(f"{stack}_") if stack else full
+            for full, member in sorted(self._members.items())
+            if not member.networks.isdisjoint(networks)
+            for spelling in (full, full.removeprefix(f"{member.identity.stack}_"))
+        }
+        if close := difflib.get_close_matches(name.lower(), spellings, n=1):
+            return f"did you mean {spellings[close[0]]!r}?"
+        return f"create the service, or write 'container:{name}' for a standalone container"

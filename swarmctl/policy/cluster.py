@@ -1,0 +1,20 @@
+"""Reads the specs of a cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swarm.api.docker.swarmkit import control_pb2, objects_pb2
+from swarmctl.policy.findings import Specs
+
+if TYPE_CHECKING:
+    from swarm.client import Client
+
+
+def read_specs(client: Client, *changed: objects_pb2.Network) -> Specs:
+    """Ask the managers, which may not list the ``changed`` networks so yet. Raises SwarmError, also on a worker."""
+    services = client.control.ListServices(control_pb2.ListServicesRequest()).services
+    networks = client.control.ListNetworks(control_pb2.ListNetworksRequest()).networks
+    return Specs(
+        (each.spec for each in services), {each.id: each.spec for each in (*networks, *changed)}
+    )

@@ -1,0 +1,125 @@
+"""Has the docker command turn stack files into specs, by deploying them to a socket that only records the requests.
+
+So files are merged, interpolated and validated exactly as in a real deployment, with any version of the command.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import socketserver
+import subprocess
+import tempfile
+import threading
+from collections.abc import Mapping, Sequence
+from http.server import BaseHTTPRequestHandler
+from typing import Any, Final
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
+from swarm.docker.convert import from_json
+from swarm.errors import HostError, InvalidArgumentError
+from swarmctl.policy.findings import Specs
+
+TIMEOUT: Final = 60.0
+"""Seconds for the docker command."""
+
+_API_VERSION: Final = "1.44"
+_POLL: Final = 0.02  # seconds until the server notices that it is to stop
+_MANAGER: Final = {"Swarm": {"LocalNodeState": "active", "ControlAvailable": True}}
+
+
+def read_stack(
+    docker: str, arguments: Sequence[str], environment: Mapping[str, str], stdin: bytes = b""
+) -> Specs:
+    """Return what ``docker stack deploy ARGUMENTS`` would create in an empty swarm.
+
+    Raises:
+        InvalidArgumentError: the docker command refuses the arguments or the files.
+        HostError: it does not finish in time.
+    """
+    with tempfile.TemporaryDirectory() as directory, _Recorder(f"{directory}/api") as recorder:
+        thread = threading.Thread(target=recorder.serve_forever, args=(_POLL,))
+        thread.start()
+        try:
+            done = subprocess.run(
+                [docker, "stack", "deploy", *arguments, "--resolve-image=never"],
+                env={**environment, "DOCKER_HOST": f"unix://{directory}/api"},
+                input=stdin,
+                capture_output=True,
+                timeout=TIMEOUT,
+                check=False,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise HostError(
+                f"the docker command has not read the stack files within {TIMEOUT:.0f} seconds"
+            ) from error
+        finally:
+            recorder.shutdown()
+            thread.join()
+    if done.returncode:
+        lines = done.stderr.decode(errors="replace").splitlines()
+        reasons = " ".join(each for each in lines if each and "--detach" not in each)
+        raise InvalidArgumentError(f"the docker command cannot read the stack: {reasons[-500:]}")
+    networks = map(_network, recorder.created["networks"])
+    return Specs(
+        (from_json(ServiceSpec, body) for body in recorder.created["services"]),
+        {each.annotations.name: each for each in networks},
+        unknown=recorder.external,
+    )
+
+
+def _network(body: Mapping[str, Any]) -> NetworkSpec:
+    """Return the parts of a request to create a network that the checks read."""
+    driver = {"Name": body.get("Driver"), "Options": body.get("Options")}
+    parts = {key: body.get(key) for key in ("Name", "Labels", "Attachable")}
+    return from_json(NetworkSpec, parts | {"DriverConfiguration": driver})
+
+
+class _Recorder(socketserver.UnixStreamServer):
+    """Plays the manager of an empty swarm that has every external network, secret and config."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path, _Handler)
+        self.created: dict[str, list[Any]] = {"networks": [], "services": []}
+        self.external: list[str] = []
+
+    def respond(self, method: str, target: str, body: bytes) -> tuple[int, object]:
+        url = urlsplit(target)
+        kind, _, name = re.sub(r"^/(v[\d.]+/)?", "", unquote(url.path)).partition("/")
+        if method == "POST" and name == "create":
+            if kind in self.created:
+                self.created[kind].append(json.loads(body))
+            return 201, {"ID": "dry-run"}
+        if kind in {"_ping", "info"}:
+            return 200, _MANAGER
+        if kind == "networks" and name:
+            self.external.append(name)
+            return 200, {"Name": name, "Scope": "swarm"}
+        if name:
+            return 404, {"message": f"{name} not found"}
+        filters = json.loads(parse_qs(url.query).get("filters", ["{}"])[0])
+        return 200, [{"ID": each, "Spec": {"Name": each}} for each in filters.get("name", ())]
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Recorder
+    timeout = TIMEOUT
+
+    def do_GET(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        status, value = self.server.respond(self.command, self.path, body)
+        data = json.dumps(value).encode()
+        self.send_response(status)
+        self.send_header("Api-Version", _API_VERSION)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(data)))
+        self.send_header("Connection", "close")
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(data)
+
+    do_HEAD = do_POST = do_GET  # noqa: N815
+
+    def log_message(self, *_: Any) -> None:
+        """Print nothing."""

@@ -1,0 +1,360 @@
+"""The checks of policy settings. They need only specs, so they also work on a stack that is not deployed yet."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
+from typing import Final
+
+from swarm import policy
+from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
+from swarm.api.docker.swarmkit.types_pb2 import PortConfig
+from swarm.errors import InvalidArgumentError
+from swarm.policy import ALLOW, STACK_LABEL, Kind, Mode, Rule
+from swarmctl.label_spelling import meant_restriction
+from swarmctl.policy.clients import Clients, Member
+from swarmctl.spec_warnings import IgnoredLabel, ignored_network_labels, ignored_service_labels
+
+MAX_LISTED: Final = 5
+"""Ports in one finding."""
+
+SERVICE: Final = "service"
+NETWORK: Final = "network"
+
+_PROTOCOLS: Final[Mapping[int, str]] = dict(enumerate(policy.PORT_PROTOCOLS))
+_UNCHANGED: Final = "deploying a stack does not change an existing network, so "
+
+
+class Fault(StrEnum):
+    """The kind of a finding. Scripts rely on these names."""
+
+    INVALID = "invalid"
+    LABEL = "ignored-label"
+    OPEN = "open-network"
+    AUDIT = "audit-mode"
+    PUBLISHED = "published-port"
+    CLIENT = "unmatched-client"
+    PORT = "wrong-port"
+    UNCHANGED = "unchanged-network"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """A setting that may not do what it seems to.
+
+    Attributes:
+        fault: its kind.
+        kind: :data:`SERVICE` or :data:`NETWORK`.
+        name: of that service or network.
+        text: what was found, without a full stop.
+        fix: what to do; empty if the text says so.
+        is_problem: otherwise it is a note: the setting may well be intended.
+    """
+
+    fault: Fault
+    kind: str
+    name: str
+    text: str
+    fix: str = ""
+    is_problem: bool = True
+
+    def __str__(self) -> str:
+        return f"{self.text}: {self.fix}" if self.fix else self.text
+
+
+@dataclass(frozen=True, slots=True)
+class _Subject:
+    kind: str
+    name: str
+
+    def finding(
+        self, fault: Fault, text: str, fix: str = "", *, is_problem: bool = True
+    ) -> Finding:
+        return Finding(
+            fault=fault, kind=self.kind, name=self.name, text=text, fix=fix, is_problem=is_problem
+        )
+
+    def invalid(self, errors: Iterable[str]) -> Iterator[Finding]:
+        return (self.finding(Fault.INVALID, f"{self.kind} {self.name}: {each}") for each in errors)
+
+    def ignored(self, labels: Iterable[IgnoredLabel]) -> Iterator[Finding]:
+        """Yield a finding for each label: a problem if it was meant as a restriction."""
+        for key, value, warning in labels:
+            text = f"{self.kind} {self.name}: {warning}"
+            yield self.finding(Fault.LABEL, text, is_problem=bool(meant_restriction(key, value)))
+
+
+class Specs:
+    """The services and networks of a cluster.
+
+    Args:
+        services: a later one replaces an earlier one of the same name.
+        networks: by id, or by name if they have none yet.
+        unknown: the names of networks that services use, but whose settings and other members are not known.
+
+    Attributes:
+        services: by name.
+        networks: by name.
+    """
+
+    def __init__(
+        self,
+        services: Iterable[ServiceSpec] = (),
+        networks: Mapping[str, NetworkSpec] | None = None,
+        unknown: Iterable[str] = (),
+    ) -> None:
+        self._by_id = dict(networks or {})
+        self._unknown = frozenset(unknown)
+        self.services = {each.annotations.name: each for each in services}
+        self.networks = {each.annotations.name: each for each in self._by_id.values()}
+
+    def _deployed(self, stack: Specs) -> Specs:
+        """Return the cluster after a stack was deployed, which changes no existing network."""
+        networks = {
+            name: each for name, each in stack.networks.items() if name not in self.networks
+        }
+        return Specs(
+            (*self.services.values(), *stack.services.values()),
+            self._by_id | networks,
+            stack._unknown.difference(self.networks),
+        )
+
+    def stack(self, name: str) -> Specs:
+        """Return the services and networks of one stack."""
+        return Specs(
+            (each for each in self.services.values() if _stack(each) == name),
+            {key: each for key, each in self._by_id.items() if _stack(each) == name},
+        )
+
+    def findings(self) -> Iterator[Finding]:
+        """Yield the findings of all networks and services."""
+        for name in sorted(self.networks):
+            yield from self.of_network(name)
+        for name in sorted(self.services):
+            yield from self.of_service(name)
+
+    def of_stack(self, stack: Specs) -> Iterator[Finding]:
+        """Yield the findings that a stack would have if it were deployed to this cluster."""
+        after = self._deployed(stack)
+        for name, wanted in sorted(stack.networks.items()):
+            yield from _labels_of_network(wanted)
+            if name in self.networks:
+                yield from _unchanged(wanted, self.networks[name])
+            yield from after.rules_of_network(name)
+        for name in sorted(stack.services):
+            yield from after.of_service(name)
+
+    def of_network(self, name: str) -> Iterator[Finding]:
+        yield from _labels_of_network(self.networks[name])
+        yield from self.rules_of_network(name)
+
+    def of_service(self, name: str) -> Iterator[Finding]:
+        spec, subject = self.services[name], _Subject(SERVICE, name)
+        yield from subject.invalid(_errors(policy.check_labels, spec.annotations.labels))
+        yield from subject.ignored(ignored_service_labels(spec))
+        yield from self.rules_of_service(name)
+
+    def rules_of_network(self, name: str) -> Iterator[Finding]:
+        """Yield the findings about a network's rules for standalone containers and prefixes."""
+        network, subject = self.networks[name], _Subject(NETWORK, name)
+        targets = policy.targets_of(network.annotations.labels)
+        if targets and _mode(network) is Mode.OPEN:
+            text = f"network {name} is open, so its rules have no effect"
+            yield subject.finding(Fault.OPEN, text, _enforce(name))
+        for target, text in sorted(targets.items()):
+            if target in self.services:
+                yield subject.finding(
+                    Fault.LABEL,
+                    f"the rules of network {name} for {target} do not apply to the service {target}",
+                    f"give the service the label {ALLOW}",
+                )
+            yield from self._unmatched(subject, f"{target} on {name}", _rules(text), "", [name])
+
+    def rules_of_service(self, name: str) -> Iterator[Finding]:
+        """Yield the findings about a service's rules and published ports."""
+        spec, subject = self.services[name], _Subject(SERVICE, name)
+        labels, networks = spec.annotations.labels, self.networks_of(name)
+        modes = {each: _mode(self.networks[each]) for each in networks if each in self.networks}
+        rules = _rules(labels.get(ALLOW, "none"))
+        if ALLOW in labels and not networks:
+            text = f"the rules of {name} have no effect"
+            yield subject.finding(Fault.OPEN, text, "it is on no overlay network")
+        elif ALLOW in labels:
+            yield from _not_enforced(
+                subject, modes, self._by_id.keys(), in_stack=bool(_stack(spec))
+            )
+            yield from self._unmatched(subject, name, rules, _stack(spec), networks)
+        if set(modes.values()) - {Mode.OPEN}:
+            yield from _published(subject, spec.endpoint.ports, rules, restricted=ALLOW in labels)
+        yield from _wrong_ports(subject, spec.endpoint.ports, rules)
+
+    def networks_of(self, service: str) -> list[str]:
+        """Return the names of a service's overlay networks."""
+        spec = self.services[service]
+        targets = {config.target for config in (*spec.task.networks, *spec.networks)}
+        found = (self._by_id.get(each, self.networks.get(each)) for each in targets)
+        known = {each.annotations.name for each in found if each is not None and _is_overlay(each)}
+        return sorted(known | (targets & self._unknown))
+
+    @cached_property
+    def _clients(self) -> Clients:
+        return Clients(
+            {
+                name: Member(
+                    policy.service_identity(
+                        name, spec.annotations.labels, spec.task.container.labels
+                    ),
+                    frozenset(self.networks_of(name)),
+                )
+                for name, spec in self.services.items()
+            }
+        )
+
+    def _unmatched(
+        self,
+        subject: _Subject,
+        server: str,
+        rules: Iterable[Rule],
+        stack: str,
+        networks: Sequence[str],
+    ) -> Iterator[Finding]:
+        is_known = self._unknown.isdisjoint(networks)
+        attachable = not is_known or any(self.networks[each].attachable for each in networks)
+        for client in dict.fromkeys(client for rule in rules for client in rule.clients):
+            if why := self._clients.unmatched(client, stack, networks, attachable=attachable):
+                text = f"{str(client)!r} in the rules of {server} matches {why.matches}"
+                yield subject.finding(
+                    Fault.CLIENT, text, why.fix, is_problem=why.certain and is_known
+                )
+
+
+def _labels_of_network(network: NetworkSpec) -> Iterator[Finding]:
+    subject, labels = _Subject(NETWORK, network.annotations.name), network.annotations.labels
+    yield from subject.invalid(_errors(policy.check_network_labels, labels))
+    yield from subject.ignored(ignored_network_labels(network))
+    if _mode(network) is not Mode.OPEN and not _is_overlay(network):
+        yield from subject.invalid(["only overlay networks can have a policy"])
+
+
+def _unchanged(wanted: NetworkSpec, present: NetworkSpec) -> Iterator[Finding]:
+    """Yield the policy settings in a stack file that an existing network does not have."""
+    name = wanted.annotations.name
+    subject, labels = _Subject(NETWORK, name), wanted.annotations.labels
+    if policy.MODE in labels and _mode(wanted) is not _mode(present):
+        yield subject.finding(
+            Fault.UNCHANGED,
+            f"the file says {_mode(wanted)}, but network {name} stays in {_mode(present)} mode",
+            f"{_UNCHANGED}run 'swarm network update --policy {_mode(wanted)} {name}'",
+        )
+    targets = policy.targets_of(present.annotations.labels)
+    for target, text in sorted(policy.targets_of(labels).items()):
+        if _rules(text) != _rules(targets.get(target, "none")):
+            yield subject.finding(
+                Fault.UNCHANGED,
+                f"network {name} does not get the file's rules for {target}",
+                f"{_UNCHANGED}set them with 'swarm network update --allow'",
+            )
+
+
+def _not_enforced(
+    subject: _Subject, modes: Mapping[str, Mode], planned: Container[str], *, in_stack: bool
+) -> Iterator[Finding]:
+    """Yield a finding for each network that does not enforce; those in ``planned`` do not exist yet."""
+    service = subject.name
+    for network, mode in modes.items():
+        fix = f"{_UNCHANGED if in_stack else ''}{_enforce(network)}"
+        if network in planned:
+            fix = f"create it with the label {policy.MODE}=enforce, or later {_enforce(network)}"
+        if mode is Mode.AUDIT:
+            text = f"network {network} is in audit mode, so the rules of {service} refuse nothing there"
+            yield subject.finding(Fault.AUDIT, text, fix, is_problem=False)
+        elif mode is Mode.OPEN and Mode.ENFORCE in modes.values():
+            text = f"network {network} is open, so every container on it can reach {service}"
+            yield subject.finding(Fault.OPEN, text, fix)
+        elif mode is Mode.OPEN:
+            text = f"network {network} is open, so the rules of {service} have no effect there"
+            yield subject.finding(Fault.OPEN, text, fix)
+
+
+def _published(
+    subject: _Subject, ports: Iterable[PortConfig], rules: Sequence[Rule], *, restricted: bool
+) -> Iterator[Finding]:
+    """Yield a finding for published ports, except for those that a rule opens to everyone anyway."""
+    public = [rule for rule in rules if any(each.kind is Kind.ANY for each in rule.clients)]
+    exposed = sorted(
+        {
+            _ports(port, port.target_port)
+            for port in ports
+            if not _has(public, port, port.target_port)
+        }
+    )
+    if exposed:
+        listed = ", ".join(map(str, exposed[:MAX_LISTED])) + (
+            ", ..." if exposed[MAX_LISTED:] else ""
+        )
+        yield subject.finding(
+            Fault.PUBLISHED,
+            f"{subject.name} publishes port {listed}, which the network's policy does not cover",
+            "whoever reaches the published address can connect without a rule. If that is"
+            f" intended, add the rule '{exposed[0]} from any'",
+            is_problem=restricted,
+        )
+
+
+def _wrong_ports(
+    subject: _Subject, ports: Sequence[PortConfig], rules: Sequence[Rule]
+) -> Iterator[Finding]:
+    """Yield a finding for each rule that has a published port in place of its target."""
+    named = {each for rule in rules for each in rule.ports}
+    targets = {_ports(port, port.target_port) for port in ports}
+    for port in ports:
+        published = _ports(port, port.published_port)
+        if published in named - targets and not _has(rules, port, port.target_port):
+            yield subject.finding(
+                Fault.PORT,
+                f"the rules of {subject.name} name the published port {published}",
+                f"write the port that its containers listen on, {_ports(port, port.target_port)}",
+            )
+
+
+def _ports(port: PortConfig, number: int) -> policy.Ports:
+    return policy.Ports(_PROTOCOLS.get(port.protocol, "tcp"), number, number)
+
+
+def _has(rules: Iterable[Rule], port: PortConfig, number: int) -> bool:
+    protocol = _ports(port, number).protocol
+    return any(each.matches(protocol, number) for rule in rules for each in rule.ports)
+
+
+def _enforce(network: str) -> str:
+    return f"run 'swarm network update --policy enforce {network}'"
+
+
+def _stack(spec: ServiceSpec | NetworkSpec) -> str:
+    return spec.annotations.labels.get(STACK_LABEL, "")
+
+
+def _mode(network: NetworkSpec) -> Mode:
+    return policy.mode_of(network.annotations.labels)
+
+
+def _is_overlay(network: NetworkSpec) -> bool:
+    return network.driver_config.name in {"", "overlay"}
+
+
+def _rules(text: str) -> tuple[Rule, ...]:
+    """Parse rules. Invalid ones allow nothing, and are a finding of their own."""
+    try:
+        return policy.parse_allow(text)
+    except InvalidArgumentError:
+        return ()
+
+
+def _errors(check: Callable[[Mapping[str, str]], None], labels: Mapping[str, str]) -> list[str]:
+    try:
+        check(labels)
+    except InvalidArgumentError as error:
+        return [str(error)]
+    return []
