@@ -15,7 +15,7 @@ from swarmctl.flows.collect import Observed, port_text
 from swarmctl.ui.state import Json
 
 RECENT: Final = 3600.0
-"""Seconds for which refusals stay on the page, and so do clients and servers that no longer exist."""
+"""Seconds for which refusals stay on the page, and so do standalone containers that no longer exist."""
 
 MAX_FLOWS: Final = 2000
 MAX_PORTS: Final = 5
@@ -23,7 +23,6 @@ MAX_PORTS: Final = 5
 
 _SEVERITY: Final = {ALLOWED: 0, AUDITED: 1, REFUSED: 2}
 _ID_FIELDS: Final = ("client", "server", "network", "address", "port", "verdict")
-_DETAILS: Final = {SERVICE: "removed service", CONTAINER: "removed container"}
 _NO_ADDRESS: Final = ipaddress.ip_address("0.0.0.0")  # flows have names, so only 'any' matches
 
 
@@ -32,7 +31,7 @@ def describe_flows(
 ) -> Json:
     """Return ``flows``, their ends that are not in ``state`` as ``parties``, and ``flowGaps``.
 
-    The page shows the present: a client and port appear once, with their latest verdict.
+    The page shows the present: a client and port appear once, with their latest verdict, and removed services do not.
     """
     ids = {(SERVICE, each["name"]): key for key, each in state["services"].items()}
     ids |= {
@@ -45,13 +44,17 @@ def describe_flows(
     def party(kind: str, name: str) -> str:
         if kind == OUTSIDE or (kind, name) in ids:
             return str(ids.get((kind, name), OUTSIDE))
-        parties[f"{kind} {name}"] = {"name": name, "detail": _DETAILS.get(kind, "unknown owner")}
+        detail = "removed container" if kind == CONTAINER else "unknown owner"
+        parties[f"{kind} {name}"] = {"name": name, "detail": detail}
         return f"{kind} {name}"
 
     histories: dict[tuple[str, ...], list[FlowFacts]] = defaultdict(list)
     for flow in observed.flows:
         key = flow.key
-        client, server = party(key.client_kind, key.client), party(key.server_kind, key.server)
+        ends = (key.client_kind, key.client), (key.server_kind, key.server)
+        if any(end[0] == SERVICE and end not in ids for end in ends):
+            continue
+        client, server = party(*ends[0]), party(*ends[1])
         exist = client not in parties and (server not in parties or server == OUTSIDE)
         is_recent = flow.last_seen / 1e9 > now - RECENT
         if key.verdict in _SEVERITY and (is_recent or (exist and key.verdict != REFUSED)):

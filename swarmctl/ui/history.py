@@ -30,13 +30,17 @@ class History:
     def add(self, state: Json, now: float) -> None:
         """Add events, the traffic of the last hour, and since when each problem exists to a state."""
         if self._last is not None:
-            for kind, text in (*_changes(self._last, state), *_refusals(self._last, state, now)):
+            for kind, text in (
+                *_changes(self._last, state),
+                *_problem_changes(self._last, state, now),
+            ):
                 self._events.appendleft({"time": round(now), "kind": kind, "text": text})
         # Problems that exist at the start have begun earlier, but nobody knows when.
         start = 0.0 if self._last is None else now
         self._since = {each["id"]: self._since.get(each["id"], start) for each in state["problems"]}
         for each in state["problems"]:
-            if since := self._since[each["id"]]:
+            # The first flows may arrive after the first state, and be much older.
+            if (since := self._since[each["id"]]) and "last" not in each:
                 each["since"] = round(since)
         if now >= self._next_sample:
             self._next_sample = now + SAMPLE_SECONDS
@@ -70,38 +74,21 @@ def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
     for key, container in old["containers"].items():
         if key not in new["containers"] and "service" not in container:
             yield _NEUTRAL, f"{container['name']} left {names.get(container['host'], 'a host')}"
+
+
+def _problem_changes(old: Json, new: Json, now: float) -> Iterator[tuple[str, str]]:
+    """Yield the problems that have begun or ended."""
     before, after = ({each["id"]: each for each in state["problems"]} for state in (old, new))
     for key, problem in after.items():
-        if key not in before:
+        if key not in before and problem.get("last", now) > now - RECENT_REFUSAL:
             yield problem["severity"], problem["title"]
     for key, problem in before.items():
         # What has been removed has not recovered.
         subjects = [*problem.get("hosts", ()), *filter(None, [problem.get("service")])]
-        if key not in after and all(
-            each in new["hosts"] or each in new["services"] for each in subjects
-        ):
+        subjects += (each for each in problem.get("ends", ()) if each not in old["parties"])
+        kinds = ("hosts", "services", "containers")
+        if key not in after and all(any(each in new[kind] for kind in kinds) for each in subjects):
             yield _GOOD, problem["recovered"]
-
-
-def _refusals(old: Json, new: Json, now: float) -> Iterator[tuple[str, str]]:
-    """Yield an event for each client that a server has begun to refuse, however many ports it tries."""
-
-    def refused(state: Json) -> dict[tuple[str, str], Json]:
-        flows = state.get("flows", {}).values()
-        return {
-            (each["client"], each["server"]): each for each in flows if each["verdict"] == "refused"
-        }
-
-    before = refused(old)
-    for ends, flow in refused(new).items():
-        # The first flows may arrive after the first state, and be much older.
-        if ends not in before and flow["last"] > now - RECENT_REFUSAL:
-            known = new["services"] | new["containers"] | new["parties"]
-            client, server = (known[each]["name"] for each in ends)
-            yield (
-                _BAD,
-                f"A connection from {client} to {flow.get('address', server)} on {flow['port']} was refused",
-            )
 
 
 def _host_changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:

@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import re
 import shlex
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from swarm.flows import CONTAINER, OUTSIDE, REFUSED
 from swarmctl.ui.state import Json
 
 MAX_PROBLEMS: Final = 50
+ONGOING: Final = 300.0
+"""Seconds after the last refusal of a TCP connection for which it counts as an outage, and not only as a warning."""
+
+_VRRP: Final = frozenset({"vrrp", "112"})
 
 
-def find_problems(state: Json) -> list[Json]:
+def find_problems(state: Json, now: float) -> list[Json]:
     """Return the problems; each has an ``id`` that stays the same while the problem lasts."""
-    found = [*_lost_hosts(state), *_cut_paths(state), *_incomplete_services(state)]
-    return found[:MAX_PROBLEMS]
+    found = [
+        *_lost_hosts(state),
+        *_cut_paths(state),
+        *_refusals(state, now),
+        *_incomplete_services(state),
+        *_policy_findings(state),
+    ]
+    return sorted(found, key=lambda each: each["severity"] != "bad")[:MAX_PROBLEMS]
 
 
 def with_cause(problem: Json, hop: Json) -> Json:
@@ -126,6 +138,70 @@ def _incomplete_services(state: Json) -> Iterator[Json]:
             else "The remaining tasks are starting.",
             "fix": "Check the status of its tasks:",
             "command": f"swarm service ps --no-trunc {name}",
+        }
+
+
+def _refusals(state: Json, now: float) -> Iterator[Json]:
+    """Yield a problem for each existing client whose connections to a server are refused, the most frequent first."""
+    groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
+    for flow in sorted(state.get("flows", {}).values(), key=lambda each: -each["count"]):
+        client, server = flow["client"], flow["server"]
+        # Every container of a network gets a copy of the multicast by which replicas elect their master.
+        is_bystander = flow["port"] in _VRRP and client != server
+        is_gone = any(each.startswith(f"{CONTAINER} ") for each in (client, server))
+        if flow["verdict"] == REFUSED and not is_bystander and not is_gone:
+            groups[client, server].append(flow)
+    known = state["services"] | state["containers"] | state.get("parties", {})
+    for (client, server), flows in groups.items():
+        source, count = known[client]["name"], sum(each["count"] for each in flows)
+        target = "the outside" if server == OUTSIDE else known[server]["name"]
+        ports = list(dict.fromkeys(each["port"] for each in flows))
+        listed = ", ".join(ports[:3]) + (", ..." if ports[3:] else "")
+        is_ongoing = any(
+            each["port"].endswith("/tcp") and each["last"] > now - ONGOING for each in flows
+        )
+        owner = client if server == OUTSIDE else server
+        yield {
+            "id": f"refused {client} {server}",
+            "severity": "bad" if is_ongoing else "warn",
+            "title": f"Connections from {source} to {target} {'are' if is_ongoing else 'were'} refused",
+            "recovered": f"Connections from {source} to {target} are no longer refused",
+            "effect": f"The policy has refused {count:,} attempt{'' if count == 1 else 's'} on {listed}.",
+            "cause": f"No {'outbound ' if server == OUTSIDE else ''}rule of {known[owner]['name']} allows them.",
+            "last": max(each["last"] for each in flows),
+            "ends": [client, server],
+            **({"service": owner} if owner in state["services"] else {}),
+            **_way_to_allow(state, client, server, ports[0]),
+        }
+
+
+def _way_to_allow(state: Json, client: str, server: str, port: str) -> Json:
+    services = state["services"]
+    if client in services and server in services and re.fullmatch(r"\d+/\w+|icmp", port):
+        rule = f"{port.removesuffix('/tcp')} from service:{services[client]['name']}"
+        words = ["swarm", "service", "update", "--allow-add", rule, services[server]["name"]]
+        return {"fix": "If they are wanted, add a rule:", "command": shlex.join(words)}
+    return {"fix": "List them:", "command": "swarm flows --filter verdict=refused"}
+
+
+def _policy_findings(state: Json) -> Iterator[Json]:
+    """Yield a problem for each service or network for which ``swarm policy check`` finds any."""
+    groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
+    for finding in state.get("findings", ()):
+        if finding["problem"]:
+            groups[finding.get("service", ""), finding["name"]].append(finding)
+    for (service_id, name), (first, *others) in groups.items():
+        more = f" (and {len(others)} more)" if others else ""
+        yield {
+            "id": f"policy {service_id} {name}",
+            "severity": "warn",
+            "title": f"The policy of {name} does not work as written",
+            "recovered": f"The policy of {name} has no more problems",
+            "effect": f"Found: {first['text']}{more}.",
+            "cause": first["fix"][:1].upper() + first["fix"][1:],
+            "fix": "List all findings:",
+            "command": "swarm policy check",
+            **({"service": service_id} if service_id else {}),
         }
 
 

@@ -20,6 +20,7 @@ from swarmctl.diagnose.output import as_json
 from swarmctl.diagnose.trace import trace
 from swarmctl.flows.collect import Collector, Observed
 from swarmctl.ui import logs
+from swarmctl.ui.findings import Findings
 from swarmctl.ui.graph import describe_flows
 from swarmctl.ui.history import History
 from swarmctl.ui.problems import find_problems, with_cause
@@ -46,6 +47,7 @@ class Source:
         self._path = path
         self._cluster = ClusterState()
         self._history = History()
+        self._findings = Findings()
         self._nodes: list[Node] = []
         self._reports: dict[str, NodeReport] = {}
         self._received: dict[tuple[str, str], tuple[float, int]] = {}
@@ -211,12 +213,14 @@ class Source:
         state = describe(self._cluster, self._nodes, self._reports)
         state["server"], state["version"] = self._server, self._state["version"] + 1
         state |= describe_flows(self._observed, state, self._cluster.services, time.time())
+        state["findings"] = self._findings.of(self._cluster)
         failing = {key for key, service in state["services"].items() if "failed" in service}
         self._logs = {key: found for key, found in self._logs.items() if key in failing}
         for key, found in self._logs.items():
             state["services"][key]["log"] = found
         state["problems"] = [
-            with_cause(each, self._causes.get(each["id"], {})) for each in find_problems(state)
+            with_cause(each, self._causes.get(each["id"], {}))
+            for each in find_problems(state, time.time())
         ]
         current = {each["id"] for each in state["problems"]}
         self._causes = {key: each for key, each in self._causes.items() if key in current}

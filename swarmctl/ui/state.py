@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
@@ -20,7 +21,7 @@ from swarm.model import (
     Task,
     TaskState,
 )
-from swarm.policy import STACK_LABEL, Mode, mode_of
+from swarm.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarm.scheduler import ClusterState
 
 Json: TypeAlias = dict[str, Any]
@@ -143,6 +144,10 @@ def _service(service: Service, tasks: Sequence[Task], ingress: Container[str]) -
     }
     if stack := spec.annotations.labels.get(STACK_LABEL):
         found["stack"] = stack
+    for key, label in (("allow", ALLOW), ("outbound", OUTBOUND)):
+        if label in spec.annotations.labels:
+            lines = map(str.strip, re.split(r"[;\n]", spec.annotations.labels[label]))
+            found[key] = [line for line in lines if line not in {"", "none"}]
     # A service that crashes repeatedly is complete for a moment each time, so its error stays until its spec changes.
     is_complete = found["running"] >= wanted
     errors = [

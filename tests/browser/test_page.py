@@ -319,22 +319,25 @@ async def test_the_graph_marks_refused_connections(browser: Browser) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_arrows_end_at_their_ports_and_cross_no_card(browser: Browser, seed: int) -> None:
-    """Also with cycles, and with services that connect to themselves."""
+    """Also with cycles, with stacks, and with services that connect to themselves."""
     dice = random.Random(seed)
     flows = {
         f"s{dice.randrange(12)} s{dice.randrange(12)} {dice.randint(1, 3)}/tcp allowed 1"
         for _ in range(22)
     }
-    page = await browser.open(Given(with_flows(sample_state(3, 6), *sorted(flows))), GRAPH)
+    state = with_flows(sample_state(3, 6), *sorted(flows))
+    for party in sorted(state["parties"]):
+        state["parties"][party]["stack"] = dice.choice(["", "shop", "blog"][: seed + 1])
+    page = await browser.open(Given(state), GRAPH)
     await expect(page.locator(".arrow")).to_have_count(len(flows))
     faults = await page.evaluate(
         """() => {
-        const origin = document.getElementById('arrows').getBoundingClientRect(), faults = []
+        const matrix = document.getElementById('arrows').getScreenCTM(), faults = []
         const cards = [...document.querySelectorAll('.card')].map(card => [card, card.getBoundingClientRect()])
         for (const arrow of document.querySelectorAll('.arrow')) {
           const line = arrow.querySelector('.line'), { client, server, port } = arrow.dataset
           const points = Array.from({ length: line.getTotalLength() }, (_, i) => line.getPointAtLength(i))
-            .map(({ x, y }) => [x + origin.left, y + origin.top])
+            .map(point => point.matrixTransform(matrix)).map(({ x, y }) => [x, y])
           for (const [card, box] of cards) {
             if (points.some(([x, y]) => x > box.left + 1 && x < box.right - 1 && y > box.top && y < box.bottom))
               faults.push(`${client} to ${server} crosses ${card.title}`)
@@ -350,6 +353,67 @@ async def test_arrows_end_at_their_ports_and_cross_no_card(browser: Browser, see
         return faults }"""
     )
     assert faults == []
+
+
+SHOP = (
+    "edge_traefik shop_frontend", "shop_frontend shop_api-gateway", "shop_api-gateway shop_orders",
+    "shop_api-gateway shop_catalogue", "shop_orders shop_rabbitmq", "shop_worker shop_rabbitmq",
+    "shop_orders shop_postgres-primary", "shop_worker shop_postgres-primary",
+    "shop_catalogue shop_elasticsearch", "shop_frontend shop_redis",
+    "monitoring_grafana monitoring_prometheus", "monitoring_prometheus shop_orders",
+)  # fmt: skip
+GRAPHS = {
+    "three stacks": SHOP,
+    "one client": [f"shop_proxy shop_service-{number}" for number in range(11)],
+    "one server": [f"shop_service-{number} shop_postgres" for number in range(11)],
+    "a chain": [f"shop_s{number} shop_s{number + 1}" for number in range(11)],
+}
+
+
+def in_stacks(*pairs: str) -> dict[str, Any]:
+    """Return a state with flows between services, whose names begin with their stacks."""
+    state = sample_state(3, 12)
+    names = sorted({name for pair in pairs for name in pair.split()})
+    state["services"] = {
+        name: {"name": name, "stack": name.partition("_")[0], "wanted": 2, "running": 2}
+        for name in names
+    }
+    for container, name in zip(state["containers"].values(), names, strict=True):
+        container |= {"name": f"{name}.1", "service": name}
+    return with_flows(state, *(f"{pair} 8080/tcp allowed 1200" for pair in pairs))
+
+
+async def test_twelve_services_fit_the_window_with_their_whole_names(browser: Browser) -> None:
+    source = Given(in_stacks(*SHOP))
+    page = await browser.open(source, viewport={"width": 1440, "height": 900})
+    clipped = "names => names.filter(name => name.scrollWidth > name.clientWidth).map(name => name.textContent)"
+    assert await page.locator(".container .name").evaluate_all(clipped) == []
+    await page.keyboard.press("c")
+    for shape, pairs in GRAPHS.items():
+        await source.change(**in_stacks(*pairs))
+        arrow = ".arrow[data-client={}][data-server={}]".format(*pairs[0].split())
+        await expect(page.locator(arrow)).to_have_count(1)
+        assert await page.locator(".card b, .card .port").evaluate_all(clipped) == [], shape
+        faults = await page.evaluate(
+            """() => {
+            const box = element => element.getBoundingClientRect(), graph = document.getElementById('graph')
+            const within = (a, b) => a.left >= b.left && a.right <= b.right && a.top >= b.top && a.bottom <= b.bottom
+            const frames = [...document.querySelectorAll('.frame')], cards = [...document.querySelectorAll('.card')]
+            const stacks = card => frames.filter(frame => within(box(card), box(frame))).map(frame => frame.textContent).join()
+            return [cards.length, graph.scrollWidth > graph.clientWidth, graph.scrollHeight > graph.clientHeight, ...cards
+              .filter(card => !within(box(card), box(graph)) || stacks(card) !== card.title.split('_')[0]).map(card => card.title)] }"""
+        )
+        assert faults == [12, False, False], shape
+
+
+async def test_a_service_shows_its_rules_and_their_problems(browser: Browser) -> None:
+    state = with_flows(sample_state(3, 30, failing=False), *TIERS)
+    state["services"]["api"] |= {"allow": ["80 from web", "81 from wep"], "outbound": []}
+    state["findings"] = [{"service": "api", "text": "<b>wep", "fix": "web?", "problem": True}]
+    page = await browser.open(Given(state), "#select=api")
+    await expect(page.locator(".rules code")).to_have_text(["80 from web", "81 from wep"])
+    await expect(page.locator(".rules dd").last).to_have_text("nothing is allowed")
+    await expect(page.locator(".finding")).to_have_text("Problem: <b>wep: web?")
 
 
 async def test_a_large_graph_shows_refusals_and_says_what_it_omits(browser: Browser) -> None:

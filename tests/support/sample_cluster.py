@@ -28,7 +28,7 @@ def with_flows(state: dict[str, Any], *flows: str) -> dict[str, Any]:
     for flow in flows:
         client, server, port, verdict, count = flow.split()
         for name in {client, server} - state["services"].keys():
-            state["parties"][name] = {"name": name, "detail": "removed service"}
+            state["parties"][name] = {"name": name, "detail": "removed container"}
         state["flows"][flow] = {
             "client": client,
             "server": server,

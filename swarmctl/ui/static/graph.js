@@ -1,12 +1,15 @@
 // The graph of services: a card for each, with a row for each port that others connect to, and an arrow for each client.
 
 import { arrange } from './layout.js'
-import { groupBy, natural, severity, sum } from './model.js'
+import { groupBy, natural, severity, shortName, sum } from './model.js'
 import { command, html, plural, put } from './text.js'
 
 const $ = id => document.getElementById(id)
-const HEAD = 46, ROW = 22, FOOT = 5 // heights in a card, as in page.css
+const HEAD = 30, ROW = 20, FOOT = 5 // heights in a card, as in page.css
 const MARGIN = 22 // room for arrows that turn around
+const MIN_GAP = 56, MAX_GAP = 150 // between columns
+const MIN_WIDTH = 104, MAX_WIDTH = 560, FRAME = 12
+const READABLE = .75, MIN_SCALE = .6 // a graph that would have to be smaller to fit is wrapped, or else scrolls
 const MAX_ROWS = 8, MAX_ARROWS = 150
 const compact = new Intl.NumberFormat('en', { notation: 'compact' }).format
 const worst = flows => flows.map(each => each.verdict).reduce((a, b) => severity(b) > severity(a) ? b : a)
@@ -26,13 +29,9 @@ export function drawGraph(model, view) {
   put($('graph-list'), arrows.toSorted(bySeverity).map(each => html`<li><span>${model.find(each.client).name} → ${
     model.find(each.server).name} <span class="soft">${each.port}</span></span><span class="${TONES[each.verdict]}">${VERDICTS[each.verdict]}</span></li>`).join(''))
   const cards = cardsOf(model, arrows)
-  const layout = arrange([...cards.values()], arrows.map(each => ({
+  const { layout, grid, scale } = fit([...cards.values()], arrows.map(each => ({
     from: each.client, to: each.server, start: HEAD / 2, end: each.y, bundle: `${each.server} ${each.y} ${each.verdict}`,
     weight: each.verdict === 'refused' ? 0 : String(each.count).length }))) // by magnitude, so that cards rarely move
-  const room = $('graph-notes').clientWidth - 2 * MARGIN
-  const width = Math.round(Math.max(116, Math.min(190, room / (1.5 * layout.columns - .5))))
-  const pitch = Math.floor(Math.max(width + 56, Math.min(width + 170, (room - width) / Math.max(1, layout.columns - 1))))
-  const grid = { width, left: column => MARGIN + column * pitch, right: column => MARGIN + column * pitch + width }
   const matches = view.query && new Set(model.search(view.query).map(each => each.id))
   const focus = matches ? [...matches] : view.picked.filter(id => cards.has(id))
   const lit = new Set(matches || focus.length > 0 ? arrows.filter(each => touches(each, focus)) : arrows)
@@ -41,15 +40,62 @@ export function drawGraph(model, view) {
   const stops = [...$('cards').children], current = stops.find(each => each === document.activeElement) ?? stops[0]
   for (const element of stops) { // the page's security policy forbids style attributes
     const { column, top } = layout.places.get(element.dataset.id)
-    Object.assign(element.style, { left: `${grid.left(column)}px`, top: `${top}px`, width: `${width}px` })
+    Object.assign(element.style, { left: `${grid.left(column)}px`, top: `${top}px`, width: `${grid.right(column) - grid.left(column)}px` })
     element.tabIndex = element === current ? 0 : -1
   }
-  $('arrows').setAttribute('width', grid.right(layout.columns - 1) + MARGIN)
-  $('arrows').setAttribute('height', layout.height + 2)
+  $('cards').style.transform = `scale(${scale})`
+  $('arrows').setAttribute('viewBox', `0 0 ${grid.width} ${layout.height + 2}`)
+  $('arrows').setAttribute('width', grid.width * scale)
+  $('arrows').setAttribute('height', (layout.height + 2) * scale)
   if (view.picked !== revealed) $('cards').querySelector('.picked')?.scrollIntoView({ block: 'nearest', inline: 'nearest' })
   revealed = view.picked
-  put($('arrows'), arrows.map((each, i) => [each, layout.routes[i]]).sort(([a], [b]) => severity(a.verdict) - severity(b.verdict))
+  put($('arrows'), layout.frames.map(each => frame(each, grid)).join('') + arrows.map((each, i) => [each, layout.routes[i]]).sort(([a], [b]) => severity(a.verdict) - severity(b.verdict))
     .map(([each, lanes]) => arrow(each, lanes, layout.places, grid, !lit.has(each))).join(''))
+}
+
+// Returns the layout that has to shrink least to fit the window, the positions of its columns, and its scale.
+function fit(cards, edges) {
+  const notes = $('graph-notes'), style = getComputedStyle($('graph'))
+  const width = $('graph').offsetWidth - parseFloat(style.paddingLeft) - parseFloat(style.paddingRight)
+  const used = notes.offsetHeight + parseFloat(getComputedStyle(notes).marginBottom) + parseFloat(style.paddingTop) + parseFloat(style.paddingBottom)
+  const height = style.overflowY === 'auto' && innerWidth > 1100 ? $('graph').offsetHeight - used - 3 : Infinity // else the page scrolls
+  const attempt = limits => {
+    const layout = arrange(cards, edges, limits), grid = columns(layout, width)
+    return { layout, grid, across: Math.min(1, width / grid.width), scale: Math.min(1, width / grid.width, height / layout.height) }
+  }
+  const plain = attempt({})
+  // Wrapping makes the arrows harder to follow, so it has to be worth it.
+  const wrapped = plain.scale >= READABLE ? [] : [{ maxHeight: height }, { maxHeight: height / 2 }, { maxColumns: Math.ceil(plain.layout.columns / 2) }]
+  const best = wrapped.map(attempt).reduce((a, b) => b.scale > a.scale + .1 ? b : a, plain)
+  return best.scale >= MIN_SCALE ? best : { ...plain, scale: plain.across >= MIN_SCALE ? plain.across : 1 }
+}
+
+// Each column is as wide as its widest card, and the gaps share the remaining room.
+function columns(layout, room) {
+  const widths = Array(layout.columns).fill(0), lefts = []
+  for (const each of layout.places.values()) widths[each.column] = Math.max(widths[each.column], each.width)
+  const gap = Math.floor(Math.max(MIN_GAP, Math.min(MAX_GAP, (room - 2 * MARGIN - sum(widths)) / Math.max(1, widths.length - 1))))
+  const end = widths.reduce((left, width) => { lefts.push(left); return left + width + gap }, MARGIN)
+  return { left: column => lefts[column], right: column => lefts[column] + widths[column], width: end - gap + MARGIN }
+}
+
+const ruler = document.createElement('canvas').getContext('2d')
+
+function measure(text, font) {
+  ruler.font = `${font} ${getComputedStyle(document.body).fontFamily}`
+  return Math.ceil(ruler.measureText(text.replace(/\d/g, '0')).width * 1.03) // the page has tabular digits
+}
+
+function widthOf(label, detail, rows, stack) {
+  const texts = [measure(label, '650 13px') + 8 + measure(detail, '11px'), measure(stack, '600 12px') - FRAME,
+    ...rows.map(each => measure(`${each.label} 000K`, '12px') + 8)]
+  return Math.max(MIN_WIDTH, Math.min(MAX_WIDTH, Math.max(...texts) + 22))
+}
+
+function frame({ group, first, last, top, bottom }, grid) {
+  const x = grid.left(first) - FRAME
+  return html`<g class="frame"><rect x="${x}" y="${top + 1}" width="${grid.right(last) + FRAME - x}" height="${bottom - top - 1}" rx="9"/><text x="${
+    x + FRAME}" y="${top + 18}">${group}</text></g>`
 }
 
 const touches = (arrow, ids) => ids.includes(arrow.client) || ids.includes(arrow.server)
@@ -69,15 +115,17 @@ function cardsOf(model, arrows) {
     rows = rows.sort((a, b) => natural(a.label, b.label))
     if (rest.length > 0) rows.push(toRow(plural(rest.length, 'more port'), rest.flatMap(each => each.members)))
     rows.forEach((row, i) => { for (const each of row.members) each.y = HEAD + ROW * i + ROW / 2 + 2 })
-    return [party.id, { id: party.id, name: party.name, detail: detail(model, party), rows, height: HEAD + (rows.length && ROW * rows.length + FOOT) }]
+    const label = shortName(party), more = detail(model, party), group = party.stack ?? ''
+    return [party.id, { id: party.id, name: party.name, label, detail: more, rows, group, width: widthOf(label, more, rows, group),
+      height: HEAD + (rows.length && ROW * rows.length + FOOT) }]
   }))
 }
 
-const detail = (model, party) => model.kind(party.id) === 'service' ? plural(party.running, 'task') : model.where(party.id)
+const detail = (model, party) => model.kind(party.id) === 'service' ? `×${party.running}` : model.where(party.id)
 
-const card = ({ id, name, detail, rows }, picked, faded) =>
+const card = ({ id, name, label, detail, rows }, picked, faded) =>
   html`<button class="card go ${id === 'outside' && 'outside'} ${picked && 'picked'} ${faded && 'dim'}" data-id="${id}" title="${name}">
-    <span class="title"><b>${name}</b><span class="soft">${detail}</span></span>${rows.length > 0 && html`<span class="ports">${rows.map(each =>
+    <span class="title"><b>${label}</b><span class="soft">${detail}</span></span>${rows.length > 0 && html`<span class="ports">${rows.map(each =>
       html`<span class="port"><span>${each.label}</span><span class="soft">${compact(each.count)}</span></span>`)}</span>`}</button>`
 
 function arrow({ client, server, port, verdict, y }, lanes, places, grid, faded) {
@@ -110,7 +158,7 @@ const mark = (verdict, x, y) => verdict !== 'allowed' && html`<circle class="mar
 function legend(model, shown, all) {
   const sample = verdict => html`<span><svg width="46" height="20" aria-hidden="true"><g class="key ${verdict}"><path class="line" d="M0 10H46"/>${
     mark(verdict, 23, 10)}</g></svg>${VERDICTS[verdict]}</span>`
-  return html`<p class="keys soft">${Object.keys(VERDICTS).map(sample)}<span>Numbers count connections.</span></p>${
+  return html`<p class="keys soft">${Object.keys(VERDICTS).map(sample)}<span>×2 counts tasks; other numbers count connections.</span></p>${
     shown < all && html`<p class="warn">Showing ${shown} of ${all.toLocaleString('en')} arrows. Select a network or search for a service to see the others.</p>`}${gaps(model)}`
 }
 

@@ -1,29 +1,65 @@
 // Arranges a directed graph in columns, clients to the left of their servers (Sugiyama's method). It knows nothing about the page.
 
-import { groupBy, sum } from './model.js'
+import { groupBy, natural, sum } from './model.js'
 
-const GAP = 20, LANE_GAP = 14, GROUP_GAP = 32, SWEEPS = 6
+const GAP = 14, LANE_GAP = 12, GROUP_GAP = 20, SWEEPS = 6
+const FRAME_TOP = 26, FRAME_BOTTOM = 10 // room in the frame of a group
 const REACH = 200 // how far a node may be below its first neighbour, so that a hub is visible without scrolling
 
-// Takes nodes as { id, height }, and edges as { from, to, start, end, weight, bundle }: start and end are the distances from the top of
-// the two nodes. Returns the column and top of each node, and for each edge the lanes on which it passes other nodes, as
-// { column, y }. Edges with the same bundle share lanes. The same input always gives the same picture.
-export function arrange(nodes, edges) {
+// Takes nodes as { id, height, group }, and edges as { from, to, start, end, weight, bundle }: start and end are the distances from the
+// top of the two nodes. Returns the column and top of each node, a frame around each named group, and for each edge the lanes on which
+// it passes other nodes, as { column, y }. Edges with the same bundle share lanes. A group's column that is higher than maxHeight
+// continues in the next one, and columns beyond maxColumns start again on the left.
+// The same input always gives the same picture.
+export function arrange(nodes, edges, { maxHeight = Infinity, maxColumns = Infinity } = {}) {
   const places = new Map(nodes.map(each => [each.id, { ...each, column: 0, top: 0, links: [] }]))
   assignColumns(places, edges)
+  wrap(places, edges, maxHeight)
+  for (const each of places.values()) each.column %= maxColumns
   const lanes = new Map(), routes = edges.map(edge => route(edge, places, lanes))
-  let height = 0
-  for (const group of connected([...places.values()])) {
-    stack(group)
-    const top = Math.min(...group.map(each => each.top))
-    for (const each of group) each.top = Math.round(each.top - top + height)
-    height = Math.max(...group.map(each => each.top + each.height)) + GROUP_GAP
-  }
+  const blocks = [...groupBy([...places.values(), ...lanes.values()], each => each.group)]
+    .sort(([a], [b]) => !a - !b || natural(a, b)).map(([group, members]) => {
+      const parts = connected(members)
+      parts.forEach(stack)
+      pile(parts.map(part => ({ members: part, above: 0, below: 0 })), GAP)
+      return { group, members, above: group ? FRAME_TOP : 0, below: group ? FRAME_BOTTOM : 0 }
+    })
+  const height = pile(blocks, GROUP_GAP)
   return {
     places,
     routes: routes.map(each => each.map(({ column, top }) => ({ column, y: top }))),
+    frames: blocks.filter(each => each.group).map(({ group, members, above, below }) => {
+      const { first, last, top, bottom } = bounds(members.filter(each => each.height))
+      return { group, first, last, top: top - above, bottom: bottom + below }
+    }),
     columns: 1 + Math.max(0, ...[...places.values()].map(each => each.column)),
-    height: Math.max(0, height - GROUP_GAP),
+    height,
+  }
+}
+
+const bounds = members => ({
+  first: Math.min(...members.map(each => each.column)), last: Math.max(...members.map(each => each.column)),
+  top: Math.min(...members.map(each => each.top)), bottom: Math.max(...members.map(each => each.top + each.height)),
+})
+
+// Moves each block up as far as the earlier ones in its columns allow, and returns the height of all.
+function pile(blocks, gap) {
+  const free = []
+  for (const { members, above, below } of blocks) {
+    const { first, last, top, bottom } = bounds(members), columns = Array.from({ length: last - first + 1 }, (_, i) => first + i)
+    const shift = Math.max(...columns.map(column => free[column] ?? 0)) + above - top
+    for (const each of members) each.top = Math.round(each.top + shift)
+    for (const column of columns) free[column] = Math.round(bottom + shift) + below + gap
+  }
+  return Math.max(gap, ...free.filter(Boolean)) - gap
+}
+
+// Moves every other pure server of a column that is too high to the next one.
+function wrap(places, edges, limit) {
+  const clients = new Set(edges.filter(each => each.from !== each.to).map(each => each.from))
+  for (const members of groupBy([...places.values()], each => `${each.column} ${each.group}`).values()) {
+    if (sum(members.map(each => each.height + GAP)) <= limit) continue
+    members.filter(each => !clients.has(each.id)).forEach((each, i) => { each.column += i % 2 })
   }
 }
 
@@ -51,19 +87,20 @@ function assignColumns(places, edges) {
   }
 }
 
-// Reserves a lane in each column that an edge passes, and links everything along its way.
+// Reserves a lane in each column that an edge passes, and links everything along its way that is in the server's group.
 function route(edge, places, lanes) {
   if (edge.from === edge.to) return []
   const from = places.get(edge.from), to = places.get(edge.to), forward = from.column < to.column
   const count = forward ? to.column - from.column - 1 : from.column - to.column + 1
   const passed = Array.from({ length: count }, (_, i) => {
     const column = forward ? from.column + 1 + i : from.column - i, key = `${column} ${forward} ${edge.bundle}`
-    if (!lanes.has(key)) lanes.set(key, { column, top: 0, height: 0, links: [] })
+    if (!lanes.has(key)) lanes.set(key, { column, group: to.group, top: 0, height: 0, links: [] })
     return lanes.get(key)
   })
   const stops = [[from, edge.start], ...passed.map(each => [each, 0]), [to, edge.end]]
   stops.slice(1).forEach(([next, there], i) => {
     const [last, here] = stops[i]
+    if (last.group !== next.group) return
     last.links.push({ other: next, shift: there - here })
     next.links.push({ other: last, shift: here - there })
   })

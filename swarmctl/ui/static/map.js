@@ -4,6 +4,7 @@ import { groupBy, isBroken } from './model.js'
 import { html, icon, plural, put, rate } from './text.js'
 
 const $ = id => document.getElementById(id)
+const LONG_NAME = 12 // characters above which a name takes the room of the address
 
 export function drawMap(model, view) {
   const map = $('map'), layout = model.layout
@@ -48,7 +49,7 @@ function tile(container, context) {
 
 function line(container, context) {
   const { model, view } = context, addresses = container.addresses ?? {}
-  const classes = ['container go', isBroken(container) && 'broken', view.picked.includes(container.id) && 'picked', isFaded(container, context) && 'dim']
+  const classes = ['container go', container.name.length > LONG_NAME && 'long', isBroken(container) && 'broken', view.picked.includes(container.id) && 'picked', isFaded(container, context) && 'dim']
   return html`<li><button class="${classes.filter(Boolean).join(' ')}" data-id="${container.id}">
     <span class="dots">${container.networks.map(id => html`<span class="dot ${model.network.get(id).colour}"></span>`)}</span>
     <span class="name">${container.name}</span>

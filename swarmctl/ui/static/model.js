@@ -68,6 +68,7 @@ export class Model {
     }
     this.party = new Map(listed(state.parties).map(each => [each.id, each])) // clients and servers that are not on the map
     this.flows = listed(state.flows).filter(each => this.find(each.client) && this.find(each.server))
+    this.findings = state.findings ?? []
     this.flowGaps = state.flowGaps ?? []
     this.failing = new Set(this.problems.filter(each => each.severity === 'bad').flatMap(each => each.hosts ?? []))
   }
@@ -107,5 +108,8 @@ export class Model {
     ]
   }
 }
+
+// The name of a service within its stack.
+export const shortName = ({ name, stack }) => stack && name.startsWith(`${stack}_`) ? name.slice(stack.length + 1) : name
 
 export const isBroken = container => container.state !== 'running'

@@ -73,14 +73,15 @@ function drawVerdict() {
   if (!problem) {
     const silent = model.hosts.filter(each => each.note).length
     put($('verdict'), html`<h1>${icon('good')}All is well</h1>
-      <p class="soft">${silent ? `${plural(silent, 'host')} did not report on paths and containers.` : 'All hosts are responding, and no path or service is failing.'}</p>`)
+      <p class="soft">${silent ? `${plural(silent, 'host')} did not report on paths and containers.` : 'All hosts are responding, no path or service is failing, and no connection is being refused.'}</p>`)
     return
   }
   const others = problems.map((each, i) => each !== problem && html`<button class="link" data-problem="${i}">${each.title}</button> `)
   put($('verdict'), html`<div class="columns">
     <div><h1>${icon(problem.severity)}${problem.title}</h1>
-      <p>${problem.since && html`<b>Since ${clock(problem.since, { hour: '2-digit', minute: '2-digit' })}, for ${duration(model.time - problem.since)}.</b> `}${problem.effect}</p>
-      <div class="actions">${problem.trace && html`<button class="button first" data-trace="">Trace it</button>`}${problem.service && html`<button class="button first" data-show="${problem.service}">Show details</button>`}${problems.length > 1 && html`<span class="soft">Also:</span> ${others.slice(0, 6)}`}</div></div>
+      <p>${problem.since && html`<b>Since ${clock(problem.since, { hour: '2-digit', minute: '2-digit' })}, for ${duration(model.time - problem.since)}.</b> `}${
+        problem.last && html`<b>Last at ${clock(problem.last, { hour: '2-digit', minute: '2-digit' })}.</b> `}${problem.effect}</p>
+      <div class="actions">${problem.trace && html`<button class="button first" data-trace="">Trace it</button>`}${problem.service && html`<button class="button first" data-show="${problem.service}">Show details</button>`}${problems.length > 1 && html`<span class="soft">Also:</span> ${others.filter(Boolean).slice(0, 3)}`}</div></div>
     <div>${problem.fix && html`<p><b>${problem.fix}</b></p>`}${problem.command && command(problem.command)}<p class="soft">${problem.cause}</p></div></div>`)
 }
 

@@ -1,7 +1,7 @@
 // The side: services and events, or what was selected, or the trace between two selected objects.
 
 import { TONES, VERDICTS } from './graph.js'
-import { groupBy, isBroken, severity } from './model.js'
+import { groupBy, isBroken, severity, shortName } from './model.js'
 import { clock, command, duration, html, icon, plural, put, rate } from './text.js'
 
 const $ = id => document.getElementById(id)
@@ -34,9 +34,8 @@ function overview(model, view) {
 }
 
 function serviceRow(service, view) {
-  const name = service.stack && service.name.startsWith(`${service.stack}_`) ? service.name.slice(service.stack.length + 1) : service.name
   return html`<tr>
-    <td><button data-id="${service.id}" title="${service.name}">${name}</button>${service.ports?.length > 0 && html` <span class="soft">port ${service.ports.join(', ')}</span>`}
+    <td><button data-id="${service.id}" title="${service.name}">${shortName(service)}</button>${service.ports?.length > 0 && html` <span class="soft">port ${service.ports.join(', ')}</span>`}
     <td class="soft">${service.addresses?.[view.network] ?? Object.values(service.addresses ?? {})[0]}
     <td>${service.running < service.wanted ? html`<b class="warn">${service.running} of ${service.wanted}</b>` : service.running}</tr>`
 }
@@ -63,6 +62,18 @@ function flowTable(model, flows, heading, ends) {
     <td>${ends(each)}<br><span class="soft">${model.network.get(each.network)?.name ?? 'outbound'}, ${duration(Math.max(0, model.time - each.last))} ago</span>
     <td>${each.port}<td>${each.count.toLocaleString('en')}<br><span class="${TONES[each.verdict]}">${VERDICTS[each.verdict]}</span></tr>`)}</tbody></table>${
     flows.length > shown.length && html`<p class="soft">And ${(flows.length - shown.length).toLocaleString('en')} more:</p>${command('swarm flows')}`}`
+}
+
+// A service's rules, and what 'swarm policy check' says about them.
+function rules(model, { id, allow, outbound, addresses, containers }) {
+  const findings = model.findings.filter(each => each.service === id)
+  const networks = [...Object.keys(addresses ?? {}), ...containers.flatMap(each => each.networks)]
+  const hasPolicy = networks.some(each => model.network.get(each)?.policy)
+  if (!allow && !outbound && !hasPolicy && findings.length === 0) return ''
+  const list = (title, lines, none) => html`<dt>${title}</dt><dd>${lines?.length > 0 ? lines.map(each => html`<code>${each}</code>`) : html`<span class="soft">${none}</span>`}</dd>`
+  return html`<div class="rules"><h3>Rules</h3><dl class="facts">${list('Inbound', allow, allow || hasPolicy ? 'no client is allowed' : 'not limited')}${
+    list('Outbound', outbound, outbound ? 'nothing is allowed' : 'not limited')}</dl>${findings.map(each =>
+    html`<p class="finding ${each.problem && 'problem'}"><b>${each.problem ? 'Problem' : 'Note'}:</b> ${each.text}${each.fix && `: ${each.fix}`}</p>`)}</div>`
 }
 
 // A service's last error, and the output of the task that failed.
@@ -110,7 +121,7 @@ function selected(model, id) {
   const containers = object.containers ?? []
   return html`<section><h2>${object.name} <span class="soft">${model.where(id)}</span><span class="right"><button class="button" data-clear="">Close</button></span></h2>
     ${model.canTrace(id) && html`<p class="hint">Select a second container or service to trace the path to it.</p>`}
-    <dl class="facts">${facts}</dl>${model.kind(id) === 'service' && failure(model, object)}
+    <dl class="facts">${facts}</dl>${model.kind(id) === 'service' && [failure(model, object), rules(model, object)]}
     ${flowTable(model, model.flows.filter(each => each.server === id), 'Clients', each => html`${party(model, each.client)}${each.address && ` → ${each.address}`}`)}
     ${flowTable(model, model.flows.filter(each => each.client === id), 'Connects to', each => party(model, each.server, each.address))}
     ${containers.length > 0 && html`<table class="list"><thead><tr><th>${plural(containers.length, 'container')}<th>${object.role ? 'Address' : 'Host'}</tr></thead><tbody>${containers.map(each => html`<tr>

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from support.flows import flow, network, service
 
 from swarm.facts import Facts
@@ -10,6 +11,7 @@ from swarmctl.diagnose.nodes import Answer
 from swarmctl.flows.collect import Collector, Observed
 from swarmctl.ui.graph import RECENT, describe_flows
 from swarmctl.ui.history import History
+from swarmctl.ui.problems import ONGOING, find_problems
 
 NETWORKS = (network("blue"), network("red"))
 WEB = "web api 80/tcp allowed"
@@ -63,8 +65,10 @@ def test_a_loss_concerns_only_its_network_and_the_time_before_it():
 
 def on_the_page(*flows, now=100.0, labels=None):
     services = {name: service(name, labels) for name in ("web", "api")}
-    state = {"services": {name: {"name": name} for name in services}, "containers": {}}
-    return state | describe_flows(Observed(flows=flows), state, services, now)
+    state = {"services": {name: {"name": name, "wanted": 0, "running": 0} for name in services}}
+    state |= {"containers": {}, "hosts": {}, "paths": {}}
+    state |= describe_flows(Observed(flows=flows), state, services, now)
+    return state | {"problems": find_problems(state, now)}
 
 
 def verdicts(state):
@@ -84,23 +88,52 @@ def test_the_page_no_longer_marks_what_a_new_rule_allows():
     assert verdicts(state) == [("api", "allowed", 1)]
 
 
-def test_removed_services_leave_the_page_after_an_hour():
-    flows = flow("web old 80/tcp allowed"), flow("web outside=192.0.2.9 443/tcp allowed")
-    assert on_the_page(*flows)["parties"].keys() == {"service old", "outside"}
+def test_removed_services_leave_the_page_at_once_and_containers_after_an_hour():
+    servers = ("old", "container=old", "outside=192.0.2.9")
+    flows = [flow(f"web {each} 80/tcp allowed") for each in servers]
+    assert on_the_page(*flows, flow("old api 1/tcp refused"))["parties"].keys() == {
+        "container old",
+        "outside",
+    }
     assert verdicts(on_the_page(*flows, now=RECENT + 3)) == [("outside", "allowed", 1)]
 
 
 def test_a_port_scan_is_one_event():
-    history, empty = History(), {"hosts": {}, "problems": [], "paths": {}}
+    history = History()
     scan = [flow(f"web api {port}/tcp refused", last=99) for port in (1, 2)]
-    for flows in ([], scan[:1], scan):
-        state = on_the_page(*flows) | empty
-        for each in state["services"].values():
-            each["wanted"] = 1
-        history.add(state, 100)
+    for flows in ([], scan[:1], scan, []):
+        history.add(state := on_the_page(*flows), 100)
     assert [each["text"] for each in state["events"]] == [
-        "A connection from web to api on 1/tcp was refused"
+        "Connections from web to api are no longer refused",
+        "Connections from web to api are refused",
     ]
+
+
+def test_refused_connections_are_a_problem_until_a_rule_allows_them():
+    refused = flow("web api 5432/tcp refused", 110, last=99)
+    (problem,) = on_the_page(refused)["problems"]
+    assert (problem["severity"], problem["service"]) == ("bad", "api")
+    assert problem["effect"] == "The policy has refused 110 attempts on 5432/tcp."
+    assert problem["command"] == "swarm service update --allow-add '5432 from service:web' api"
+    assert [each["severity"] for each in on_the_page(refused, now=100 + ONGOING)["problems"]] == [
+        "warn"
+    ]
+    assert on_the_page(refused, labels={"overswarm.allow": "5432 from web"})["problems"] == []
+
+
+@pytest.mark.parametrize(
+    ("text", "is_problem"),
+    [
+        ("web outside=192.0.2.9 443/tcp refused", True),
+        ("unknown=10.8.0.5 api 80/tcp refused", True),
+        ("web web vrrp refused", True),
+        ("web api vrrp refused", False),
+        ("container=gone api 80/tcp refused", False),
+        ("web api 80/tcp audited", False),
+    ],
+)
+def test_which_flows_are_a_problem(text, is_problem):
+    assert len(on_the_page(flow(text))["problems"]) == is_problem
 
 
 def test_a_port_scan_is_one_arrow():

@@ -100,7 +100,7 @@ def _cluster(*items: Any) -> ClusterState:
 
 def _state(*items: Any, nodes: Any = (M1, W1, W2), reports: Any = None) -> Any:
     state = describe(_cluster(*items), nodes, reports or {})
-    return state | {"problems": find_problems(state)}
+    return state | {"problems": find_problems(state, 0)}
 
 
 def _reports(**silent: bool) -> dict[str, NodeReport]:
