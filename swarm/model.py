@@ -708,6 +708,8 @@ class SlotState:
     failed_task: str = ""
     evicted_task: str = ""
     vacated: bool = False
+    move_to: str = ""
+    moved_task: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

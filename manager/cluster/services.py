@@ -47,6 +47,9 @@ ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 """States in which no more tasks are replaced until the user updates the service again."""
 
+REBALANCE: Final = "rebalance"
+"""Begins the status message of an update that only moves tasks."""
+
 SHUTDOWN_AT_ONCE: Final = 1000
 """Tasks of a removed service that are stopped in its transaction; the task reaper stops the others."""
 
@@ -79,6 +82,7 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
         (same_tasks or _has_only_new_files(service))
         and state in {UpdateState.UPDATING, UpdateState.PAUSED}
         and service.previous_spec is not None
+        and not is_rebalance(service)
     ):
         # The update is unfinished. If it fails, the service must go back to what worked, in its new size.
         previous = replace(service.previous_spec, replicated=spec.replicated)
@@ -120,6 +124,11 @@ def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -
     message = failure or "manually requested rollback"
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=tx.now, message=message)
     _store(tx, updated, status)
+
+
+def is_rebalance(service: Service) -> bool:
+    """Return whether the latest update of a service is a rebalance, which does not change its spec."""
+    return service.update_status is not None and service.update_status.message.startswith(REBALANCE)
 
 
 def has_external_scheduler(view: View, service: Service) -> bool:

@@ -89,7 +89,7 @@ def manager_services(
         (logbroker_pb2, "Logs", logs),
         (scheduler_pb2, "Scheduler", Scheduler(client)),
         (scheduler_pb2, "ClientCertificates", ClientCertificates(client, managers)),
-        (slots_pb2, "Slots", Slots(client)),
+        (slots_pb2, "Slots", Slots(client, clock)),
         (keys_pb2, "Keys", Keys(client, clock)),
         (networks_pb2, "Networks", Networks(client)),
         (networks_pb2, "AttachableNetworks", AttachableNetworks(client)),

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from manager.clock import Clock
 from manager.cluster.homes import release_slot
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient, required
-from manager.store import Transaction
+from manager.scheduler.rebalance import Move, plan_moves, start_rebalance
+from manager.store import RepeatedError, Transaction
 from swarm.api.overswarm.v1 import slots_pb2 as pb
+from swarm.errors import PreconditionError
 
 
 class Slots:
     """Handler of ``overswarm.v1.Slots``."""
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, clock: Clock) -> None:
+        self._now = clock.wall
         self._client = client
 
     async def ReleaseSlot(
@@ -26,3 +30,26 @@ class Slots:
 
         await self._client.write(caller, build)
         return pb.ReleaseSlotResponse()
+
+    async def Rebalance(self, request: pb.RebalanceRequest, caller: Caller) -> pb.RebalanceResponse:
+        name = required(request.service, "service")
+
+        def build(tx: Transaction) -> list[Move]:
+            return start_rebalance(tx, tx.services.resolve(name))
+
+        if request.dry_run:
+            view = await self._client.read()
+            moves = plan_moves(view, view.services.resolve(name), self._now())
+        else:
+            try:
+                moves = await self._client.transact(caller, build)
+            except RepeatedError as error:
+                raise PreconditionError(
+                    f"the rebalance of service {name} has begun already: see 'swarm service ps'"
+                ) from error
+        return pb.RebalanceResponse(
+            moves=[
+                pb.SlotMove(slot=task.slot, from_node_id=task.node_id, to_node_id=node_id)
+                for task, _, node_id in moves
+            ]
+        )

@@ -169,6 +169,37 @@ class NodeChooser:
             return None
         return self._take(node, capacity)
 
+    def even_out(self, movable: Mapping[str, int], limit: int) -> list[tuple[str, str]]:
+        """Return moves from the busiest nodes to the best ones, for as long as they make the spread more even.
+
+        ``movable`` says how many tasks may leave each node. Those on nodes that are not available stay.
+        """
+        nodes = self._view.nodes.all()
+        for node in nodes if self._spread_keys else ():
+            self._by_group.update(dict.fromkeys(self._groups(node), self._share(node.id)))
+        targets = [it for it in nodes if it.id not in self._failures and not self._why_not(it)]
+        sources = [it for it in nodes if it.id in movable and self._why_not(it) != _NOT_AVAILABLE]
+        left = dict(movable)
+        moves: list[tuple[str, str]] = []
+        while sources and targets and len(moves) < limit:
+            source = max(sources, key=lambda node: self._rank(node)[1:])
+            self._add(source, -1)
+            target = min(targets, key=self._rank)
+            if self._rank(target)[1:3] < self._rank(source)[1:3]:
+                self._take(target, self._capacity(target))
+                moves.append((source.id, target.id))
+                left[source.id] -= 1
+                if self._is_full(target):
+                    targets.remove(target)
+            else:
+                self._add(source, 1)
+                if not self._spread_keys:
+                    break
+                left[source.id] = 0  # a smaller group may still be uneven
+            if not left[source.id]:
+                sources.remove(source)
+        return moves
+
     def explain(self, only: Node | None = None) -> str:
         """Return why no node is suitable, or why a given one is not."""
         if only is not None:
@@ -177,11 +208,14 @@ class NodeChooser:
             self._explanation = _explanation([self._why_not(node) for node in self._view.nodes])
         return self._explanation
 
-    def _take(self, node: Node, capacity: Capacity | None) -> Choice:
-        self._added[node.id] += 1
-        self._stale.add(node.id)
+    def _add(self, node: Node, count: int) -> None:
+        self._added[node.id] += count
         if self._spread_keys:
-            self._by_group.update(self._groups(node))
+            self._by_group.update(dict.fromkeys(self._groups(node), count))
+
+    def _take(self, node: Node, capacity: Capacity | None) -> Choice:
+        self._add(node, 1)
+        self._stale.add(node.id)
         generic = (capacity.select(self._wanted) if capacity else None) or ()
         self._given.setdefault(node.id, []).append(generic)
         if (left := self._capacity(node)) is not None:

@@ -91,6 +91,13 @@ class _Planner:
         return any(map(runs_first_release, self._view.nodes.managers()))
 
     @cached_property
+    def _awaits_nodes(self) -> bool:
+        """Whether some nodes have yet to find a new leader."""
+        return any(
+            it.status.state is NodeState.UNKNOWN and it.description for it in self._view.nodes
+        )
+
+    @cached_property
     def _first_state(self) -> SlotState:
         return self._update.first_state(paced=False)
 
@@ -163,6 +170,8 @@ class _Planner:
             may_prepare=not self._has_old_manager,
             fixed=addressing_of(self._service.spec).slots,
         ).run(slots)
+        for slot in slots if self._start_first else ():
+            self._finish_drain(slot)
 
     def _finish(self, slots: Collection[Slot]) -> ServicePlan:
         self._plan.slots = [slot for slot in slots if slot.has_changed]
@@ -340,8 +349,17 @@ class _Planner:
         if slot.is_outdated:
             is_under_way = state.paced and state.settled_at is None
             first = self._update.first_state(paced=is_under_way or not is_active(head))
-            state = replace(first, start_at=state.start_at, evicted_task=state.evicted_task)
-        slot.retire(head)
+            state = replace(
+                first,
+                start_at=state.start_at,
+                evicted_task=state.evicted_task,
+                moved_task=state.moved_task,
+            )
+        if self._is_serving(head) and self._may_linger(head):
+            slot.change(head, slot_state=None)
+            state = replace(state, moved_task=head.id)
+        else:
+            slot.retire(head)
         slot.add_task(state)
 
     def _retire_others(self, slot: Slot, head: Task) -> None:
@@ -354,6 +372,15 @@ class _Planner:
                 may_stay = False
             elif (is_active(task) or task.slot_state is not None) and not _is_done(task):
                 slot.retire(task)
+
+    def _finish_drain(self, slot: Slot) -> None:
+        """Stop a task on a drained node if no replacement is on its way."""
+        for task in slot.tasks:
+            if is_active(slot.planned(task)) and is_live(task) and self._may_linger(task):
+                head = slot.head
+                has_node = slot.new.node_id if slot.new else head and is_assigned(head)
+                if not (slot.is_occupied and (has_node or self._awaits_nodes)):
+                    slot.retire(task)
 
     def _explain_eviction(self, slot: Slot) -> None:
         """Show an evicted task as rejected, as Docker does, but only once it has really stopped."""
@@ -385,7 +412,11 @@ class _Planner:
                     may_stay = False
                 elif is_active(task) or task.slot_state is not None:
                     slot.retire(task)
-            slot.add_task(self._update.first_state(paced=True))
+            if slot.move_to and slot.head is not None:
+                slot.change(slot.head, slot_state=None)
+                slot.add_task(self._update.moved_state(slot.state, slot.head.id))
+            else:
+                slot.add_task(self._update.first_state(paced=True))
 
     def _may_update(self, slot: Slot) -> bool:
         # A slot that has finished runs again only because of an update, and a global one needs its node.
@@ -403,8 +434,20 @@ class _Planner:
         return (
             is_active(task)
             and task.status.state is TaskState.RUNNING
-            and not self._is_lost(task)
+            and (not self._is_lost(task) or self._may_linger(task))
             and not self._must_leave(task)
+        )
+
+    def _may_linger(self, task: Task) -> bool:
+        """Return whether a task is on a drained node, and may run there until its replacement does."""
+        node = self._view.nodes.get(task.node_id)
+        return (
+            self._start_first
+            and node is not None
+            and node.spec.availability is NodeAvailability.DRAIN
+            and node.status.state is not NodeState.DOWN
+            and self._service.spec.replicated is not None
+            and not (self._is_sticky or self._has_old_manager)
         )
 
     def _is_lost(self, task: Task) -> bool:

@@ -8,7 +8,8 @@ from typing import Any, Final, TypeAlias
 
 from manager.cluster.tasks import ended_by_itself, is_active, is_assigned, is_current, status_time
 from manager.store import View
-from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState
+from swarm.local_data import is_sticky
+from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
 
 SlotKey: TypeAlias = tuple[int, str]
 """(number, "") in replicated services and jobs, (0, node id) in global ones."""
@@ -38,7 +39,8 @@ class Slot:
 
     Attributes:
         head: the task that represents the slot and carries its state; None if the slot is empty.
-        is_outdated: the head does not match the service's spec.
+        is_outdated: the head does not match the service's spec, or waits for its turn in a rebalance.
+        move_to: the node to which that rebalance moves it.
         state: the slot's state, including planned changes.
         changes: planned versions of existing tasks, by id.
         new: the task that needs a node, if any.
@@ -52,6 +54,7 @@ class Slot:
         "home",
         "is_outdated",
         "key",
+        "move_to",
         "new",
         "state",
         "stored_home",
@@ -64,12 +67,13 @@ class Slot:
         self.changes: dict[str, Task] = {}
         self.new: NewTask | None = None
         self.head: Task | None = None
-        self.home = ""
+        self.home = self.move_to = ""
         self.stored_home: SlotHome | None = None
         self.is_outdated = False
         self.state = EMPTY_STATE
         current: list[Task] = []
         best: tuple[object, ...] = ()
+        moved = {task.slot_state.moved_task for task in tasks if task.slot_state}
         for task in tasks:
             if task.desired_state >= TaskState.REMOVE:
                 continue
@@ -78,11 +82,17 @@ class Slot:
                 current.append(task)
             elif service.job_status is not None:
                 continue  # of an earlier iteration
-            rank = _rank(task, matches=matches)
+            rank = _rank(task, matches=matches, is_moved=task.id in moved)
             if rank > best:
                 best, self.head, self.is_outdated = rank, task, not matches
         if self.head is not None:
             self.state = self.head.slot_state or _recovered_state(service, self.head, current)
+            if (
+                self.state.move_to
+                and not self.is_outdated
+                and _is_to_move(service, self.head, self.state)
+            ):
+                self.is_outdated, self.move_to = True, self.state.move_to
 
     def stick(self, stored: SlotHome | None) -> None:
         """Tie the slot to its home. One that has only just become sticky stays where it runs, or last ran."""
@@ -125,7 +135,8 @@ class Slot:
 
     def add_task(self, state: SlotState) -> None:
         """Plan a new head, which takes over the slot's state."""
-        self.state, self.new, self.is_outdated = state, NewTask(), False
+        self.state = replace(state, move_to="") if state.move_to else state
+        self.new, self.is_outdated = NewTask(), False
 
     @property
     def is_running(self) -> bool:
@@ -167,12 +178,24 @@ def _evidence_of_data(task: Task) -> tuple[object, ...]:
     return is_serving, state is not TaskState.REJECTED, task.meta.created_at or 0
 
 
-def _rank(task: Task, *, matches: bool) -> tuple[object, ...]:
+def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:
+    """Return whether the rebalance that has marked a slot goes on, and the slot still runs."""
+    status = service.update_status
+    return (
+        status is not None
+        and (status.state, status.started_at) == (UpdateState.UPDATING, state.update)
+        and head.status.state is head.desired_state is TaskState.RUNNING
+        and not is_sticky(service.spec)
+    )
+
+
+def _rank(task: Task, *, matches: bool, is_moved: bool) -> tuple[object, ...]:
     """Order the tasks of a slot; the highest is its head."""
     active, has_state = is_active(task), task.slot_state is not None
     return (
         matches and (active or has_state),
         active,
+        not is_moved,
         active and task.status.state is TaskState.RUNNING,
         has_state,
         task.meta.created_at or 0,

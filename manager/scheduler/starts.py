@@ -110,6 +110,8 @@ class Starter:
         only = nodes.get(slot.home or slot.key[1])
         if slot.home and only is None:
             return None
+        if (target := nodes.get(slot.move_to)) and (choice := chooser.choose_only(target)):
+            return choice
         choice = chooser.choose() if only is None else chooser.choose_only(only)
         if choice is not None:
             return choice

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from manager.cluster.services import ACTIVE, PAUSED
+from manager.cluster.services import ACTIVE, PAUSED, REBALANCE, is_rebalance
 from manager.cluster.tasks import ended_by_itself, status_time
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot
@@ -38,6 +38,9 @@ class Update:
         self._status = service.update_status or UpdateStatus()
         self._id = self._status.started_at or 0
         self._is_rollback = self._status.state in _ROLLING_BACK
+        self._name = (
+            "rollback" if self._is_rollback else REBALANCE if is_rebalance(service) else "update"
+        )
         self.config = update_config_of(service.spec, rollback=self._is_rollback)
         self.is_active = self._status.state in ACTIVE
         self.is_paused = self._status.state in PAUSED
@@ -45,6 +48,10 @@ class Update:
     def first_state(self, *, paced: bool) -> SlotState:
         """Return the state of a slot that gets its first task with the current spec."""
         return SlotState(update=self._id if paced or self.is_active else None, paced=paced)
+
+    def moved_state(self, state: SlotState, task_id: str) -> SlotState:
+        """Return the state of a slot whose turn in a rebalance has come; it keeps its restarts."""
+        return replace(state, paced=True, settled_at=None, start_at=None, moved_task=task_id)
 
     @property
     def _last_monitor(self) -> int:
@@ -84,6 +91,8 @@ class Update:
         cause = f"due to failure or early termination of task {last.failed_task}"
         if self._is_rollback:
             state, message = UpdateState.ROLLBACK_PAUSED, f"rollback paused {cause}"
+        elif self._name == REBALANCE:
+            state, message = UpdateState.PAUSED, f"{REBALANCE} paused {cause}"
         elif self.config.failure_action == "rollback" and self._service.previous_spec is not None:
             state, message = UpdateState.ROLLBACK_STARTED, f"update rolled back {cause}"
         else:
@@ -117,10 +126,9 @@ class Update:
         if end > self._now:
             plan.wake(end)
             return None
-        name = "rollback" if self._is_rollback else "update"
         state = UpdateState.ROLLBACK_COMPLETED if self._is_rollback else UpdateState.COMPLETED
         return replace(
-            self._status, state=state, completed_at=self._now, message=f"{name} completed"
+            self._status, state=state, completed_at=self._now, message=f"{self._name} completed"
         )
 
     def _is_member(self, slot: Slot) -> bool:

@@ -8,8 +8,11 @@ from swarm.api.overswarm.v1 import slots_pb2
 from swarm.client import Client
 from swarm.errors import NotFoundError
 from swarm.lookup import lookup
+from swarmctl.cli.api import Api
 from swarmctl.cli.completion import complete_nodes
-from swarmctl.cli.options import option, pass_client
+from swarmctl.cli.options import flag, option, pass_api, pass_client
+from swarmctl.cli.output import printable
+from swarmctl.cli.service_wait import wait_options, wait_until_converged
 
 
 @click.command()
@@ -32,6 +35,29 @@ def release(client: Client, target: str, to: str | None) -> None:
         request.node_id = node[0]
     client.slots.ReleaseSlot(request)
     click.echo(target)
+
+
+@click.command()
+@click.argument("name", metavar="SERVICE")
+@flag("--dry-run", "Only print the moves")
+@wait_options
+@pass_client
+@pass_api
+def rebalance(api: Api, client: Client, name: str, dry_run: bool, wait: bool, quiet: bool) -> None:
+    """Spread the tasks of a service over the nodes.
+
+    As few tasks as possible move, under the service's update policy.
+    """
+    moves = client.slots.Rebalance(slots_pb2.RebalanceRequest(service=name, dry_run=dry_run)).moves
+    if not moves:
+        click.echo(f"{name} is balanced: no task needs to move")
+        return
+    hostnames, verb = _hostnames(client), "would move" if dry_run else "moves"
+    for move in moves:
+        source, target = (hostnames.get(it, it) for it in (move.from_node_id, move.to_node_id))
+        click.echo(printable(f"{name}.{move.slot} {verb} from {source} to {target}"))
+    if wait and not dry_run:
+        wait_until_converged(api, name, quiet=quiet)
 
 
 def _hostnames(client: Client) -> dict[str, str]:

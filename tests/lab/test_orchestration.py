@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -143,3 +144,44 @@ def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: 
     eventually(contents, ["config 3 secret 1 1"])
     hosts.docker("m1", "service", "rm", "app_web")
     eventually(lambda: hosts.lab.run("m1", "docker", "config", "inspect", first).returncode, 1)
+
+
+def test_a_drain_fails_no_request_and_a_rebalance_refills_the_node(
+    hosts: DockerLab, tmp_path: Path
+) -> None:
+    server = "mkdir -p /srv; hostname >/srv/index.html; trap 'exit 0' TERM; httpd -f -h /srv & wait"
+    web = {
+        "command": ["sh", "-c", server],
+        "hostname": "{{.Node.Hostname}}",
+        "ports": ["8088:80"],
+        "deploy": {"update_config": {"order": "start-first", "monitor": "1s"}},
+    }
+    set_availability(hosts, "m1", "pause")
+    hosts.docker("m1", *deploy_command(tmp_path, {"web": web}))
+    url = f"http://{hosts.lab.state.require('m1').address}:8088/"
+    hosts.until_served("m1", url, "w1\n")
+    set_availability(hosts, "m1", "active")
+
+    answers, stop = tmp_path / "answers", tmp_path / "stop"
+    answers.touch()
+    client = f"until [ -e {stop} ]; do wget -T20 -t1 -qO- {url} || echo failed; sleep 0.05; done >{answers}"
+    with ThreadPoolExecutor(1) as pool:
+        load = pool.submit(hosts.lab.run, "m1", "sh", "-c", client, timeout=300)
+        try:
+            eventually(lambda: "w1" in answers.read_text(), True)
+            set_availability(hosts, "w1", "drain")
+            eventually(lambda: running_on(hosts, "app_web"), ["m1"])
+            eventually(lambda: answers.read_text().split()[-10:], ["m1"] * 10)
+        finally:
+            stop.touch()
+        load.result()
+    assert set(answers.read_text().split()) == {"m1", "w1"}
+
+    hosts.docker("m1", "service", "scale", "-d", "app_web=2")
+    eventually(lambda: running_on(hosts, "app_web"), ["m1", "m1"])
+    set_availability(hosts, "w1", "active")
+    rebalance = ("service", "rebalance", "app_web")
+    assert swarm(hosts, *rebalance, "--dry-run") == "app_web.2 would move from m1 to w1\n"
+    assert "app_web.2 moves from m1 to w1" in swarm(hosts, *rebalance, "--detach=false")
+    eventually(lambda: running_on(hosts, "app_web"), ["m1", "w1"])
+    assert "is balanced" in swarm(hosts, *rebalance)

@@ -30,6 +30,7 @@ def test_the_scheduler_keeps_its_rules(block):
         (planner, "after_restart", lambda _, state, now: state, "restart"),
         (planner._Planner, "_must_leave", lambda *_: False, "a task stays on an excluded node"),
         (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
+        (planner._Planner, "_may_linger", lambda *_: False, "a drain causes an outage"),
         (file_versions, "unused", lambda _, ids: set(ids), "deleted while it is needed"),
         (task_reaper, "unused", lambda *_: set(), "old content is never deleted"),
     ],

@@ -9,6 +9,7 @@ from manager.cluster.homes import homes_of
 from manager.cluster.runtime_spec import files_of
 from support.managers.scheduling.data import DataRules, is_sticky
 from support.managers.scheduling.files import FileRules
+from support.managers.scheduling.moves import MoveRules
 from support.managers.scheduling.services import SECOND, constraints_of
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 
@@ -96,6 +97,7 @@ class Checker:
         self.counts = Counter()
         self.last_action = 0
         self.data = DataRules(world, self)
+        self.moves = MoveRules(world, self)
         self._files = FileRules(world, self)
 
     def require(self, condition, rule, *about):
@@ -115,6 +117,7 @@ class Checker:
             old, new = change.old, change.new
             self.data.check(old, new)
             self._files.check(old, new)
+            self.moves.check(old, new)
             if isinstance(new, Node):
                 self._node_changed(old, new)
             elif isinstance(new, Service):
@@ -274,7 +277,11 @@ class Checker:
         others = [it for it in self._tasks(service, slot) if is_active(it)]
         if service.job_status or any(it.status.state is RUNNING for it in others):
             return
-        if self._running_since.get(task.id, 0) < self._spec_changed[service.id]:
+        if task.id in self.moves.tasks:
+            start_first = self._world.revision_of(service.spec.task).start_first
+            is_move = is_same(task.spec, service.spec.task)
+            self.require(not (is_move and start_first), "a rebalance causes an outage", task.id)
+        elif self._running_since.get(task.id, 0) < self._spec_changed[service.id]:
             self.require(
                 not is_same(task.spec, service.spec.task), "a task is replaced needlessly", task.id
             )

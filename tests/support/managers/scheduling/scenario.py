@@ -35,7 +35,10 @@ def simulate(seed, checker=Checker):
             world.edit_node("n1", _with_first_release)
         if user.has_extensions:
             world.put_config("settings", b"0")
-        user.create("a")
+        if seed % 10 in {1, 2}:
+            user.maintain("a")
+        else:
+            user.create("a")
         if seed % 4 == 0:
             user.create("b")
         world.run(world.rng.choice((0.2, 3, 3)))
@@ -72,6 +75,7 @@ class _User:
         extensions = (
             self._stick,
             self._release,
+            *[self._rebalance] * 3,
             *[self._change_config] * 3,
             self._availability,
             self._connection,
@@ -88,9 +92,25 @@ class _User:
         self._modes[name] = self._choice(MODES)
         constraints = self._choice(((), (), ("node.labels.ok==yes",)))
         spec = self._spec(name, self._choice((1, 2, 3)), constraints, faulty=0.2)
-        if self.has_extensions and spec.replicated and self._choice((True, False)):
+        if self.has_extensions and spec.replicated and self._choice((True, False, False)):
             spec = labelled(spec, {STICKY_LABEL: "true"})
         self._world.create(spec)
+
+    def maintain(self, name):
+        """Begin with a drain or a rebalance, which random actions rarely give something to do."""
+        world, self._modes[name] = self._world, "replicated"
+        for node in world.store.view.nodes.all()[1:]:
+            world.set_availability(node.id, NodeAvailability.PAUSE)
+        start_first = self._choice((True, True, False))
+        replicas = self._choice((2, 3, 4))
+        world.create(
+            self._spec(name, replicas, (), 0.2, gpus=0, host_port=0, start_first=start_first)
+        )
+        world.run(2)
+        world.checker.last_action = world.now()
+        self._rebalance(name, "")
+        if self._choice((True, False, False)):
+            world.set_availability("n1", NodeAvailability.DRAIN)
 
     def act(self):
         action = self._choice(self._actions)
@@ -99,27 +119,24 @@ class _User:
         nodes = [node.id for node in self._world.store.view.nodes]
         action(self._choice(list(self._modes)), self._choice(nodes))
 
-    def _spec(self, name, replicas, constraints, faulty):
+    def _spec(self, name, replicas, constraints, faulty, **fixed):
         choice = self._choice
-        return self._world.spec(
-            name,
-            self._modes[name],
-            replicas,
-            constraints,
-            behaviour=choice(FAULTY) if self._world.rng.random() < faulty else "good",
-            condition=choice(("any", "any", "any", "on_failure", "none")),
-            delay=choice((2, 5, 5)),
-            attempts=choice((0, 0, 1, 3)),
-            window=choice((0, 0, 8)),
-            gpus=choice((0, 0, 0, 1)),
-            host_port=choice((0,) * 7 + (8080,)),
-            parallelism=choice((1, 1, 2, 0)),
-            update_delay=choice((0, 0, 4, 20)),
-            monitor=choice((1, 5)),
-            action=choice(("pause", "rollback", "rollback", "continue")),
-            ratio=choice((0, 0, 0.4)),
-            start_first=choice((False, False, True)),
-        )
+        settings = {
+            "behaviour": choice(FAULTY) if self._world.rng.random() < faulty else "good",
+            "condition": choice(("any", "any", "any", "on_failure", "none")),
+            "delay": choice((2, 5, 5)),
+            "attempts": choice((0, 0, 1, 3)),
+            "window": choice((0, 0, 8)),
+            "gpus": choice((0, 0, 0, 1)),
+            "host_port": choice((0,) * 7 + (8080,)),
+            "parallelism": choice((1, 1, 2, 0)),
+            "update_delay": choice((0, 0, 4, 20)),
+            "monitor": choice((1, 5)),
+            "action": choice(("pause", "rollback", "rollback", "continue")),
+            "ratio": choice((0, 0, 0.4)),
+            "start_first": choice((False, False, True)),
+        }
+        return self._world.spec(name, self._modes[name], replicas, constraints, **settings | fixed)
 
     def _update(self, name, _):
         new = self._spec(name, 3, (), faulty=0.45)
@@ -158,6 +175,12 @@ class _User:
 
     def _change_config(self, *_):
         self._world.put_config("settings", self._choice((b"0", b"1", b"2", b"3")))
+
+    def _rebalance(self, name, _):
+        """Bring back all nodes first, so that there is often something to move."""
+        for node in self._world.store.view.nodes:
+            self._world.set_availability(node.id, NodeAvailability.ACTIVE)
+        self._world.rebalance(name)
 
     def _release(self, name, node_id):
         self._world.release(name, self._choice((1, 2)), self._choice(("", node_id)))

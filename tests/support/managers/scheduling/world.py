@@ -16,6 +16,7 @@ from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import create_service, update_service
 from manager.process import task_reaper
 from manager.scheduler import scheduler
+from manager.scheduler.rebalance import plan_moves, start_rebalance
 from manager.store import Store
 from support.managers.clock import VirtualClock
 from support.managers.loop import VirtualLoop
@@ -186,6 +187,14 @@ class World:
                 update_file(tx, config, spec, new_id=new_id)
             else:
                 tx.create(model.Config(id=new_id, spec=spec))
+
+        self.write(build)
+
+    def rebalance(self, name):
+        def build(tx):
+            service = tx.services.require(name)
+            self.checker.moves.planned(tx, service, plan_moves(tx, service, tx.now))
+            start_rebalance(tx, service)
 
         self.write(build)
 

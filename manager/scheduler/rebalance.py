@@ -1,0 +1,85 @@
+"""Chooses the slots that a rebalance moves. No I/O.
+
+The moves are stored in the slots' states, and carried out as an update in which these slots count as outdated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from manager.cluster.services import ACTIVE, PAUSED, REBALANCE, has_external_scheduler, is_rebalance
+from manager.cluster.tasks import is_active, status_time
+from manager.scheduler.nodes import NodeChooser
+from manager.scheduler.slots import Slot, group_by_slot
+from manager.store import Transaction, View
+from swarm.contract import STICKY_LABEL
+from swarm.errors import PreconditionError
+from swarm.local_data import is_sticky, unprotected_data
+from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
+
+MAX_MOVES: Final = 500
+"""Slots that one rebalance moves."""
+
+
+class Move(NamedTuple):
+    task: Task
+    state: SlotState
+    node_id: str
+
+
+def plan_moves(view: View, service: Service, now: int) -> list[Move]:
+    """Return the fewest moves that spread a service evenly; raise PreconditionError if its tasks must not move."""
+    if reason := _why_not(view, service):
+        raise PreconditionError(
+            f"cannot rebalance service {service.spec.annotations.name}: {reason}"
+        )
+    movable: dict[str, list[tuple[Task, SlotState]]] = {}
+    for key, tasks in sorted(group_by_slot(service, view.tasks.by_service(service.id)).items()):
+        slot = Slot(view, service, key, tasks)
+        head = slot.head
+        if key[0] and head and is_active(head) and head.status.state is TaskState.RUNNING:
+            movable.setdefault(head.node_id, []).append((head, slot.state))
+    counts = {node_id: len(heads) for node_id, heads in movable.items()}
+    moves = NodeChooser(view, service, now, {}).even_out(counts, MAX_MOVES)
+    return [Move(*movable[source].pop(), target) for source, target in moves]
+
+
+def start_rebalance(tx: Transaction, service: Service) -> list[Move]:
+    """Begin to carry out :func:`plan_moves`, and return the moves."""
+    moves = plan_moves(tx, service, tx.now)
+    for task, state, node_id in moves:
+        marked = replace(
+            state,
+            move_to=node_id,
+            update=tx.now,
+            paced=False,
+            failed_task="",
+            settled_at=status_time(task),
+        )
+        tx.update(replace(task, slot_state=marked))
+    if moves:
+        message = f"{REBALANCE} in progress"
+        status = UpdateStatus(state=UpdateState.UPDATING, started_at=tx.now, message=message)
+        tx.update(replace(service, update_status=status))
+    return moves
+
+
+def _why_not(view: View, service: Service) -> str:
+    state = service.update_status.state if service.update_status else None
+    if service.spec.replicated is None:
+        return "it is not a replicated service"
+    if has_external_scheduler(view, service):
+        return "it has an external scheduler"
+    if is_sticky(service.spec):
+        return "it is sticky, so its slots stay with their data"
+    if data := unprotected_data(service.spec):
+        return (
+            f"its tasks would leave {', '.join(data)} behind;"
+            f" add the label {STICKY_LABEL}=false if they may"
+        )
+    if state in ACTIVE:
+        return "an update or rebalance is in progress; wait until it has completed"
+    if state in PAUSED and not is_rebalance(service):
+        return "its update is paused; resume it or roll it back first"
+    return ""
