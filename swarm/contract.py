@@ -123,6 +123,10 @@ SCHEDULER_LABEL: Final = "overswarm.scheduler"
 STICKY_LABEL: Final = "overswarm.sticky"
 """On a service: ``true`` keeps each slot on the node that has its data, and ``false`` says that it may move."""
 
+SCHEDULE_LABEL: Final = "overswarm.schedule"
+TIMEZONE_LABEL: Final = "overswarm.schedule.timezone"
+"""On a job: a cron expression, and the time zone in which it is read."""
+
 UPDATABLE_LABEL: Final = "overswarm.updatable"
 """On a secret or config: ``true`` lets its content change, by a rolling update of the services that use it."""
 

@@ -658,6 +658,10 @@ class JobStatus:
 
     job_iteration: Version = Version()
     last_execution: int | None = None
+    next_execution: int | None = None
+    """Only a job with a schedule has this field and the following ones."""
+    running: bool = False
+    last_result: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

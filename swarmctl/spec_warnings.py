@@ -14,7 +14,7 @@ import structlog
 
 from swarm import addressing, balancing, devices, policy
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
+from swarm.contract import SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL, TIMEZONE_LABEL
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
 from swarm.errors import InvalidArgumentError
 from swarm.network_options import OPTIONS
@@ -27,7 +27,7 @@ MAX_WARNINGS: Final = 20
 
 _CONNECTIVITY: Final = "overswarm.connectivity"
 
-_FOR_SCHEDULER: Final = (STICKY_LABEL,)
+_FOR_SCHEDULER: Final = (STICKY_LABEL, SCHEDULE_LABEL, TIMEZONE_LABEL)
 
 _SERVICE_LABELS: Final = frozenset(
     {
@@ -82,6 +82,8 @@ def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel
             yield _ignored(key, value, "the service publishes no port")
         elif key in _FOR_SCHEDULER and SCHEDULER_LABEL in labels:
             yield _ignored(key, value, "the service has an external scheduler")
+        elif key == TIMEZONE_LABEL and SCHEDULE_LABEL not in labels:
+            yield _ignored(key, value, "the service has no schedule")
         elif key not in settings and key not in _SERVICE_LABELS:
             yield _ignored(key, value, _why_ignored(key, labels))
     for key, value in _ours(spec.task.container.labels):

@@ -6,7 +6,7 @@ and changes the objects; nothing takes effect until the transaction is committed
     await store.transact(lambda tx: create_network(tx, spec, network_id=new_id()))
 
 - ``networks``, ``services``, ``tasks``, ``nodes``, ``secrets``, ``cluster``: create, update and remove objects;
-- ``file_versions``: new content for secrets and configs;
+- ``file_versions``: new content for secrets and configs; ``schedules``: jobs with a cron expression;
 - ``ingress``: the ingress network of a new swarm; ``node_move``: nodes that switch between Docker and our agent;
 - ``placement``: tasks that a scheduler places on nodes; ``homes``: the nodes of sticky slots;
 - ``subnets``, ``addresses``, ``endpoints``: allocation of subnets, VNIs, IP addresses, virtual IPs and published ports;

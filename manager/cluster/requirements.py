@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, TypeAlias
 
-from manager.cluster import devices, homes, network_options, policy, service_addressing
+from manager.cluster import devices, homes, network_options, policy, schedules, service_addressing
 from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, View
@@ -23,6 +23,7 @@ _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] 
     service_addressing.requirements,
     devices.requirements,
     homes.requirements,
+    schedules.requirements,
     policy.requirements,
 )
 _OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] = (

@@ -13,6 +13,7 @@ from manager.cluster.annotations import check_labels, check_name
 from manager.cluster.devices import check_devices
 from manager.cluster.homes import check_sticky
 from manager.cluster.runtime_spec import check_generic
+from manager.cluster.schedules import check_schedule
 from manager.cluster.service_addressing import check_addressing
 from manager.cluster.service_container import check_container
 from swarm import balancing, specs
@@ -66,6 +67,7 @@ def check_service_spec(spec: ServiceSpec) -> None:
     check_addressing(spec)
     check_devices(spec)
     check_sticky(spec)
+    check_schedule(spec)
 
 
 def _check_task(service: ServiceSpec) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from manager.cluster import homes
+from manager.cluster import homes, schedules
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
 from manager.cluster.requirements import use_features
@@ -31,7 +31,6 @@ from swarm.errors import (
     UnimplementedError,
 )
 from swarm.model import (
-    JobStatus,
     Network,
     Service,
     ServiceSpec,
@@ -62,14 +61,14 @@ def create_service(tx: Transaction, spec: ServiceSpec, *, service_id: str) -> Se
         )
     service = Service(id=service_id, spec=spec, spec_version=Version())
     if is_job(spec):
-        service = replace(service, job_status=JobStatus(last_execution=tx.now))
+        service = replace(service, job_status=schedules.first_status(spec, tx.now))
     return tx.create(_with_endpoint(tx, service))
 
 
 def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None:
     """Replace the spec of a service and keep the old one for a rollback.
 
-    Even an unchanged spec resumes a paused update, and runs a job again.
+    Even an unchanged spec resumes a paused update, and runs a job without a schedule again.
     """
     _check_change(service.spec, spec)
     current, status = service.spec, service.update_status
@@ -206,9 +205,9 @@ def _has_outdated_task(view: View, service: Service) -> bool:
 
 
 def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> None:
-    if service.job_status is not None:  # a job has no rolling update; it runs again at once
-        following = Version(index=service.job_status.job_iteration.index + 1)
-        job = JobStatus(job_iteration=following, last_execution=tx.now)
+    if service.job_status is not None:  # a job has no rolling update
+        old = tx.services.require(service.id).spec
+        job = schedules.after_update(service.job_status, old, service.spec, tx.now)
         service, status = replace(service, job_status=job), None
     tx.update(_with_endpoint(tx, replace(service, update_status=status)))
 

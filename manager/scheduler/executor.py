@@ -23,6 +23,7 @@ from swarm.local_data import is_sticky
 from swarm.model import (
     Annotations,
     Endpoint,
+    JobStatus,
     Service,
     Task,
     TaskState,
@@ -117,6 +118,14 @@ def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> boo
         else:
             return True
     tx.update(replace(service, update_status=status))
+    return True
+
+
+def write_job_status(tx: Transaction, service: Service, status: JobStatus) -> bool:
+    """Begin or end a run of a scheduled job; False if the service has changed."""
+    if tx.services.get(service.id) != service:
+        return False
+    tx.update(replace(service, job_status=status))
     return True
 
 

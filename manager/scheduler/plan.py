@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from manager.scheduler.slots import Slot
-from swarm.model import TaskState, UpdateStatus
+from swarm.model import JobStatus, TaskState, UpdateStatus
 
 
 @dataclass(slots=True, kw_only=True)
@@ -15,6 +15,7 @@ class ServicePlan:
     Attributes:
         slots: the slots that change. The changes of one slot are committed together.
         status: the new status of the service's update; ``ROLLBACK_STARTED`` asks for a rollback.
+        job: the new status of a scheduled job.
         timers: when to plan again even if nothing changes, by slot number; None is the whole service.
         is_waiting: a task has no node, and may get one when other tasks end.
         steady: the slots of a service that is complete and up to date. As long as only their tasks change, each can
@@ -25,6 +26,7 @@ class ServicePlan:
 
     slots: list[Slot] = field(default_factory=list)
     status: UpdateStatus | None = None
+    job: JobStatus | None = None
     timers: dict[int | None, int] = field(default_factory=dict)
     is_waiting: bool = False
     steady: frozenset[int] = frozenset()

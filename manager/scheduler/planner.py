@@ -29,6 +29,7 @@ from manager.scheduler.capacity import Capacity
 from manager.scheduler.nodes import NodeChooser, has_engine_outage, runs_first_release
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import after_restart
+from manager.scheduler.runs import end_of_run, plan_between_runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
@@ -62,6 +63,8 @@ def plan_service(
         refused: why tasks of the service could not be placed on some nodes recently, by node id.
         only: slots among the last plan's :attr:`~ServicePlan.steady` ones, if nothing but their tasks has changed.
     """
+    if (plan := plan_between_runs(service, now)) is not None:
+        return plan
     planner = _Planner(view, service, now, refused or {})
     return (planner.plan_slots(only) if only else None) or planner.plan_all()
 
@@ -144,6 +147,7 @@ class _Planner:
         self._roll(wanted)
         self._start([*wanted, *frozen])
         plan.status = self._update.completion(wanted, plan)
+        plan.job = end_of_run(self._view, service, slots.values())
         if (
             service.spec.replicated is not None
             and len(wanted) == service.spec.replicated.replicas

@@ -14,7 +14,13 @@ from manager.clock import Clock
 from manager.cluster.changes import BATCH_SIZE, ChangeFeed, transact_in_batches
 from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, is_live
-from manager.scheduler.executor import hand_over, is_waiting, write_slots, write_status
+from manager.scheduler.executor import (
+    hand_over,
+    is_waiting,
+    write_job_status,
+    write_slots,
+    write_status,
+)
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.planner import plan_service
 from manager.scheduler.restarts import SECOND
@@ -186,6 +192,14 @@ class Scheduler:
         created, stopped = plan.created, len(plan.stopped)
         if created or stopped:
             log.info("service.scheduled", service=name, created=created, stopped=stopped)
+        if plan.job is not None and is_complete:
+            write = partial(write_job_status, service=service, status=plan.job)
+            if is_complete := await self._store.transact(write):
+                log.info(
+                    "job.run",
+                    service=name,
+                    detail="started" if plan.job.running else plan.job.last_result,
+                )
         if plan.status is None or not is_complete:
             return is_complete
         is_written = await self._store.transact(

@@ -68,7 +68,7 @@ FORMS: Final = {
     "IPAMConfig": "Subnet Range Gateway",
     # Services
     "Service": "ID=id! *meta Spec! PreviousSpec Endpoint! UpdateStatus JobStatus",
-    "JobStatus": "JobIteration! LastExecution",
+    "JobStatus": "JobIteration! LastExecution NextExecution Running LastResult",
     "ServiceSpec": (
         "*annotations TaskTemplate=task! Mode:ServiceMode UpdateConfig=update RollbackConfig=rollback"
         " EndpointSpec=endpoint"

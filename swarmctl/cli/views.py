@@ -242,6 +242,16 @@ def _addressing(labels: Mapping[str, str]) -> Iterable[tuple[str, str]]:
         yield "SRV record", f"_{name}._{protocol}, port {number}"
 
 
+def _runs(job: Row) -> Iterable[tuple[str, str]]:
+    """Yield the status of a job with a schedule."""
+    if "NextExecution" not in job:
+        return
+    started = go_time(job["LastExecution"]) if "LastExecution" in job else "never"
+    yield "Running since" if job.get("Running") else "Last run", started
+    yield "Last result", job.get("LastResult", "")
+    yield "Next run", go_time(job["NextExecution"])
+
+
 def _replicas(service: Row) -> str:
     status, mode = service["ServiceStatus"], service["Spec"]["Mode"]
     text = f"{status['RunningTasks']}/{status['DesiredTasks']}"
@@ -279,6 +289,7 @@ def _print_pretty(service: Row, network_name: Callable[[str], str]) -> None:
             ("Service mode", _mode(service)),
             ("Replicas", str(spec["Mode"].get("Replicated", {}).get("Replicas", ""))),
             ("Runs", _image(service)),
+            *_runs(service.get("JobStatus", {})),
             (
                 "Networks",
                 ", ".join(

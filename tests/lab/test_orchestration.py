@@ -185,3 +185,25 @@ def test_a_drain_fails_no_request_and_a_rebalance_refills_the_node(
     assert "app_web.2 moves from m1 to w1" in swarm(hosts, *rebalance, "--detach=false")
     eventually(lambda: running_on(hosts, "app_web"), ["m1", "w1"])
     assert "is balanced" in swarm(hosts, *rebalance)
+
+
+def test_a_job_runs_on_its_schedule(hosts: DockerLab, tmp_path: Path) -> None:
+    def status() -> dict[str, Any]:
+        return json.loads(hosts.docker("m1", "service", "inspect", "app_tick"))[0]["JobStatus"]
+
+    labels = {"overswarm.schedule": "0 0 29 2 *", "overswarm.schedule.timezone": "Asia/Tokyo"}
+    policy = {"condition": "none"}
+    tick = {
+        "command": ["echo", "tock"],
+        "deploy": {"mode": "replicated-job", "labels": labels, "restart_policy": policy},
+    }
+    hosts.docker("m1", *deploy_command(tmp_path, {"tick": tick}))
+    assert "-02-28T15:00:00" in status()["NextExecution"]
+    assert "LastExecution" not in status()
+
+    swarm(hosts, "service", "update", "--schedule", "*/5 * * * * *", "app_tick")
+    eventually(lambda: status()["JobIteration"].get("Index", 0) >= 1, True)
+    eventually(lambda: status()["LastResult"], "completed")
+    eventually(lambda: "tock" in hosts.docker("m1", "service", "logs", "app_tick"), True)
+    shown = " ".join(swarm(hosts, "service", "inspect", "--pretty", "app_tick").split())
+    assert "Last result: completed Next run: 2" in shown

@@ -6,7 +6,7 @@ import pytest
 from support import seeds
 from support.managers.scheduling import scenario
 
-from manager.cluster import file_versions
+from manager.cluster import file_versions, schedules
 from manager.process import task_reaper
 from manager.scheduler import planner
 from manager.scheduler.slots import Slot
@@ -30,6 +30,8 @@ def test_the_scheduler_keeps_its_rules(block):
         (planner, "after_restart", lambda _, state, now: state, "restart"),
         (planner._Planner, "_must_leave", lambda *_: False, "a task stays on an excluded node"),
         (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
+        (planner, "end_of_run", lambda *_: None, "a run is lost"),
+        (schedules, "next_run", lambda _, after: after, "a run is early or repeated"),
         (planner._Planner, "_may_linger", lambda *_: False, "a drain causes an outage"),
         (file_versions, "unused", lambda _, ids: set(ids), "deleted while it is needed"),
         (task_reaper, "unused", lambda *_: set(), "old content is never deleted"),

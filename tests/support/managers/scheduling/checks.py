@@ -10,6 +10,7 @@ from manager.cluster.runtime_spec import files_of
 from support.managers.scheduling.data import DataRules, is_sticky
 from support.managers.scheduling.files import FileRules
 from support.managers.scheduling.moves import MoveRules
+from support.managers.scheduling.runs import RunRules
 from support.managers.scheduling.services import SECOND, constraints_of
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 
@@ -99,6 +100,7 @@ class Checker:
         self.data = DataRules(world, self)
         self.moves = MoveRules(world, self)
         self._files = FileRules(world, self)
+        self._runs = RunRules(world, self)
 
     def require(self, condition, rule, *about):
         assert condition, f"{rule}, at {self._world.clock.now} ms: {about}"
@@ -117,6 +119,7 @@ class Checker:
             old, new = change.old, change.new
             self.data.check(old, new)
             self._files.check(old, new)
+            self._runs.check(old, new)
             self.moves.check(old, new)
             if isinstance(new, Node):
                 self._node_changed(old, new)
@@ -401,7 +404,10 @@ class Checker:
     def check_converged(self):
         """Check that all is as specified, some time after the last fault."""
         self._files.check_converged()
+        self._runs.check_converged()
         for service in self._view.services:
+            if service.job_status and service.job_status.next_execution:
+                continue  # it never comes to rest
             slots = self._wanted_slots(service)
             tasks = self._view.tasks.by_service(service.id)
             is_stuck = any(t.status.state is TaskState.PENDING for t in tasks) and not all(

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from manager.cluster.services import roll_back_service
 from support.managers.scheduling.checks import CONSTRAINTS, Checker
+from support.managers.scheduling.runs import OFTEN, RARELY
 from support.managers.scheduling.services import (
     constrained,
     constraints_of,
@@ -14,7 +15,7 @@ from support.managers.scheduling.services import (
     with_token,
 )
 from support.managers.scheduling.world import running_world
-from swarm.contract import AGENT_VERSION_LABEL, STICKY_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL
 from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription
 
 ACTIONS = 7
@@ -37,6 +38,8 @@ def simulate(seed, checker=Checker):
             world.put_config("settings", b"0")
         if seed % 10 in {1, 2}:
             user.maintain("a")
+        elif seed % 10 == 3:
+            user.schedule("a")
         else:
             user.create("a")
         if seed % 4 == 0:
@@ -48,6 +51,8 @@ def simulate(seed, checker=Checker):
         world.agents.is_calm = True
         for node_id in sorted(world.agents.cut_off):
             world.reconnect(node_id)
+        if seed % 10 == 3:
+            world.update("a", lambda spec: labelled(spec, {SCHEDULE_LABEL: RARELY}))
         world.run(600)
         world.checker.check_converged()
         return world
@@ -111,6 +116,12 @@ class _User:
         self._rebalance(name, "")
         if self._choice((True, False, False)):
             world.set_availability("n1", NodeAvailability.DRAIN)
+
+    def schedule(self, name):
+        self._modes[name] = self._choice(("job", "global job"))
+        spec = self._spec(name, self._choice((1, 2, 3)), (), faulty=0.3)
+        self._world.create(labelled(spec, {SCHEDULE_LABEL: OFTEN}))
+        self._actions += (self._leader, self._lost_answer, self._token) * 2
 
     def act(self):
         action = self._choice(self._actions)

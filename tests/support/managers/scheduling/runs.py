@@ -1,0 +1,73 @@
+"""The rules for scheduled jobs. Their schedule is every five minutes, or every ten seconds until the faults stop."""
+
+from __future__ import annotations
+
+from support.managers.scheduling.services import SECOND
+from swarm.contract import SCHEDULE_LABEL
+from swarm.model import NodeState, Service, Task, TaskState
+
+OFTEN, RARELY = "*/10 * * * * *", "*/5 * * * *"
+PERIODS = {OFTEN: 10 * SECOND, RARELY: 300 * SECOND}
+SLACK = 2 * SECOND
+"""A round of the scheduler, or a retry after a lost answer."""
+
+
+class RunRules:
+    """No run is early, repeated or lost, none overlaps another, and its result is true."""
+
+    def __init__(self, world, checker):
+        self._world = world
+        self._checker = checker
+        self._due = {}
+        """By service: the first time of its schedule that no run has served."""
+        self._idle_since = {}
+
+    def check(self, old, new):
+        if isinstance(new, Service) and SCHEDULE_LABEL in new.spec.annotations.labels:
+            self._job_changed(old, new)
+        elif isinstance(new, Task) and old is None and new.service_id in self._due:
+            status = self._world.store.view.services.require(new.service_id).job_status
+            self._checker.require(status.running, "a task starts between two runs", new.id)
+
+    def check_converged(self):
+        for service_id, due in self._due.items():
+            status = self._world.store.view.services.require(service_id).job_status
+            is_on_time = self._world.now() < max(due, self._idle_since[service_id]) + SLACK
+            tasks = self._world.store.view.tasks.by_service(service_id)
+            is_busy = status.running and any(it.status.state <= TaskState.RUNNING for it in tasks)
+            self._checker.require(is_on_time or is_busy, "a run is lost", service_id)
+
+    def _job_changed(self, old, job):
+        require, now, status = self._checker.require, job.meta.updated_at, job.job_status
+        schedule = job.spec.annotations.labels[SCHEDULE_LABEL]
+        if old is None or old.spec.annotations.labels[SCHEDULE_LABEL] != schedule:
+            self._due[job.id], self._idle_since[job.id] = _after(now, schedule), now
+        if old is None:
+            return
+        view = self._world.store.view
+        tasks = view.tasks.by_service(job.id)
+        is_forced = job.spec.task.force_update > old.spec.task.force_update
+        if status.last_execution != old.job_status.last_execution and not is_forced:
+            self._checker.counts["scheduled runs"] += 1
+            due, started = self._due[job.id], status.last_execution
+            require(started >= due, "a run is early or repeated", job.id)
+            require(now < max(due, self._idle_since[job.id]) + SLACK, "a run is lost", job.id)
+            self._due[job.id] = _after(started, schedule)
+            running = [
+                task.id
+                for task in tasks
+                if task.status.state is TaskState.RUNNING is task.desired_state
+                and view.nodes.require(task.node_id).status.state is not NodeState.DOWN
+            ]
+            require(not running, "two runs overlap", running)
+        elif old.job_status.running and not status.running:
+            self._idle_since[job.id] = now
+            own = [task for task in tasks if task.job_iteration == status.job_iteration]
+            done = {task.slot for task in own if task.status.state is TaskState.COMPLETE}
+            if status.last_result == "completed" and job.spec.replicated_job:
+                wanted = job.spec.replicated_job.total_completions
+                require(len(done) >= wanted, "a failed run is reported as completed", job.id)
+
+
+def _after(time, schedule):
+    return (time // PERIODS[schedule] + 1) * PERIODS[schedule]
