@@ -99,7 +99,7 @@ class Checker:
         self.last_action = 0
         self.data = DataRules(world, self)
         self.moves = MoveRules(world, self)
-        self._files = FileRules(world, self)
+        self.files = FileRules(world, self)
         self._runs = RunRules(world, self)
 
     def require(self, condition, rule, *about):
@@ -118,7 +118,7 @@ class Checker:
         for change in changes:
             old, new = change.old, change.new
             self.data.check(old, new)
-            self._files.check(old, new)
+            self.files.check(old, new)
             self._runs.check(old, new)
             self.moves.check(old, new)
             if isinstance(new, Node):
@@ -283,6 +283,9 @@ class Checker:
         if task.id in self.moves.tasks:
             start_first = self._world.revision_of(service.spec.task).start_first
             is_move = is_same(task.spec, service.spec.task)
+            last_start = max(self._running_since.get(it.id, 0) for it in self._tasks(service, slot))
+            if start_first and last_start > self._running_since[task.id]:
+                return  # its replacement has only just failed
             self.require(not (is_move and start_first), "a rebalance causes an outage", task.id)
         elif self._running_since.get(task.id, 0) < self._spec_changed[service.id]:
             self.require(
@@ -403,7 +406,7 @@ class Checker:
 
     def check_converged(self):
         """Check that all is as specified, some time after the last fault."""
-        self._files.check_converged()
+        self.files.check_converged()
         self._runs.check_converged()
         for service in self._view.services:
             if service.job_status and service.job_status.next_execution:

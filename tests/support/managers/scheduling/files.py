@@ -14,18 +14,20 @@ class FileRules:
         self._checker = checker
 
     def check(self, old, new):
-        require, view = self._checker.require, self._world.store.view
+        require = self._checker.require
         if isinstance(old, Config) and new is not None:
             require(old.spec.data == new.spec.data, "a running task sees new content", old.id)
         elif isinstance(old, Config):
             self._checker.counts["versions deleted"] += 1
             require(old.id not in self._needed(), "content is deleted while it is needed", old.id)
-        if isinstance(new, Config) and not new.retired:
-            self._checker.counts["configs changed"] += 1
-            name = new.spec.annotations.name
-            for service in view.services:
-                ids = {file.id for file in files_of(service.spec.task) if file.name == name}
-                require(ids <= {new.id}, "a service keeps the old content", service.id)
+
+    def changed(self, view, name):
+        """Check the transaction that has changed a config."""
+        self._checker.counts["configs changed"] += 1
+        for service in view.services:
+            ids = {file.id for file in files_of(service.spec.task) if file.name == name}
+            is_current = ids <= {view.configs.find(name).id}
+            self._checker.require(is_current, "a service keeps the old content", service.id)
 
     def check_converged(self):
         view, needed = self._world.store.view, self._needed()

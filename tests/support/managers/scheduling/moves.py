@@ -5,9 +5,18 @@ from __future__ import annotations
 from collections import Counter
 
 from support.managers.scheduling.data import is_sticky
-from swarm.model import NodeAvailability, NodeState, Task, TaskState
+from support.managers.scheduling.services import MS
+from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState
 
 RUNNING = TaskState.RUNNING
+RACE = 200 * MS
+"""A plan that was made before a change may be committed this long after it."""
+
+
+def _essence(item):
+    if isinstance(item, Service):
+        return item.spec
+    return item.spec.annotations, item.status.state is NodeState.DOWN
 
 
 class MoveRules:
@@ -21,6 +30,8 @@ class MoveRules:
         self._world = world
         self._checker = checker
         self.tasks = set()
+        self._changed = {}
+        """When a service's spec, or anything of a node but its availability, last changed."""
 
     def planned(self, view, service, moves):
         """Check the moves of a rebalance before they are stored."""
@@ -40,7 +51,8 @@ class MoveRules:
         require(not sources & targets, "a node gives and takes tasks", moves)
 
     def check(self, old, new):
-        """A running task is told to stop."""
+        if isinstance(old, Service | Node) and new and _essence(old) != _essence(new):
+            self._changed[old.id] = self._world.now()
         if not (isinstance(old, Task) and new and old.status.state is old.desired_state is RUNNING):
             return
         view = self._world.store.view
@@ -54,6 +66,7 @@ class MoveRules:
             or node.spec.availability is not NodeAvailability.DRAIN
             or node.status.state is NodeState.DOWN
             or any(other.role for other in view.nodes)
+            or any(self._world.now() - self._changed.get(it.id, 0) < RACE for it in (service, node))
         ):
             return
         self._checker.counts["start-first drains"] += 1

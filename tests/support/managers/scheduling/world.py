@@ -185,6 +185,8 @@ class World:
         def build(tx):
             if config := tx.configs.find(name):
                 update_file(tx, config, spec, new_id=new_id)
+                if config.spec.data != data:
+                    self.checker.files.changed(tx, name)
             else:
                 tx.create(model.Config(id=new_id, spec=spec))
 
@@ -202,7 +204,7 @@ class World:
         def build(tx):
             if tx.tasks.by_slot(name, slot):
                 release_slot(tx, tx.services.require(name), slot, node_id)
-                self.checker.data.released(name, slot, node_id)
+                self.checker.data.released(tx, name, slot, node_id)
 
         self.write(build)
 
