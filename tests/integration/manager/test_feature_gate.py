@@ -27,8 +27,8 @@ async def group(short_dir, make_swarm):
         await made.close()
 
 
-def create(manager):
-    annotations = {"name": "db", "labels": {"overswarm.discovery": "early"}}
+def create(manager, labels=None):
+    annotations = {"name": "db", "labels": labels or {"overswarm.discovery": "early"}}
     spec = {"annotations": annotations, "task": process(["true"]), "replicated": {}}
     return manager.control.CreateService(control_pb2.CreateServiceRequest(spec=spec))
 
@@ -52,6 +52,13 @@ async def test_nodes_without_a_feature_in_use_cannot_join(group, code_of):
     (service,) = leader.view.services
     await leader.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=service.id))
     await (await engine.register()).close()
+
+    await create(leader, {"overswarm.sticky": "true"})
+    join = membership_pb2_grpc.RaftMembershipStub(made.engines[0].connect()).Join(
+        membership_pb2.JoinRequest(addr=made.target),
+        metadata=((RAFT_ID_KEY, NEW_MEMBER), (VERSION_KEY, "0.2.0")),
+    )
+    assert "Overswarm 0.2 does not support" in (await code_of(join))[1]
 
 
 async def test_a_follower_does_not_rely_on_the_leader(group, code_of, monkeypatch):

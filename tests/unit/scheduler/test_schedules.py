@@ -39,6 +39,16 @@ def test_a_job_runs_only_at_its_times_or_when_it_is_forced(world):
     assert status(world).next_execution == due + 300 * SECOND
 
 
+def test_the_label_can_be_added_and_removed(world):
+    spec = world.spec("web", "global job")
+    deploy(world, spec)
+    deploy(world, labelled(spec, {SCHEDULE_LABEL: RARELY}))
+    world.run(10)
+    assert (len(tasks(world)), status(world).last_result) == (3, "completed")
+    deploy(world, spec)
+    assert (len(running(world)), status(world).next_execution) == (3, None)
+
+
 def test_a_run_that_is_due_waits_for_the_one_before(world):
     deploy(world, labelled(world.spec("web", "job"), {SCHEDULE_LABEL: OFTEN}))
     seconds_until(world, lambda: running(world))

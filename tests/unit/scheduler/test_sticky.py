@@ -45,6 +45,39 @@ def test_a_slot_waits_for_its_node_until_it_is_released(world):
     assert places(world) == {1: "n3"}
 
 
+@pytest.mark.parametrize(
+    ("cause", "reason"),
+    [
+        (lambda world: world.set_availability("n1", NodeAvailability.DRAIN), "is drained"),
+        (lambda world: world.set_label("n1", "no"), "is not suitable (scheduling constraints"),
+    ],
+)
+def test_a_slot_says_why_it_waits_and_returns(world, cause, reason):
+    spec = world.spec("web", constraints=["node.labels.ok==yes"], start_first=True)
+    deploy(world, labelled(spec, STICKY))
+    cause(world)
+    world.run(5)
+    assert not running(world)
+    assert reason in reasons(world)[0]
+    world.set_availability("n1", NodeAvailability.ACTIVE)
+    world.set_label("n1", "yes")
+    world.run(5)
+    assert places(world) == {1: "n1"}
+
+
+def test_a_slot_does_not_forget_a_node_that_was_removed(world):
+    spec = labelled(world.spec("web"), STICKY)
+    deploy(world, spec)
+    deploy(world, scaled(spec, 0))
+    world.run(3)
+    world.write(lambda tx: tx.delete("n1"))
+    deploy(world, spec)
+    assert "has this slot's data and was removed" in reasons(world)[0]
+    world.release("web", 1)
+    world.run(2)
+    assert places(world) == {1: "n2"}
+
+
 def test_homes_outlive_tasks_and_services(world):
     world.set_availability("n1", NodeAvailability.PAUSE)
     spec = world.spec("web", replicas=2)

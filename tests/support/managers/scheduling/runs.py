@@ -25,6 +25,8 @@ class RunRules:
     def check(self, old, new):
         if isinstance(new, Service) and SCHEDULE_LABEL in new.spec.annotations.labels:
             self._job_changed(old, new)
+        elif isinstance(new, Service):
+            self._due.pop(new.id, None)
         elif isinstance(new, Task) and old is None and new.service_id in self._due:
             status = self._world.store.view.services.require(new.service_id).job_status
             self._checker.require(status.running, "a task starts between two runs", new.id)
@@ -40,7 +42,7 @@ class RunRules:
     def _job_changed(self, old, job):
         require, now, status = self._checker.require, job.meta.updated_at, job.job_status
         schedule = job.spec.annotations.labels[SCHEDULE_LABEL]
-        if old is None or old.spec.annotations.labels[SCHEDULE_LABEL] != schedule:
+        if old is None or old.spec.annotations.labels.get(SCHEDULE_LABEL) != schedule:
             self._due[job.id], self._idle_since[job.id] = _after(now, schedule), now
         if old is None:
             return
