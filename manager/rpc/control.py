@@ -99,14 +99,13 @@ class Control(FileCalls):
         self, request: pb.ListNetworksRequest, caller: Caller
     ) -> pb.ListNetworksResponse:
         filters = request.filters
-        networks = select((await self._client.read()).networks.visible(), filters)
-        return pb.ListNetworksResponse(
-            networks=[
-                codec.encode(network)
-                for network in networks
-                if has_labels(network.spec.annotations.labels, filters.labels)
-            ]
+        networks = (
+            network
+            for network in select((await self._client.read()).networks, filters)
+            if not network.pending_delete
+            and has_labels(network.spec.annotations.labels, filters.labels)
         )
+        return pb.ListNetworksResponse(networks=await self._encoder.encode(networks))
 
     async def CreateNetwork(
         self, request: pb.CreateNetworkRequest, caller: Caller
@@ -143,7 +142,7 @@ class Control(FileCalls):
         filters = request.filters
         services = (
             service
-            for service in select((await self._client.read()).services.all(), filters)
+            for service in select((await self._client.read()).services, filters)
             if has_labels(service.spec.annotations.labels, filters.labels)
             and one_of(runtime_of(service.spec.task), filters.runtimes)
         )
@@ -232,7 +231,7 @@ class Control(FileCalls):
                 and (not filters.up_to_date or is_up_to_date(view, task))
             )
 
-        tasks = filter(matches, select(view.tasks.all(), filters))
+        tasks = filter(matches, select(view.tasks, filters, _indexed_tasks(view, filters)))
         answer = pb.ListTasksResponse(tasks=await self._encoder.encode(tasks))
         hide_passwords(answer.tasks, caller)
         return answer
@@ -254,7 +253,7 @@ class Control(FileCalls):
         filters = request.filters
         nodes = (
             self._with_manager_status(node)
-            for node in select((await self._client.read()).nodes.all(), filters)
+            for node in select((await self._client.read()).nodes, filters)
             if has_labels(engine_of(node.description).labels, filters.labels)
             and has_labels(node.spec.annotations.labels, filters.node_labels)
             and one_of(int(node.spec.membership), filters.memberships)
@@ -305,7 +304,7 @@ class Control(FileCalls):
         self, request: pb.ListClustersRequest, caller: Caller
     ) -> pb.ListClustersResponse:
         filters = request.filters
-        clusters = select((await self._client.read()).clusters.all(), filters)
+        clusters = select((await self._client.read()).clusters, filters)
         return pb.ListClustersResponse(
             clusters=[
                 codec.encode(redacted(cluster))
@@ -351,6 +350,15 @@ def _service_spec_untrusted(
     spec = codec.decode(ServiceSpec, message)
     check_service_spec(spec)
     return spec
+
+
+def _indexed_tasks(view: View, filters: pb.ListTasksRequest.Filters) -> list[Task] | None:
+    """Return the tasks of the services or nodes in a filter, by id; None if it names neither."""
+    find = view.tasks.by_service if filters.service_ids else view.tasks.by_node
+    ids = set(bounded(filters.service_ids or filters.node_ids))
+    return (
+        sorted((task for each in ids for task in find(each)), key=lambda it: it.id) if ids else None
+    )
 
 
 def _service_status(view: View, service_id: str) -> pb.ListServiceStatusesResponse.ServiceStatus:

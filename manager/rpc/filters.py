@@ -8,23 +8,31 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeVar
 
-from manager.store import StoreObject, name_of
+from manager.store import Table, name_of
 from swarm.errors import InvalidArgumentError
+from swarm.model import Cluster, Config, Network, Node, Secret, Service, Task
 
 MAX_VALUES: Final = 1024
 """Values per filter."""
 
-T = TypeVar("T", bound=StoreObject)
+T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)
 V = TypeVar("V")
 
 
-def select(items: Iterable[T], filters: Any) -> list[T]:
-    """Return the objects that match the filters for names and ids, which all lists have."""
+def select(table: Table[T], filters: Any, among: Iterable[T] | None = None) -> list[T]:
+    """Return the objects that match the filters for names and ids, which all lists have.
+
+    ``among`` are the only objects of the table that other filters leave.
+    """
     names, prefixes = frozenset(bounded(filters.names)), bounded(filters.name_prefixes)
     id_prefixes = bounded(filters.id_prefixes)
+    if id_prefixes:
+        among = table.with_id_prefix(id_prefixes)
+    elif among is None:
+        among = table.named(names) if names else table.all()
     return [
         item
-        for item in items
+        for item in among
         if (not names or name_of(item) in names)
         and (not prefixes or name_of(item).startswith(prefixes))
         and (not id_prefixes or item.id.startswith(id_prefixes))

@@ -37,7 +37,7 @@ class Files:
 
     async def list(self, request: Any) -> Any:
         filters = request.filters
-        found = select(self._table(await self._client.read()).all(), filters)
+        found = select(self._table(await self._client.read()), filters)
         shown = [
             self._encode(each)
             for each in found

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from enum import IntEnum
 from typing import Generic, TypeAlias, TypeVar
 
 from swarm import addressing
 from swarm.errors import NotFoundError
+from swarm.identity.ids import ID_LENGTH
 from swarm.ip import IPAddress
 from swarm.lookup import lookup
 from swarm.model import (
@@ -98,6 +99,18 @@ class Table(Generic[T]):
         found = self._select(("name", name.lower()))
         return found[0] if found else None
 
+    def named(self, names: Collection[str]) -> tuple[T, ...]:
+        """Return the objects with one of these names, in exactly this case."""
+        found = self._select(*(("name", name.lower()) for name in names))
+        return tuple([each for each in found if name_of(each) in names])
+
+    def with_id_prefix(self, prefixes: Collection[str]) -> tuple[T, ...]:
+        """Return the objects whose ids begin with one of these; a whole id takes no search."""
+        ids = {each for each in prefixes if len(each) == ID_LENGTH and each in self._objects}
+        if others := tuple(set(prefixes) - ids):
+            ids.update([key for key in self._objects if key.startswith(others)])
+        return tuple([self._objects[each] for each in sorted(ids)])
+
     def resolve(self, argument: str) -> T:
         """Return the network or service that a user means: by id, name, or unique start of its id.
 
@@ -181,6 +194,9 @@ class NodeTable(Table[Node]):
     def managers(self) -> tuple[Node, ...]:
         """Return the nodes whose role is manager."""
         return self._select(("manager",))
+
+    def named(self, names: Collection[str]) -> tuple[Node, ...]:
+        return tuple([each for each in self.all() if name_of(each) in names])
 
     def has_address(self, address: str) -> bool:
         """Return whether a node's last session came from this address."""
@@ -289,6 +305,9 @@ class TaskTable(Table[Task]):
     def by_service(self, service_id: str) -> tuple[Task, ...]:
         """Return the tasks of a service; with an empty id, the tasks without a service."""
         return self._select(("service", service_id))
+
+    def named(self, names: Collection[str]) -> tuple[Task, ...]:
+        return tuple([each for each in self.all() if each.annotations.name in names])
 
     def by_network(self, network_id: str) -> tuple[Task, ...]:
         """Return the tasks that are attached to a network, or want to be."""

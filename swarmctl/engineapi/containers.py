@@ -175,7 +175,7 @@ async def _wait_for_networks(call: Call, names: list[str]) -> None:
         RefusedError: only services may use a network.
     """
     if (await call.daemon.info()).manager:
-        networks = await swarm_networks(call)
+        networks = await swarm_networks(call, names)
         for name in names:
             found = find_network(networks, name)
             if found is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.api.overswarm.v1.events_pb2_grpc import EventsStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
+from swarm.identity.ids import ID_LENGTH
 from swarm.lookup import lookup
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
@@ -102,13 +103,28 @@ class Daemon:
 
     async def find(self, kind: str, text: str) -> Any:
         """Return the object with this id, else with this name, else whose id begins so."""
-        by_prefix = await self.list(kind, id_prefixes=[text])
-        if exact := [each for each in by_prefix if each.id == text]:
-            return exact[0]
-        # The managers match names: nodes have several, and case is ignored.
-        by_name = await self.list(kind, names=[text])
+        if len(text) == ID_LENGTH:
+            for each in await self.list(kind, id_prefixes=[text]):
+                if each.id == text:
+                    return each
+        by_name = await self.list(kind, names=[text])  # a node's is its host name
         name = text if by_name else ""
-        found = lookup(kind, text, by_name or by_prefix, lambda each: (each.id, name))
+        matches = by_name or await self.list(kind, id_prefixes=[text])
+        found = lookup(kind, text, matches, lambda each: (each.id, name))
         if found is None:
             raise not_found(kind, text)
         return found
+
+    async def networks(self, texts: Collection[str]) -> Sequence[objects_pb2.Network]:
+        """Return the networks that these names, ids or beginnings of ids can mean."""
+        found = {}
+        if ids := [text for text in texts if len(text) == ID_LENGTH]:
+            found = {each.id: each for each in await self.list("network", id_prefixes=ids)}
+        if names := set(texts) - found.keys():
+            named = await self.list("network", names=names)
+            found |= {each.id: each for each in named}
+            if prefixes := names - {each.spec.annotations.name for each in named}:
+                found |= {
+                    each.id: each for each in await self.list("network", id_prefixes=prefixes)
+                }
+        return list(found.values())

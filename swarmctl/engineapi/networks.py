@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
@@ -33,6 +33,7 @@ ENGINE_DRIVER: Final = "overswarm"
 """Driver of the networks through which an engine's containers join those of the swarm."""
 
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
+_PREDEFINED_NAMES: Final = [each.spec.annotations.name for each in PREDEFINED]
 _CREATE_KEYS: Final = (
     *("name", "checkduplicate", "driver", "scope", "options", "labels", "ipam", "internal"),
     *("enableipv4", "enableipv6", "attachable", "ingress", "configonly", "configfrom"),
@@ -71,7 +72,7 @@ def _without_copies(found: list[Json], networks: list[objects_pb2.Network]) -> l
 async def inspect(call: Call) -> web.Response:
     scope = call.query.get("scope")
     if scope == "swarm" and (await call.daemon.info()).manager:
-        network = find_network(await _service_networks(call), call.name)
+        network = find_network(await _service_networks(call, [call.name]), call.name)
     else:
         network = None if scope == "local" else await _find(call)
     if network is None:
@@ -81,7 +82,7 @@ async def inspect(call: Call) -> web.Response:
             return answered
         if scope == "local":
             raise not_found("network", call.name)
-        network = find_network(await swarm_networks(call), swarm_id(found))
+        network = find_network(await swarm_networks(call, [swarm_id(found)]), swarm_id(found))
         if network is None:  # a worker knows a network of the swarm only while it is in use there
             return answer({**found, "Id": swarm_id(found), "Scope": "swarm", "Driver": "overlay"})
     if is_node_local(network):
@@ -224,20 +225,27 @@ def drop_swarm_id(endpoint: object) -> None:
         set_key(endpoint, "NetworkID", "")
 
 
-async def swarm_networks(call: Call) -> list[objects_pb2.Network]:
-    """Return the networks of the swarm; on a worker, those in use there; outside of a swarm, none."""
+async def swarm_networks(call: Call, texts: Collection[str] = ()) -> list[objects_pb2.Network]:
+    """Return the networks of the swarm; on a worker, those in use there; outside of a swarm, none.
+
+    With ``texts``, those that :func:`find_network` would not find for any of them may be missing.
+    """
     info = await call.daemon.info()
     if info.manager:
-        found = await call.daemon.list("network")
+        found = await (call.daemon.networks(texts) if texts else call.daemon.list("network"))
     else:
         answer = await call.daemon.local("ListLocalNetworks", local_pb2.ListLocalNetworksRequest())
         found = [each.network for each in answer.networks]
     return [each for each in found if PREDEFINED_LABEL not in each.spec.annotations.labels]
 
 
-async def _service_networks(call: Call) -> list[objects_pb2.Network]:
-    """Return the networks that services can use: the managers', and the predefined ones."""
-    stored = await call.daemon.list("network")
+async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_pb2.Network]:
+    """Return the networks for services that these texts can mean: the managers', and the predefined ones."""
+    stored = await call.daemon.networks(texts)
+    if any(each.id.startswith(text) for each in PREDEFINED for text in texts):
+        # A swarm that came from Docker has them under other ids.
+        stored = [*stored, *await call.daemon.list("network", names=_PREDEFINED_NAMES)]
+        stored = list({each.id: each for each in stored}.values())
     names = {each.spec.annotations.name for each in stored}
     missing = [each for each in PREDEFINED if each.spec.annotations.name not in names]
     return [*stored, *map(codec.encode, missing)]
@@ -245,12 +253,12 @@ async def _service_networks(call: Call) -> list[objects_pb2.Network]:
 
 async def resolve_targets(call: Call, configs: Sequence[types_pb2.NetworkAttachmentConfig]) -> None:
     """Replace the networks that a service's spec names by their ids in the swarm."""
-    networks = await _service_networks(call) if configs else []
+    networks = await _service_networks(call, {config.target for config in configs})
     for config in configs:
         found = find_network(networks, config.target)
         if found is None and (local := await _engine_network(call, config.target)):
             # Clients know "host" and "bridge" by the engine's ids.
-            found = find_network(networks, local["Name"])
+            found = find_network(await _service_networks(call, [local["Name"]]), local["Name"])
             if found is None and local["Driver"] != ENGINE_DRIVER:
                 raise RefusedError(
                     403,
@@ -300,7 +308,7 @@ async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
 
 
 async def _find(call: Call) -> objects_pb2.Network | None:
-    return find_network(await swarm_networks(call), call.name)
+    return find_network(await swarm_networks(call, [call.name]), call.name)
 
 
 async def _ask_engine(call: Call, body: Json | None = None) -> web.Response:
