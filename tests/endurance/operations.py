@@ -218,6 +218,14 @@ def read_logs(choice: Choice) -> Operation:
     return Operation([docker("service", "logs", name)], [name])
 
 
+def run_in_task(choice: Choice) -> Operation:
+    """Run a command that fails unless it finds the task's server. A drain would remove the task."""
+    host = choice.active_host()
+    test = f"echo ping | busybox nc 127.0.0.1 {workload.PORT} | grep -q $HOSTNAME"
+    words = ("swarm", "service", "exec", f"everywhere.{host}", "sh", "-c", test)
+    return Operation([Command(words)], [f"availability of {host}"])
+
+
 def _update(service: str, *flags: str) -> Command:
     return docker("service", "update", "-d", "--no-resolve-image", *flags, service)
 
@@ -243,5 +251,6 @@ OPERATIONS: dict[str, tuple[Callable[[Choice], Operation | None], int]] = {
     "rotate-ca": (rotate_ca, 1),
     "rotate-keys": (rotate_keys, 1),
     "read-logs": (read_logs, 1),
+    "run-in-task": (run_in_task, 2),
 }
 """Each kind with its relative frequency."""

@@ -32,6 +32,9 @@ LIVE_RESTORE = ("m2", "m3")
 SURVIVOR = "m3"
 """Stays a manager, and its processes are never killed, so that their leaks add up."""
 
+WITHOUT_DEVICE = "m1"
+"""The other hosts allow tasks to use a device."""
+
 DISK_MIB = 192
 """Size of each state directory; ``swarm doctor`` fails with less than a tenth of a GiB."""
 
@@ -130,6 +133,10 @@ def testbed(checkout: Path, logs: Path) -> Iterator[Testbed]:
             disk.mkdir(parents=True)
             options = f"size={DISK_MIB}m,mode=700"
             subprocess.run(["mount", "-t", "tmpfs", "-o", options, "lab-disk", disk], check=True)
+            devices = [] if host == WITHOUT_DEVICE else ["/dev/zero"]
+            lab.state.config(host).write_text(
+                f"allow-privileged = true\nallow-devices = {devices}\n"
+            )
         bed = Testbed(lab, checkout)
         try:
             workers = len(HOSTS) - len(MANAGERS)

@@ -17,11 +17,17 @@ from endurance.testbed import HOSTS
 from swarmctl.lab.engine import IMAGE
 
 PORT = 7000
+DEVICE = "/dev/stick"
+"""The server of the service ``vault`` does not start without it."""
+
 SERVER = (
     "sh",
     "-c",
-    # It exits with 0 on SIGTERM, as most servers do.
-    f"trap 'exit 0' TERM; busybox nc -ll -p {PORT} -e sh -c 'echo $HOSTNAME; exec cat' & wait",
+    (
+        "[ -c ${DEVICE:-/dev/null} ] || exit 1; "
+        # It exits with 0 on SIGTERM, as most servers do.
+        f"trap 'exit 0' TERM; busybox nc -ll -p {PORT} -e sh -c 'echo $HOSTNAME; exec cat' & wait"
+    ),
 )
 
 STACKS = ("shop", "blog")
@@ -117,8 +123,19 @@ def missing(now: Snapshot) -> Iterator[Command]:
     if "guarded" not in now.networks:
         yield create_network("guarded", "--label=overswarm.policy=enforce")
     for name, flags in {
-        "everywhere": ("--network=front", "--mode=global", f"-p={PUBLISHED['everywhere']}:{PORT}"),
-        "vault": ("--network=guarded", "--label", allow_label(HOSTS[:2])),
+        "everywhere": (
+            "--network=front",
+            "--mode=global",
+            f"-p={PUBLISHED['everywhere']}:{PORT}",
+            "--label=overswarm.privileged=true",
+        ),
+        "vault": (
+            "--network=guarded",
+            "--label",
+            allow_label(HOSTS[:2]),
+            f"--label=overswarm.devices=/dev/zero:{DEVICE}",
+            f"--env=DEVICE={DEVICE}",
+        ),
     }.items():
         if name not in now.services:
             yield docker(
