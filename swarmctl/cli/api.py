@@ -30,6 +30,9 @@ CALL_TIMEOUT: Final = 60.0
 SWARM_INFO: Final = "/info?swarm=1"
 """What ``docker info`` says of the swarm, without asking the host's engine, which takes long."""
 
+NODE_INFO: Final = f"{SWARM_INFO}&local=1"
+"""The part of that which needs no manager."""
+
 _ERRORS: Final[Mapping[int, type[SwarmError]]] = {
     400: InvalidArgumentError,
     404: NotFoundError,

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX
 from swarm.features import REFUSED_PREFIX
-from swarmctl.cli.api import SWARM_INFO, Api, path
+from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.output import (
     Labels,
     ListOptions,
@@ -40,7 +40,8 @@ _DEFAULT: Final = ListOptions()
 
 
 def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
-    nodes, about = api.get(path("nodes", filters=options.filters), SWARM_INFO)
+    info = NODE_INFO if options.form == "table" else SWARM_INFO  # only TLSStatus needs the cluster
+    nodes, about = api.get(path("nodes", filters=options.filters), info)
     own_id, cluster = about["Swarm"]["NodeID"], about["Swarm"].get("Cluster", {})
     rows = [
         {
@@ -98,7 +99,7 @@ def hostname(node: Row) -> str:
 def find_node(api: Api, name: str, **query: object) -> Any:
     """Return a node; ``self`` is the node of this host."""
     if name == "self":
-        name = api.get(SWARM_INFO)["Swarm"]["NodeID"]
+        name = api.get(NODE_INFO)["Swarm"]["NodeID"]
     return api.get(path("nodes", name, **query))
 
 

@@ -62,7 +62,7 @@ async def version(call: Call) -> web.Response:
 async def info(call: Call) -> web.Response:
     node = await call.daemon.info()
     if call.flag("swarm"):  # ours: for 'swarm node ls'
-        return answer({"Swarm": await _swarm(call, node)})
+        return answer({"Swarm": await _swarm(call, node, local=call.flag("local"))})
     path = f"/v{text((await call.gap()).engine)}/info"  # newer versions lack some fields
     about = asyncio.create_task(call.engine.get(path))  # engines take their time
     try:
@@ -102,7 +102,7 @@ def _host(node: local_pb2.InfoResponse) -> Json:
     }
 
 
-async def _swarm(call: Call, node: local_pb2.InfoResponse) -> Json:
+async def _swarm(call: Call, node: local_pb2.InfoResponse, *, local: bool = False) -> Json:
     managers = [{"NodeID": each.node_id, "Addr": each.addr} for each in node.managers]
     result: Json = {
         "NodeID": node.node_id,
@@ -113,6 +113,8 @@ async def _swarm(call: Call, node: local_pb2.InfoResponse) -> Json:
         "RemoteManagers": managers or None,
     }
     if node.manager and node.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
+        if local:
+            return {**result, "ControlAvailable": True}
         try:
             nodes, cluster = await asyncio.gather(call.daemon.list("node"), call.daemon.cluster())
         except RefusedError as error:
