@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sys
+import threading
 
 import click
+import grpc
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.client import Client
-from swarm.errors import InvalidArgumentError
+from swarm.client import Client, translate_error
+from swarm.errors import InvalidArgumentError, UnavailableError
 from swarmctl.cli.container import exec_options, exit_code_125
 from swarmctl.cli.inputs import environment
 from swarmctl.cli.options import command_argument, pass_client
@@ -51,4 +53,11 @@ def exec_(
         rows=rows,
         columns=columns,
     )
-    return run_stream(client.exec.Run, first, remote=True)
+    started = threading.Event()
+    try:
+        return run_stream(client.exec.Run, first, on_attached=started.set, remote=True)
+    except grpc.RpcError as error:
+        if not started.is_set():
+            raise
+        reason = translate_error(error, str(client.path))
+        raise UnavailableError(f"the result of the command is unknown: {reason}") from error

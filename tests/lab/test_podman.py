@@ -396,4 +396,16 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
     script = "cat; echo error >&2; exit 3"
     result = lab.run("m1", "swarm", "service", "exec", "-i", "db", "sh", "-c", script, stdin="in")
     assert (result.returncode, result.stdout, result.stderr) == (3, "in", "error\n")
+    endless = 'trap "" PIPE; while :; do busybox stty size; sleep 1; done'
+    shown = lab.run(
+        "m1",
+        "sh",
+        "-c",
+        f"LINES=24 COLUMNS=80 swarm service exec -t db sh -c '{endless}' | grep -m1 '^24 80'",
+    )
+    assert shown.returncode == 0, shown.stderr
+    processes = ("exec", container, "sh", "-c", "cat /proc/[0-9]*/cmdline; :")
+    wait_until(
+        lambda: "trap" not in run(*processes), seconds=60, what="the command has not hung up"
+    )
     assert lab.run("m1", "swarm", "service", "exec", "db", "missing").returncode in {125, 126, 127}

@@ -227,23 +227,29 @@ def test_a_terminal_follows_its_size_and_hangs_up(swarm: Swarm, task: str) -> No
     swarm.await_end_of(task, "watching")
 
 
-@pytest.mark.parametrize("lost", ["daemon", "engine"])
+@pytest.mark.parametrize("lost", ["daemon", "engine", "leader"])
 def test_a_client_learns_that_the_result_is_unknown(swarm: Swarm, lost: str) -> None:
     engine = swarm.engines["w1"]
     with swarm.started("shop_db.1", "sh", "-c", "echo begun; exec sleep 9999") as process:
         read_until(process.stdout.fileno(), b"begun")
         if lost == "daemon":
             swarm.lab.kill("w1")
-        else:
+        elif lost == "engine":
             engine.stop(signal.SIGKILL)
+        else:
+            swarm.lab.kill("m1", manager_only=True)  # its daemon starts it again
         try:
             errors = process.communicate(timeout=SECONDS)[1]
         finally:
-            swarm.lab.start("w1") if lost == "daemon" else engine.start()
+            if lost == "daemon":
+                swarm.lab.start("w1")
+            elif lost == "engine":
+                engine.start()
     assert process.returncode == 125
     assert b"the result of the command is unknown" in errors
     for task in (*TASKS, "shop_db.2"):
         swarm.await_task(task)
+    eventually(lambda: swarm.exec("shop_closed", "echo").stderr, lambda text: "turned off" in text)
 
 
 def test_devices_and_privileges_from_a_stack_file(swarm: Swarm) -> None:
