@@ -11,32 +11,25 @@ from __future__ import annotations
 import json
 import os
 import socket
-import statistics
-import struct
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from support import conversations
 from support.cluster import Cluster
-from support.conversations import Conversation
 
 from bench import system
-from bench.table import Row, SkippedError, progress
+from bench.exchanges import Route, absolute, blocking, bulk, connects, in_turns, ratio, round_trips
+from bench.table import Row, SkippedError
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.linux.netns import in_netns
 from swarmctl.lab import engine
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
-TURNS = 41
-ROUND_TRIPS = 1000
-BULK = 16 << 20
-"""Bytes in one batch."""
 CONNECTIONS = 100
 
 FAST, FAST_VIP = "fast path", "fast path, virtual address"
@@ -50,14 +43,6 @@ CABLES = {
     for number, host in enumerate((*NODES[FAST], *NODES[ORDINARY], *ENGINES), 1)
 }
 """The data path address of each host."""
-
-
-class Route(NamedTuple):
-    """The namespaces of a client and a server, and the address that the client connects to."""
-
-    client: str
-    server: str
-    address: str
 
 
 def run() -> Sequence[Row]:
@@ -95,7 +80,7 @@ def _ours(lab: Lab) -> dict[str, Route]:
         (NODES[ORDINARY], ORDINARY, ORDINARY_VIP),
     ):
         idle = ("--network", "net1", "--", "sleep", "600")
-        placed = ("--name", f"on-{far}", "--constraint", f"node.hostname=={far}")
+        placed = ("--detach=false", "--name", f"on-{far}", "--constraint", f"node.hostname=={far}")
         cluster.swarm("m1", "service", "create", *placed, *idle)
         cluster.swarm(near, "run", "-d", "--name", "client", *idle)
         (service,) = json.loads(cluster.swarm("m1", "service", "inspect", f"on-{far}"))
@@ -110,12 +95,12 @@ def _ours(lab: Lab) -> dict[str, Route]:
         routers = [conversations.router_netns(lab, host, network_id) for host in (near, far)]
         for name in (direct, virtual):
             wait_until(
-                partial(_connects, routes[name]),
+                partial(connects, routes[name]),
                 seconds=30,
                 what=f"{name} does not work",
                 pause=0.05,
             )
-            with Conversation(*routes[name]) as conversation:
+            with routes[name].open() as conversation:
                 if conversation.bypasses(routers, attempts=20) != (direct == FAST):
                     raise RuntimeError(f"{name}: {cluster.swarm(near, 'info')}")
     near, far = NODES[ORDINARY]
@@ -133,14 +118,6 @@ def _cable(lab: Lab, pair: Sequence[str]) -> None:
 
 def _addresses(lab: Lab, host: str) -> tuple[str, ...]:
     return "--advertise-addr", lab.state.hosts[host].address, "--data-path-addr", CABLES[host]
-
-
-def _connects(route: Route) -> bool:
-    try:
-        Conversation(*route).close()
-    except OSError:
-        return False
-    return True
 
 
 @contextmanager
@@ -164,7 +141,7 @@ def _docker(lab: Lab, folder: Path) -> Iterator[Route]:
         ends = (conversations.engine_netns(each, "idle") for each in (one, two))
         route = Route(*ends, address.strip())
         wait_until(
-            partial(_connects, route), seconds=30, what="Docker's network does not work", pause=0.05
+            partial(connects, route), seconds=30, what="Docker's network does not work", pause=0.05
         )
         yield route
     finally:
@@ -173,96 +150,38 @@ def _docker(lab: Lab, folder: Path) -> Iterator[Route]:
 
 def _traffic(kind: str, routes: Mapping[str, Route]) -> Iterator[Row]:
     goals = {
-        "round trips": {DOCKER: ">= 1.4", HOSTS: ">= 0.8"},
+        "round trips": {DOCKER: ">= 1.4", HOSTS: ">= 0.9"},
         "bulk data": {DOCKER: ">= 1.3", HOSTS: ">= 0.8"},
     }
     for what, unit, measure in (
-        ("round trips", "k/s", _round_trips),
-        ("bulk data", "Gbit/s", _bulk),
+        ("round trips", "k/s", round_trips),
+        ("bulk data", "Gbit/s", bulk),
     ):
         with ExitStack() as stack:
-            talks = {
-                name: stack.enter_context(Conversation(*each)) for name, each in routes.items()
-            }
-            rates = _in_turns({name: partial(measure, each) for name, each in talks.items()})
+            talks = {name: stack.enter_context(each.open()) for name, each in routes.items()}
+            rates = in_turns({name: partial(measure, each) for name, each in talks.items()})
         title = f"{kind}TCP {what} per CPU second"
-        yield from _absolute(title, unit, rates)
+        yield from absolute(title, unit, rates)
         for peer in (DOCKER, HOSTS, ORDINARY):
-            yield _ratio(title, rates, FAST, peer, goals[what].get(peer, ""))
-        yield _ratio(title, rates, FAST_VIP, FAST, ">= 0.9")
+            yield ratio(title, rates, FAST, peer, goals[what].get(peer, ""))
+        yield ratio(title, rates, FAST_VIP, FAST, ">= 0.9")
 
 
 def _setup(lab: Lab, routes: Mapping[str, Route]) -> Iterator[Row]:
     """Measure what the fast path cannot speed up, and must not slow down."""
     title = "new connections per CPU second"
     names = (FAST, ORDINARY, FAST_VIP, ORDINARY_VIP)
-    rates = _in_turns({name: partial(_connections, routes[name]) for name in names})
-    yield from _absolute(title, "k/s", rates)
-    yield _ratio(title, rates, FAST, ORDINARY, ">= 0.9")
-    yield _ratio(title, rates, FAST_VIP, ORDINARY_VIP, ">= 0.9")
+    rates = in_turns({name: partial(_connections, routes[name]) for name in names})
+    yield from absolute(title, "k/s", rates)
+    yield ratio(title, rates, FAST, ORDINARY, ">= 0.9")
+    yield ratio(title, rates, FAST_VIP, ORDINARY_VIP, ">= 0.9")
     title = "attachments per second, one at a time"
     with ExitStack() as stack:
         container = stack.enter_context(system._container())
         clients = {name: stack.enter_context(lab.client(pair[0])) for name, pair in NODES.items()}
-        rates = _in_turns({n: partial(_attachment, each, container) for n, each in clients.items()})
-    yield from _absolute(title, "/s", rates)
-    yield _ratio(title, rates, FAST, ORDINARY, ">= 0.9")
-
-
-def _in_turns(measures: Mapping[str, Callable[[], float]]) -> dict[str, list[float]]:
-    rates: dict[str, list[float]] = {name: [] for name in measures}
-    for turn in range(TURNS):
-        for name in list(measures)[:: 1 if turn % 2 else -1]:
-            rates[name].append(measures[name]())
-    progress(str({name: round(statistics.median(each), 2) for name, each in rates.items()}))
-    return rates
-
-
-def _absolute(title: str, unit: str, rates: Mapping[str, Sequence[float]]) -> Iterator[Row]:
-    for name, each in rates.items():
-        value = statistics.median(each)
-        what = f"{title}: {name}"
-        yield Row(what=what, value=value, best=max(each), worst=min(each), count=TURNS, unit=unit)
-
-
-def _ratio(title: str, rates: Mapping[str, Sequence[float]], a: str, b: str, goal: str) -> Row:
-    value = statistics.median(x / y for x, y in zip(rates[a], rates[b], strict=True))
-    return Row(what=f"{title}: {a} / {b}", value=value, unit="", count=TURNS, goal=goal)
-
-
-def _blocking(*ends: socket.socket) -> None:
-    """Let the kernel enforce the time limit: Python's own costs a further system call each time."""
-    limit = struct.pack("ll", int(conversations.TIMEOUT), 0)
-    for end in ends:
-        end.settimeout(None)
-        end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
-        end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
-        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-
-def _round_trips(conversation: Conversation) -> float:
-    """Return thousands of round trips of 64 bytes per CPU second."""
-    client, server, data = conversation.client, conversation.server, bytes(64)
-    _blocking(client, server)
-    start = time.thread_time()
-    for _ in range(ROUND_TRIPS):
-        client.send(data)
-        server.send(server.recv(64))
-        client.recv(64)
-    return ROUND_TRIPS / (time.thread_time() - start) / 1e3
-
-
-def _bulk(conversation: Conversation) -> float:
-    """Return Gbit per CPU second."""
-    client, server, buffer = conversation.client, conversation.server, bytearray(1 << 18)
-    _blocking(client, server)
-    done, start = 0, time.thread_time()
-    while done < BULK:
-        left = client.send(buffer, socket.MSG_DONTWAIT)
-        done += left
-        while left:
-            left -= server.recv_into(buffer)
-    return 8 * done / (time.thread_time() - start) / 1e9
+        rates = in_turns({n: partial(_attachment, each, container) for n, each in clients.items()})
+    yield from absolute(title, "/s", rates)
+    yield ratio(title, rates, FAST, ORDINARY, ">= 0.9")
 
 
 def _connections(route: Route) -> float:
@@ -270,7 +189,7 @@ def _connections(route: Route) -> float:
     with in_netns(route.server):
         listener = socket.create_server(("", 0))
     with listener, in_netns(route.client):
-        _blocking(listener)
+        blocking(listener)
         target, start = (route.address, listener.getsockname()[1]), time.thread_time()
         for _ in range(CONNECTIONS):
             with socket.socket() as client:

@@ -124,8 +124,8 @@ def run() -> Sequence[Row]:
             manager.docker("network", "create", "-d", "overlay", "--attachable", "net")
             manager.docker("network", "create", "--driver", "bridge", "plain")
             _start(manager, 1)  # the first container of an engine takes longer
-        one = _compare("service create until 1 task runs", 0.5, managers, lambda m: _start(m, 1))
-        many = _compare(f"the same with {MANY} tasks", 0.7, managers, lambda m: _start(m, MANY))
+        one = _compare("service create until 1 task runs", 0.6, managers, lambda m: _start(m, 1))
+        many = _compare(f"the same with {MANY} tasks", 0.8, managers, lambda m: _start(m, MANY))
         alone = of_times(
             f"the engine alone: {MANY} containers on a bridge",
             [_start_containers(managers[1]) for _ in range(ROUNDS)],

@@ -32,9 +32,12 @@ class Conversation:
         client, server: paths of the namespaces.
         address: that the client connects to; it may be a virtual one.
         udp: instead of TCP.
+        port: of the server; by default any.
     """
 
-    def __init__(self, client: str, server: str, address: str, *, udp: bool = False) -> None:
+    def __init__(
+        self, client: str, server: str, address: str, *, udp: bool = False, port: int = 0
+    ) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         kind = socket.SOCK_DGRAM if udp else socket.SOCK_STREAM
         with contextlib.ExitStack() as sockets:
@@ -44,7 +47,8 @@ class Conversation:
                 self.server = sockets.enter_context(socket.socket(family, kind))
             for end in (self.client, self.server):
                 end.settimeout(TIMEOUT)
-            self.server.bind(("", 0))
+            self.server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, bool(port))
+            self.server.bind(("", port))
             if not udp:
                 self.server.listen()
             self.client.connect((address, self.server.getsockname()[1]))
