@@ -58,8 +58,11 @@ async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
     """Return as much of the cluster as the checks of these services need."""
     has_rules = any(ALLOW in each.annotations.labels for each in checked)
     services = await call.daemon.list("service") if has_rules else ()
-    has_networks = any(each.task.networks or each.networks for each in checked)
-    networks = await call.daemon.list("network") if has_networks else ()
+    targets = {
+        config.target for each in checked for config in (*each.task.networks, *each.networks)
+    }
+    needs_all = bool(targets) and (has_rules or len(checked) > 1)
+    networks = await (call.daemon.list("network") if needs_all else call.daemon.networks(targets))
     return Specs(
         (*(each.spec for each in services), *checked), {each.id: each.spec for each in networks}
     )

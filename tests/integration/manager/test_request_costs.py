@@ -82,6 +82,7 @@ async def count_calls(http: Any) -> dict[str, int]:
 
     spec = {
         "Name": "web",
+        "EndpointSpec": {"Ports": [{"TargetPort": 80}]},
         "TaskTemplate": {"ContainerSpec": {"Image": "app"}, "Networks": [{"Target": "app0"}]},
     }
     for _ in range(ROUNDS):
