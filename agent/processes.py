@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 
 from swarm.errors import DeadlineError, HostError
+from swarm.linux import libc
 from swarm.release import version
 
 STOP_TIMEOUT: Final = 10.0
@@ -42,7 +43,7 @@ async def adopt(pid_path: Path) -> Process | None:
     try:
         known = json.loads(pid_path.read_bytes())  # noqa: ASYNC240  # in memory
         pid, started = int(known["pid"]), str(known["started"])
-        fd = os.pidfd_open(pid)
+        fd = libc.pidfd_open(pid)
     except (OSError, ValueError, KeyError, TypeError):
         return None
     if start_time(pid) != started:
@@ -104,7 +105,7 @@ def start(
     record = {"pid": child.pid, "started": start_time(child.pid), "version": version()}
     pid_path.write_text(json.dumps(record))
     log.info("process.started", pid=child.pid, file=pid_path.name)
-    return Process(pid=child.pid, fd=os.pidfd_open(child.pid), child=child)
+    return Process(pid=child.pid, fd=libc.pidfd_open(child.pid), child=child)
 
 
 async def wait(process: Process, pid_path: Path) -> int | None:
@@ -154,7 +155,7 @@ async def output(name: str, *command: str, env: Mapping[str, str], within: float
 async def _stop(fd: int) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(fd, number)
+            libc.pidfd_send_signal(fd, number)
         if await readable(fd, within=STOP_TIMEOUT):
             break
 

@@ -22,6 +22,7 @@ import structlog
 from agent import processes
 from agent.processes import start_keeper
 from swarm.errors import HostError
+from swarm.linux import libc
 from swarm.net.sockets import listen_unix
 
 CONTROL_SOCKET: Final = "keeper.sock"
@@ -68,7 +69,7 @@ class Keeper:
     async def run(self) -> None:
         """Replace the keeper whenever it is killed, until cancelled."""
         while True:
-            descriptor = os.pidfd_open(self._process.pid)
+            descriptor = libc.pidfd_open(self._process.pid)
             try:
                 await processes.readable(descriptor)
             finally:

@@ -23,6 +23,7 @@ import structlog
 from agent.runtime.oci import MAX_LOG, ConmonProcess
 from swarm.errors import HostError, PreconditionError, SwarmError
 from swarm.files import replace_file
+from swarm.linux import libc
 from swarm.linux.netns import NetnsDirectory
 
 POLL_INTERVAL: Final = 0.25
@@ -139,7 +140,7 @@ def _end(directory: Path, number: int) -> None:
         descriptor = ConmonProcess(directory, directory.name).open()
         if descriptor is not None:
             try:
-                signal.pidfd_send_signal(descriptor, number)
+                libc.pidfd_send_signal(descriptor, number)
             finally:
                 os.close(descriptor)
     shutil.rmtree(directory, ignore_errors=True)

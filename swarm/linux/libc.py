@@ -1,4 +1,4 @@
-"""System calls that Python 3.11 does not wrap, as functions that raise OSError. See their pages in section 2 of the manual."""
+"""System calls that not every build of Python 3.11 wraps, as functions that raise OSError. See section 2 of the manual."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ import os
 CLONE_NEWUTS, CLONE_NEWNET = 0x0400_0000, 0x4000_0000
 MS_BIND, MS_REC, MS_PRIVATE, MS_SHARED = 0x1000, 0x4000, 0x4_0000, 0x10_0000
 MNT_DETACH = 0x2
+_MFD_CLOEXEC = 0x1
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+"""The same on every architecture except Alpha and MIPS. glibc has functions for them only since 2.36."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mount.argtypes = (
@@ -19,10 +22,30 @@ _libc.mount.argtypes = (
 )
 
 
-def _check(result: int, what: str) -> None:
+def _check(result: int, what: str) -> int:
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, f"{what}: {os.strerror(number)}")
+    return result
+
+
+def _syscall(what: str, *words: int) -> int:
+    return _check(_libc.syscall(*map(ctypes.c_long, words)), what)
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor that refers to a process, and is closed on exec."""
+    return _syscall("pidfd_open", _PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(descriptor: int, number: int) -> None:
+    """Send a signal to the process that a descriptor refers to."""
+    _syscall("pidfd_send_signal", _PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of a new file in memory, which is closed on exec."""
+    return _check(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC), "memfd_create")
 
 
 def unshare(flags: int) -> None:

@@ -20,6 +20,7 @@ from cryptography import x509
 
 from swarm.errors import HostError
 from swarm.identity.certs import CertFault, CertificateError, Credentials, pem_of, verify_chain
+from swarm.linux import libc
 
 RAFT_PROTOCOL: Final = "overswarm-raft/1"
 """ALPN name of the connections that carry Raft's messages instead of gRPC."""
@@ -113,7 +114,7 @@ def _configured(
 
 def load_cert_chain(context: ssl.SSLContext, cert_pem: bytes, key_pem: bytes) -> None:
     """Load certificate and key from memory, although ``ssl`` accepts only files."""
-    fd = os.memfd_create("overswarm-credentials", os.MFD_CLOEXEC)
+    fd = libc.memfd_create("overswarm-credentials")
     try:
         with os.fdopen(os.dup(fd), "wb") as file:
             file.write(key_pem.rstrip() + b"\n" + cert_pem)

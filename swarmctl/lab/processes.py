@@ -83,6 +83,7 @@ def start_daemon(lab: LabState, host: str) -> int:
     options = prepare_daemon(lab, host)
     # -P: modules in the current directory must not run, least of all as root.
     argv = command(lab, host, [sys.executable, "-P", "-m", "agent", *options])
+    argv = ["setsid", *argv]  # not every build of Python can ask posix_spawn for that
     with lab.log(host).open("ab") as log, Path(os.devnull).open("rb") as null:
         return os.posix_spawnp(
             argv[0],
@@ -93,7 +94,6 @@ def start_daemon(lab: LabState, host: str) -> int:
                 (os.POSIX_SPAWN_DUP2, log.fileno(), 1),
                 (os.POSIX_SPAWN_DUP2, log.fileno(), 2),
             ],
-            setsid=True,
         )
 
 
