@@ -73,7 +73,8 @@ class ApiServer:
                 return Connection(engine, handlers, group.create_task, self._connected)
 
             loop = asyncio.get_running_loop()
-            server = await loop.create_unix_server(connection, sock=self._listener)
+            # Since Python 3.13, create_unix_server deletes the socket's file when the server closes.
+            server = await loop.create_server(connection, sock=self._listener)
             stack.callback(server.close)
             if self._remote is not None:
                 from swarmctl.engineapi.remote import RemoteAccess  # TLS takes time to load
