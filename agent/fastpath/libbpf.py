@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from swarm.errors import HostError
+from swarm.linux.distribution import how_to_install
 
 LIBRARY: Final = "libbpf.so.1"
 
@@ -174,7 +175,7 @@ def _load() -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(LIBRARY, use_errno=True)
     except OSError as error:
-        raise HostError(f"{LIBRARY} is missing; install the Debian package libbpf1") from error
+        raise HostError(f"{LIBRARY} is missing; {how_to_install(LIBRARY)}") from error
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(library, name)
         function.restype, function.argtypes = result, arguments

@@ -20,6 +20,8 @@ from typing import Any, Final
 
 from agent.processes import UNPROTECTED, output, readable
 from swarm.errors import DeadlineError, HostError
+from swarm.linux import libc
+from swarm.linux.distribution import how_to_install
 
 CREATE_TIMEOUT: Final = 40.0
 """Seconds until a container is created; usually 0.05."""
@@ -51,7 +53,7 @@ class OciRuntime:
         Raises:
             HostError: the runtime failed; the text is its own.
         """
-        _require("conmon", "crun")
+        _require("conmon", "crun", "tini-static")
         command = [
             *UNPROTECTED,
             *(_HIDE_UNIFIED if _UNIFIED.is_dir() else ()),
@@ -133,7 +135,7 @@ def _require(*programs: str) -> None:
     missing = [each for each in programs if not shutil.which(each, path=_ENVIRONMENT["PATH"])]
     if missing:
         raise HostError(
-            f"cannot find {' or '.join(missing)}: install the packages conmon and crun on this host"
+            f"cannot find {' or '.join(missing)} on this host: {how_to_install(*missing)}"
         )
 
 
@@ -148,7 +150,7 @@ class ConmonProcess:
         """Return a process descriptor, or None if the process has ended."""
         try:
             pid = int((self._bundle / "conmon.pid").read_text(encoding="ascii"))
-            descriptor = os.pidfd_open(pid)
+            descriptor = libc.pidfd_open(pid)
         except (OSError, ValueError):
             return None
         # The id may belong to another process by now; after pidfd_open it cannot change any more.

@@ -13,6 +13,7 @@ import threading
 from typing import Any, Final, Self
 
 from swarm.errors import HostError
+from swarm.linux.distribution import how_to_install
 
 LIBRARY: Final = "libnftables.so.1"
 
@@ -137,7 +138,7 @@ def _load() -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(LIBRARY)
     except OSError as error:
-        raise HostError(f"{LIBRARY} is missing: install the Debian package libnftables1") from error
+        raise HostError(f"{LIBRARY} is missing: {how_to_install(LIBRARY)}") from error
     library.nft_ctx_new.argtypes = (ctypes.c_uint32,)
     library.nft_ctx_new.restype = ctypes.c_void_p
     library.nft_ctx_free.argtypes = (ctypes.c_void_p,)

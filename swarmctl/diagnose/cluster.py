@@ -218,7 +218,7 @@ def _judge_clocks(facts: ClusterFacts) -> Iterator[Check]:
             yield warning(
                 "clocks",
                 f"the clock of {name} is {abs(skew) / SECOND:.0f} s {direction} this one",
-                f"on {name}: apt-get install systemd-timesyncd",
+                f"on {name}: run an NTP client, such as systemd-timesyncd or chrony",
             )
 
 

@@ -17,13 +17,14 @@ from typing import Any, Final
 
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import HostError
+from swarm.linux.distribution import how_to_install
 from swarm.linux.nftables import Nftables
 from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
 from swarmctl.diagnose.cluster import check_disk
 
-PROGRAMS: Final = {"conmon": "conmon", "crun": "crun", "tini-static": "tini", "ip": "iproute2"}
-"""Programs that the daemon calls, with their Debian packages."""
+PROGRAMS: Final = {"swarm run": ("conmon", "crun", "tini-static"), "swarm lab": ("ip",)}
+"""The commands that need programs from the host. Everything else works without them."""
 
 PORTS: Final = (
     ("TCP", MANAGER_PORT),
@@ -46,7 +47,7 @@ def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
         yield from _check_kernel()
     else:
         yield unknown("kernel", "only root can test what the kernel supports")
-    yield _check_programs()
+    yield from check_programs(f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
     yield _check_clock()
     yield _check_vxlan_users()
     if not daemon_runs:
@@ -88,16 +89,15 @@ def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Itera
         )
 
 
-def _check_programs() -> Check:
-    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
-    missing = [each for each in PROGRAMS if shutil.which(each, path=path) is None]
-    if not missing:
-        return passed("programs", f"{', '.join(PROGRAMS)} are installed")
-    return failed(
-        "programs",
-        f"{', '.join(missing)} cannot be found",
-        f"apt-get install {' '.join(PROGRAMS[each] for each in missing)}",
-    )
+def check_programs(path: str) -> list[Check]:
+    """Return a warning for each command whose programs are not in the directories of ``path``."""
+    warnings = []
+    for command, programs in PROGRAMS.items():
+        if missing := [name for name in programs if shutil.which(name, path=path) is None]:
+            text = f"'{command}' does not work without {', '.join(missing)}"
+            warnings.append(warning("programs", text, how_to_install(*missing)))
+    names = ", ".join(name for programs in PROGRAMS.values() for name in programs)
+    return warnings or [passed("programs", f"{names} are installed")]
 
 
 def _check_clock() -> Check:
@@ -107,7 +107,7 @@ def _check_clock() -> Check:
     return warning(
         "clock",
         "this host's clock is not synchronised; nodes refuse certificates if clocks differ by hours",
-        "apt-get install systemd-timesyncd",
+        how_to_install("an NTP client"),
     )
 
 

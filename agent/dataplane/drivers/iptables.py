@@ -18,6 +18,7 @@ from typing import Final
 from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
 from agent.dataplane.plan.objects import AcceptRule
 from swarm.errors import HostError
+from swarm.linux.distribution import how_to_install
 from swarm.linux.nftables import Nftables, NftablesError
 
 MATCHES: Final = tuple(
@@ -121,7 +122,7 @@ def _run(version: int, *arguments: str) -> str:
         )
     except FileNotFoundError as error:
         raise HostError(
-            f"the firewall of this host uses iptables, but {program} is missing: apt-get install iptables"
+            f"the firewall of this host uses iptables, but {program} is missing: {how_to_install('iptables')}"
         ) from error
     except (OSError, subprocess.TimeoutExpired) as error:
         raise HostError(f"{program} cannot be run: {error}") from error

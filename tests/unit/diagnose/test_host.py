@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from swarm.linux.distribution import how_to_install
 from swarmctl.diagnose import host
+from swarmctl.diagnose.check import passed, warning
+from swarmctl.diagnose.host import check_programs
 
 DROPS = """table inet filter {
   chain input {
@@ -36,3 +39,14 @@ def test_a_missing_kernel_feature(optional: bool, statuses: list[str]) -> None:
     assert [each.status for each in checks] == statuses
     assert checks[-1].text == "Linux 5.10 lacks ESP, which is needed for encryption"
     assert checks[-1].fix == "modprobe esp4"
+
+
+def test_a_missing_program_is_a_warning_that_names_the_command_and_the_package(tmp_path):
+    for name in ("conmon", "crun", "ip"):
+        (tmp_path / name).touch(0o755)
+    (check,) = check_programs(str(tmp_path))
+    text = "'swarm run' does not work without tini-static"
+    assert check == warning("programs", text, how_to_install("tini-static"))
+    (tmp_path / "tini-static").touch(0o755)
+    text = "conmon, crun, tini-static, ip are installed"
+    assert check_programs(str(tmp_path)) == [passed("programs", text)]

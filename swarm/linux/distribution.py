@@ -1,0 +1,41 @@
+"""Says how to install a program or library on this host's distribution."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Mapping
+from typing import Final
+
+_PACKAGES: Final = {
+    "conmon": ("conmon", "conmon"),
+    "crun": ("crun", "crun"),
+    "tini-static": ("tini", "tini-static"),
+    "ip": ("iproute2", "iproute"),
+    "iptables": ("iptables", "iptables-nft"),
+    "libbpf.so.1": ("libbpf1", "libbpf"),
+    "libnftables.so.1": ("libnftables1", "nftables"),
+    "an NTP client": ("systemd-timesyncd", "chrony"),
+}
+"""The package for Debian and Ubuntu, and that for RHEL and Fedora."""
+
+
+def how_to_install(*needs: str, release: Mapping[str, str] | None = None) -> str:
+    """Return a command or an instruction. ``release`` has the fields of os-release(5), by default this host's."""
+    release = _os_release() if release is None else release
+    family = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
+    if family & {"debian", "ubuntu"}:
+        if "libbpf.so.1" in needs and release.get("UBUNTU_CODENAME") == "jammy":
+            return "upgrade to Ubuntu 24.04, because 22.04 has no package with libbpf.so.1"
+        return f"apt-get install {' '.join(_PACKAGES[need][0] for need in needs)}"
+    if family & {"rhel", "fedora"}:
+        command = f"dnf install {' '.join(_PACKAGES[need][1] for need in needs)}"
+        needs_epel = "tini-static" in needs and release.get("ID") != "fedora"
+        return f"enable the EPEL repository, then {command}" if needs_epel else command
+    return f"install {' and '.join(needs)} with this host's package manager"
+
+
+def _os_release() -> Mapping[str, str]:
+    try:
+        return platform.freedesktop_os_release()
+    except OSError:
+        return {}
