@@ -26,7 +26,7 @@ help:
 	@echo "  make endure          real daemons and engines under random operations and faults: MINUTES=30 SEED=1 (ARGS=--help)"
 	@echo "  make bench           measurements against a baseline: ONLY='traffic encrypted' selects some"
 	@echo
-	@echo "  make package         build a Debian package in dist/"
+	@echo "  make package         build a .deb, an .rpm and a tarball in dist/; ARCH=aarch64 builds them for arm64"
 	@echo "  make image           build a container image that runs the daemon"
 	@echo "  make install         install everything into $(VENV); the other targets do this first"
 	@echo "  make lock            update the locked library versions"

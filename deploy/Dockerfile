@@ -2,6 +2,10 @@
 ARG BASE=debian:12-slim
 
 FROM ${BASE} AS package
+# See deploy/package.sh and deploy/prepare-programs.sh.
+ARG FORMATS=deb
+ARG CONDA_FORGE
+ENV COMPRESSION=1
 WORKDIR /project
 COPY . .
 ENV PIP_CERT=/etc/ssl/certs/ca-certificates.crt
@@ -13,7 +17,7 @@ RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf \
 
 FROM ${BASE}
 RUN --mount=type=bind,from=package,source=/package,target=/package \
-  apt-get update && apt-get install --yes --no-install-recommends /package/*.deb nftables iptables \
+  apt-get update && apt-get install --yes --no-install-recommends /package/*.deb conmon crun tini libbpf1 iproute2 nftables iptables \
   && rm -r /var/lib/apt/lists/*
 ENTRYPOINT ["swarm"]
 CMD ["daemon"]

@@ -7,7 +7,9 @@
 #   compose Docker Compose, for its test
 #   podman  Podman and containerd, for their tests
 #   firewalld  what firewalld needs, for its test (firewalld itself is not installed)
-#   package what is needed to build the Debian package
+#   fetch   what prepare-programs.sh needs
+#   package what is needed to build the packages
+#   package-x86_64, package-aarch64  the same for one architecture, which need not be this machine's
 #   test    tools that the tests call
 #   bench   tools that the benchmarks compare against
 #   monitoring  Prometheus, for the test of the alerting rules
@@ -68,10 +70,16 @@ for group in "$@"; do
       need dbus-daemon program dbus-daemon
       for module in dbus gi nftables firewall; do need "python3-$module" /usr/bin/python3 -c "import $module"; done
       ;;
-    package)
-      need python3-venv /usr/bin/python3 -c 'import venv, ensurepip'
-      need binutils program strip
+    fetch)
+      need curl program curl
+      need zstd program zstd
       ;;
+    package)
+      need binutils program readelf
+      need rpm program rpmbuild
+      ;;
+    package-x86_64) need binutils-x86-64-linux-gnu program x86_64-linux-gnu-strip ;;
+    package-aarch64) need binutils-aarch64-linux-gnu program aarch64-linux-gnu-strip ;;
     test)
       need nftables program nft
       need iputils-ping program ping
@@ -88,6 +96,8 @@ for group in "$@"; do
     hosts)
       need systemd-container program systemd-nspawn
       need debootstrap program debootstrap
+      # For the package of an earlier release.
+      need python3-venv /usr/bin/python3 -c 'import venv, ensurepip'
       ;;
     wireguard)
       need wireguard-go program wireguard-go

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# prepare-programs.sh SET: fetch a set of the programs in deploy/programs.txt, and print the directory to put first on PATH.
+# prepare-programs.sh SET [PREFIX]: fetch a set of the programs in deploy/programs.txt, and print the directory to put first on PATH.
 #
 #   engines  the current Docker engine, docker command, Compose and Podman
 #   traefik  Traefik, which Debian does not package
+#   python-x86_64, python-aarch64  the Python of the packages, which will be installed in PREFIX
 #
 # Nothing is installed: the programs are unpacked into a cache outside the checkout, once. Each file is pinned by its hash, so
 # an upload to Debian changes nothing. DEBIAN_MIRROR and CONDA_FORGE name other mirrors.
@@ -13,9 +14,15 @@ conda_forge=${CONDA_FORGE:-https://conda.anaconda.org/conda-forge}
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|traefik"
-[ "$(uname -m)" = x86_64 ] || die "the programs in deploy/programs.txt are for x86_64, and this machine is $(uname -m)"
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/$1-$(sha256sum <<< "$pins" | cut -c 1-12)
+pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|traefik|python-x86_64|python-aarch64 [PREFIX]"
+platform=linux-64
+case $1 in
+  python-aarch64) platform=linux-aarch64 ;;
+  python-x86_64) ;;
+  *) [ "$(uname -m)" = x86_64 ] || die "the programs of the set $1 are for x86_64, and this machine is $(uname -m)" ;;
+esac
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/$1-$(sha256sum <<< "$pins${2:-}" | cut -c 1-12)
+prefix=${2:-$cache}
 
 download() { curl --fail --silent --show-error --location --retry 3 --max-time 600 --output "$work/archive" "$1"; }
 verify() { sha256sum --check --status <<< "$2 $work/archive" || die "$1 has the wrong checksum"; }
@@ -44,19 +51,23 @@ unpack_debian() { # FILE SHA256 SHA1
 }
 
 unpack_conda() { # FILE SHA256
-  download "$conda_forge/linux-64/$1" || die "cannot fetch $1 from $conda_forge"
+  download "$conda_forge/$platform/$1" || die "cannot fetch $1 from $conda_forge"
   verify "$1" "$2"
   python3 -m zipfile --extract "$work/archive" "$work"
   tar --extract --zstd --file "$work/pkg-${1%.conda}.tar.zst" --directory "$work/root"
+  local about=$work/root/conda-meta/${1%.conda}  # has the version and the licence
+  mkdir -p "$about"
+  tar --extract --zstd --file "$work/info-${1%.conda}.tar.zst" --directory "$about" --strip-components 1
   # Programs name the directory that they were built for, and leave room for a longer one.
-  tar --extract --zstd --file "$work/info-${1%.conda}.tar.zst" --directory "$work" info/paths.json
-  python3 - "$work" "$cache" <<'RELOCATE'
+  python3 - "$work/root" "$about" "$prefix" <<'RELOCATE'
 import json, pathlib, re, sys
 
-work, prefix = pathlib.Path(sys.argv[1]), sys.argv[2].encode()
-for entry in json.loads((work / "info/paths.json").read_text())["paths"]:
-    if entry.get("file_mode") == "binary":
-        path, old = work / "root" / entry["_path"], entry["prefix_placeholder"].encode()
+root, about, prefix = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3].encode()
+for entry in json.loads((about / "paths.json").read_text())["paths"]:
+    path, old = root / entry["_path"], entry.get("prefix_placeholder", "").encode()
+    if old and entry["file_mode"] == "text":
+        path.write_bytes(path.read_bytes().replace(old, prefix))
+    elif old:
         relocated = lambda string: string[0].replace(old, prefix).ljust(len(string[0]), b"\0")
         path.write_bytes(re.sub(re.escape(old) + rb"[^\0]*", relocated, path.read_bytes()))
 RELOCATE
@@ -66,7 +77,7 @@ mkdir -p "${cache%/*}"
 exec 9> "$cache.lock"
 flock 9
 if [ ! -d "$cache" ]; then
-  { command -v curl && command -v zstd; } > /dev/null || bash "$here/packages.sh" test >&2
+  { command -v curl && command -v zstd; } > /dev/null || bash "$here/packages.sh" fetch >&2
   printf '==> fetching %s into %s\n' "$1" "$cache" >&2
   work=$(mktemp -d -p "${cache%/*}")
   trap 'rm -rf "$work"' EXIT

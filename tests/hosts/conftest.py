@@ -1,18 +1,19 @@
-"""One build of the Debian package for all tests: that of the container image, whose first stage builds it on a bare system.
+"""One build of the packages for all tests: that of the container image, whose first stage builds them on a bare system.
 
-The tests that need it are in the xdist group ``package``. ``OVERSWARM_PACKAGE`` names a package that is already built.
+The tests that need them are in the xdist group ``package``. ``OVERSWARM_PACKAGE`` names a .deb that is already built, with
+the other formats beside it.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-
-FRESH = Path(__file__).resolve().parents[2] / "deploy" / "fresh.sh"
+from support.releases import LAST, PROJECT
 
 
 @dataclass(frozen=True)
@@ -24,34 +25,57 @@ class Run:
     share: Path
 
 
-@pytest.fixture(scope="session")
-def on_bare_system():
-    """A function that runs a script of ``tests/support`` on a bare system."""
-
-    def run(script, *arguments, share):
-        done = subprocess.run(
-            [FRESH, "bash", f"tests/support/{script}", *arguments],
-            env=os.environ | {"FRESH_SHARE": str(share)},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        passed = done.returncode == 0 and "==> passed" in done.stdout
-        return Run(passed, done.stdout[-3000:] + done.stderr[-3000:], share)
-
-    return run
+def output_of(*command, **options):
+    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return done.stdout
 
 
 @pytest.fixture(scope="session")
-def image_run(on_bare_system, tmp_path_factory):
-    return on_bare_system("image.sh", share=tmp_path_factory.mktemp("package"))
+def image_run(tmp_path_factory):
+    share = tmp_path_factory.mktemp("package")
+    done = subprocess.run(
+        [PROJECT / "deploy/fresh.sh", "bash", "tests/support/image.sh"],
+        env=os.environ | {"FRESH_SHARE": str(share)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    passed = done.returncode == 0 and "==> passed" in done.stdout
+    return Run(passed, done.stdout[-3000:] + done.stderr[-3000:], share)
 
 
 @pytest.fixture(scope="session")
 def package(request):
+    """The .deb. The other formats are in the same directory."""
     if built := os.environ.get("OVERSWARM_PACKAGE"):
         return Path(built).resolve()
     run = request.getfixturevalue("image_run")
     packages = list(run.share.glob("*.deb"))
     assert len(packages) == 1, run.output
     return packages[0]
+
+
+@pytest.fixture(scope="session")
+def last_package(tmp_path_factory):
+    """The .deb of the last release, from its own script. To save time, it has no bytecode and is not stripped."""
+    source = tmp_path_factory.mktemp("release")
+    output_of("git", "archive", f"--output={source}/source.tar", LAST, cwd=PROJECT)
+    output_of("tar", "-xf", "source.tar", cwd=source)
+    script = source / "deploy/package.sh"
+    script.write_text(re.sub(r".*(-m compileall|-exec strip).*\n", "", script.read_text()))
+    # The script would take the newest build tools.
+    locked = re.findall(r"(?m)^\S+==\S+", (source / "deploy/requirements.txt").read_text())
+    (source / "constraints.txt").write_text("\n".join(locked))
+    variables = {
+        "PIP_CONSTRAINT": str(source / "constraints.txt"),
+        "PIP_COMPILE": "false",
+        "DPKG_DEB_COMPRESSOR_LEVEL": "1",
+    }
+    return Path(output_of("bash", script, source, env=os.environ | variables).splitlines()[-1])
+
+
+@pytest.fixture(scope="session")
+def host_image():
+    """The root file system of a host with systemd and Docker."""
+    return Path(output_of("bash", PROJECT / "deploy/prepare-hosts.sh").splitlines()[-1])

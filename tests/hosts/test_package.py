@@ -1,8 +1,19 @@
-"""The Debian package and the container image on bare systems."""
+"""The container image on a bare system, and the life of each package on a host that has neither Python nor Docker."""
 
 from __future__ import annotations
 
+import contextlib
+import re
+from dataclasses import dataclass
+
 import pytest
+from support.labs import clean_lab
+from support.releases import PROJECT
+from support.systemd_hosts import SystemdHost, boot
+
+from swarmctl.lab import hosts
+from swarmctl.lab.processes import wait_until
+from swarmctl.lab.state import Host, LabState
 
 pytestmark = [
     pytest.mark.lab,
@@ -12,10 +23,165 @@ pytestmark = [
 ]
 
 
+@dataclass(frozen=True)
+class Format:
+    suffix: str
+    install: str
+    upgrade: str
+    """To the same version, which runs the same scripts as any other upgrade."""
+    remove: str
+    purge: str = "rm -rf /var/lib/swarm; groupdel swarm"
+
+
+DEB = Format("deb", "dpkg -i *.deb", "dpkg -i *.deb", "dpkg -r overswarm", "dpkg -P overswarm")
+# On Debian, RPM's database knows none of the dependencies.
+RPM = Format("rpm", "rpm -i --nodeps *.rpm", "rpm --reinstall --nodeps *.rpm", "rpm -e overswarm")
+TARBALL = Format(
+    "tar.gz",
+    "tar -xf *.tar.gz; overswarm-*/install.sh",
+    "overswarm-*/install.sh",
+    "/usr/lib/overswarm/install.sh --remove",
+)
+
+INVENTORY = r"""
+find /etc /usr /opt /var/lib /run /dev/shm -xdev \( -path /var/lib/dpkg -o -path /var/lib/systemd -o -path /run/systemd \) -prune \
+  -o ! -type d -print -o -path '*swarm*' -print
+ls /sys/class/net
+nft list ruleset
+getent group
+ps -eo comm= | grep -E 'conmon|sleep|swarm|python' || true
+"""
+"""What is on a host, except for what dpkg and systemd write about themselves."""
+
+DAEMON = "systemctl show -P MainPID swarm"
+CONTAINERS = "pgrep -x sleep; swarm ps -q"
+
+
+@pytest.fixture(scope="module")
+def prepared_host(package, host_image, tmp_path_factory):
+    with clean_lab("life") as lab:
+        state = LabState(lab.name)
+        hosts.create_underlay(state)
+        entry = Host(name="h1", role="bare", number=1)
+        disk = tmp_path_factory.mktemp("h1")
+        host = SystemdHost(state, entry, host_image, disk)
+        for unit in ("docker.socket", "docker.service", "containerd.service"):
+            (disk / "files/etc/systemd/system" / unit).symlink_to("/dev/null")
+        try:
+            boot(host)
+            host.run(
+                "echo 'man-db man-db/auto-update boolean false' | debconf-set-selections\n"
+                "DEBIAN_FRONTEND=noninteractive dpkg -i /opt/tools/*.deb\n"
+                "rm -r /usr/bin/python3* /usr/lib/python3* /usr/sbin/dockerd\n"
+                "groupadd spare; groupdel spare"  # leaves backup files
+            )
+            for path in package.parent.glob("overswarm*"):
+                host.run(f"cat > {path.name}", path.read_bytes())
+            yield host
+        finally:
+            host.destroy()
+
+
+@pytest.fixture
+def host(prepared_host):
+    """The host, on which a test must leave nothing behind."""
+    before = set(prepared_host.run(INVENTORY).splitlines())
+    yield prepared_host
+
+    def changes():
+        return set(prepared_host.run(INVENTORY).splitlines()) ^ before
+
+    wait_until(lambda: not changes(), seconds=60, what=lambda: f"changed: {changes()}")
+
+
 def test_the_image_is_built_and_restarts_under_traffic(image_run):
     assert image_run.passed, image_run.output
 
 
-def test_the_package_is_installed_upgraded_removed_and_purged(package, on_bare_system):
-    run = on_bare_system("package.sh", f"/mnt/{package.name}", share=package.parent)
-    assert run.passed, run.output
+@pytest.mark.parametrize("kind", [DEB, RPM, TARBALL], ids=lambda kind: kind.suffix)
+def test_a_package_is_installed_upgraded_and_removed(kind, package, host):
+    (file,) = package.parent.glob(f"*.{kind.suffix}")
+    assert file.stat().st_size < 60_000_000
+    with contextlib.ExitStack() as stack:
+        stack.callback(host.attempt, kind.purge)
+        stack.callback(host.attempt, kind.remove)
+        host.run(kind.install)
+        assert_started(host)
+        host.run(f"swarm init --advertise-addr {host.address}")  # the daemon already answers
+        host.run("swarm network create --attachable blue")
+        for name in "ab":
+            host.run(f"swarm run -d --name {name} --network blue -- sleep 3600")
+        if kind is DEB:  # all formats have the same files
+            assert_documented(host)
+
+        upgrade_under_traffic(host, kind)
+
+        node = host.run("swarm info --format '{{.NodeID}}'") if kind is DEB else ""
+        host.run(kind.remove)
+        host.until("! pgrep -x 'conmon|sleep'")
+        host.run("test -e /var/lib/swarm/node.json; test ! -e /usr/lib/overswarm")
+        if kind is DEB:
+            install_without_optional_packages(host)
+            assert host.run("swarm info --format '{{.NodeID}}'") == node
+
+
+def assert_started(host):
+    assert host.run("systemctl is-active swarm.socket swarm").split() == ["active"] * 2
+    assert host.run("systemctl is-enabled swarm.socket swarm").split() == ["enabled"] * 2
+
+
+def assert_documented(host):
+    host.run("systemd-analyze verify swarm.service swarm.socket")
+    assert "Initialize a swarm" in host.run("man -P cat swarm-init")
+    bash = r"""
+        . /usr/share/bash-completion/completions/swarm; COMP_WORDS=(swarm netw); COMP_CWORD=1
+        $(complete -p swarm | sed "s/.*-F \([^ ]*\).*/\1/") swarm; echo ${COMPREPLY[*]}"""
+    assert host.run(f"bash -ic '{bash}' 2>/dev/null") == "network"
+    host.run("""zsh -c 'autoload -U compinit; compinit -u; [ -n "$_comps[swarm]" ]'""")
+    assert "network" in host.run("""fish -c "complete --do-complete 'swarm netw'" """)
+
+    bundled = host.run("cat /usr/lib/overswarm/BUNDLED")
+    locked = (PROJECT / "deploy/requirements-run.txt").read_text()
+    for name, version in re.findall(r"(?m)^(\S+)==(\S+) \\", locked):
+        assert re.search(rf"(?m)^{name} +{version} +PyPI +\S", bundled), name
+    assert re.search(r"(?m)^python +3\.\S+ +conda-forge +Python-2\.0", bundled)
+    assert re.search(r"(?m)^openssl +\d\S+ +conda-forge +Apache-2\.0", bundled)
+
+
+def upgrade_under_traffic(host, kind):
+    """The daemon is disabled but running, and must stay so."""
+    host.run("systemctl disable swarm.socket swarm.service")
+    daemon, containers = host.run(DAEMON), host.run(CONTAINERS)
+    address = host.run("swarm exec a -- getent ahostsv4 b").split()[0]
+    server = host.run("pgrep -o -x sleep")
+    # Each ping waits for its answer, so none is in flight at the end.
+    host.run(
+        f"""rm -f done lost; while [ ! -e done ]; do
+          nsenter --net --target {server} busybox ping -q -c 1 -W 20 {address} >/dev/null || echo lost >> lost
+          sleep 0.05
+        done &
+        trap 'touch done; wait' EXIT
+        {kind.upgrade}"""
+    )
+    host.run("test ! -e lost")
+    assert host.run(DAEMON) not in {daemon, "0"}
+    assert host.run(CONTAINERS) == containers
+    assert host.attempt("systemctl is-enabled swarm").stdout == "disabled"
+    host.run("systemctl enable swarm.socket swarm.service")
+
+
+def install_without_optional_packages(host):
+    files = host.run(
+        "ls /usr/bin/conmon /usr/bin/crun /usr/bin/tini-static /usr/lib/*/libbpf.so.1*"
+    )
+    with contextlib.ExitStack() as stack:
+        for path in files.split():
+            host.run(f"mv {path} {path.replace('/', '-')[1:]}")
+            stack.callback(host.run, f"mv {path.replace('/', '-')[1:]} {path}")
+        host.run(DEB.install)
+        assert_started(host)
+        host.until("swarm network create green")
+        host.until("swarm doctor || true", "apt-get install libbpf1")
+        advice = "apt-get install conmon crun tini"
+        assert advice in host.attempt("swarm doctor").stdout
+        assert advice in host.attempt("swarm run --rm -- echo").stdout

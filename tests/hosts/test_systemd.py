@@ -1,14 +1,12 @@
 """The package on hosts with systemd and Docker: reboots, power cuts, and restarts of other services.
 
-All tests share a manager and a worker. Each begins and ends with everything working, which ``assert_working`` defines.
+All tests share a manager with Debian 12 and a worker with Debian 13, which get there by upgrades under running containers. Each test begins and ends with everything working, which ``assert_working`` defines.
 """
 
 from __future__ import annotations
 
 import contextlib
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 from support.labs import clean_lab
@@ -26,23 +24,27 @@ pytestmark = [
     pytest.mark.xdist_group("package"),
 ]
 
-PREPARE = Path(__file__).resolve().parents[2] / "deploy" / "prepare-hosts.sh"
 DOCKER = "docker -H unix:///run/swarm/docker.sock"
 SERVER = f"--init {IMAGE} httpd -f -h /www"
 TASK = "$(docker ps -qf name=web)"
 RUNNING = "docker ps --format '{{.Names}}'"
+INSTALL = "dpkg --force-unsafe-io -i overswarm.deb"
+UPGRADE_DEBIAN = (
+    "DEBIAN_FRONTEND=noninteractive apt-get -c /opt/upgrade/apt.conf -o Dpkg::Options::=--force-confold"
+    " dist-upgrade -y --no-download docker-cli"
+)
 
 
 @pytest.fixture(scope="module")
-def pair(package, tmp_path_factory):
-    prepared = subprocess.run(["bash", PREPARE], capture_output=True, text=True, check=False)
-    assert prepared.returncode == 0, prepared.stderr
-    image = Path(prepared.stdout.splitlines()[-1])
+def before_upgrades(package, last_package, host_image, tmp_path_factory):
+    """Two hosts with Debian 12. The manager has the last release."""
 
     def install(host):
-        host.run(
-            "cat > overswarm.deb; dpkg --force-unsafe-io -i overswarm.deb", package.read_bytes()
-        )
+        host.run("cat > overswarm.deb", package.read_bytes())
+        if host.name == "m1":
+            host.run("cat > last.deb; dpkg -i last.deb", last_package.read_bytes())
+        else:
+            host.run(INSTALL)
         host.run(f"docker import - {IMAGE}", busybox_image(f"page of {host.name}"))
         host.run("systemctl enable nftables")
 
@@ -52,7 +54,7 @@ def pair(package, tmp_path_factory):
         both = []
         for number, name in enumerate(("m1", "w1"), start=1):
             entry = Host(name=name, role="bare", number=number)
-            both.append(SystemdHost(state, entry, image, tmp_path_factory.mktemp(name)))
+            both.append(SystemdHost(state, entry, host_image, tmp_path_factory.mktemp(name)))
             stack.callback(both[-1].destroy)
         boot(*both)
         with ThreadPoolExecutor() as pool:
@@ -72,8 +74,31 @@ def pair(package, tmp_path_factory):
                 f"docker run -d --restart always --name on-{host.name} --network blue {SERVER}"
             )
             host.run(f"docker run -d --restart always --name unrelated -p 8000:80 {SERVER}")
+            host.run("swarm run -d --name process --network blue -- sleep 3600")
         assert_working(manager, worker)
         yield manager, worker
+
+
+@pytest.fixture(scope="module")
+def upgrades(before_upgrades):
+    """Upgrade the manager's package and the worker's Debian; return each host's containers before and after that."""
+    manager, worker = before_upgrades
+    containers = "docker inspect -f '{{.State.Pid}}' $(docker ps -q); pgrep -x sleep; swarm ps -q"
+    before = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
+    manager.run(INSTALL)
+    worker.run(UPGRADE_DEBIAN, seconds=900)
+    assert_working(manager, worker)
+    after = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
+    for host in before_upgrades:
+        host.run("swarm rm -f process")
+    worker.run("systemctl restart docker")  # the upgrade leaves the earlier engine running
+    assert_working(manager, worker)
+    return before, after
+
+
+@pytest.fixture(scope="module")
+def pair(before_upgrades, upgrades):
+    return before_upgrades
 
 
 @pytest.fixture
@@ -100,6 +125,16 @@ def ask_socket(container, path):
     """Return a command that sends a request to the ``/docker.sock`` that a container sees."""
     pid = f"$(docker inspect -f '{{{{.State.Pid}}}}' {container})"
     return f"curl -sS -m 60 --unix-socket /proc/{pid}/root/docker.sock http://docker{path}"
+
+
+def test_upgrades_of_the_package_and_of_debian_keep_every_container_running(upgrades, machines):
+    before, after = upgrades
+    assert [len(ids) for ids in before.values()] == [5, 5]  # four processes and an ID
+    assert after == before
+    for host, debian in zip(machines, ("12", "13"), strict=True):
+        assert host.run(". /etc/os-release; echo $VERSION_ID") == debian
+        program = host.run("readlink /proc/$(systemctl show -P MainPID swarm)/exe")
+        assert program.startswith("/usr/lib/overswarm/bin/python")
 
 
 def test_a_worker_boots_without_its_manager(machines):
@@ -162,7 +197,7 @@ def test_a_mounted_socket_survives_a_crash_and_an_upgrade(machines):
     task = manager.run(f"echo {TASK}")
     for step in (
         "systemctl kill --kill-who=main -s KILL swarm",
-        "dpkg --force-unsafe-io -i overswarm.deb",
+        INSTALL,
     ):
         manager.until(ask_socket(task, "/services"), '"web"')
         before = manager.run("systemctl show -P MainPID swarm")

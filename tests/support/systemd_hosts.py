@@ -129,12 +129,14 @@ class SystemdHost:
 
     # Use
 
-    def attempt(self, script: str, stdin: bytes = b"") -> subprocess.CompletedProcess[str]:
+    def attempt(
+        self, script: str, stdin: bytes = b"", *, seconds: int = PATIENCE
+    ) -> subprocess.CompletedProcess[str]:
         """Run a shell script on the host; standard error is part of its output."""
         command = [
             "nsenter", f"--target={self._init()}", "--all", "--root", "--wdns=/root",
             "setpriv", "--bounding-set=" + ",".join(f"-{each}" for each in _WITHHELD),
-            "timeout", str(PATIENCE), "sh", "-ec", script,
+            "timeout", str(seconds), "sh", "-ec", script,
         ]  # fmt: skip
         ended = subprocess.run(
             command,
@@ -147,9 +149,9 @@ class SystemdHost:
         output = ended.stdout.decode(errors="replace").strip()
         return subprocess.CompletedProcess(script, ended.returncode, output)
 
-    def run(self, script: str, stdin: bytes = b"") -> str:
+    def run(self, script: str, stdin: bytes = b"", *, seconds: int = PATIENCE) -> str:
         """Run a script that must succeed, and return its output."""
-        ended = self.attempt(script, stdin)
+        ended = self.attempt(script, stdin, seconds=seconds)
         assert ended.returncode == 0, f"{self.name}: {script}\n{ended.stdout}\n{self.journal()}"
         return ended.stdout
 

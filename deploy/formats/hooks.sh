@@ -1,0 +1,59 @@
+# What every kind of package does when it is installed or removed. deploy/package.sh puts this before each of their scripts.
+# RPM would expand a percent sign, so there is none.
+
+has_systemd() { [ -d /run/systemd/system ]; }
+
+# Its members may use the daemon.
+create_group() { getent group swarm >/dev/null || groupadd --system swarm; }
+
+daemon_runs() {
+  case $(systemctl show --property ActiveState --value swarm.service) in
+    active | activating) return 0 ;;
+    *) return 1 ;;
+  esac
+}
+
+start_for_the_first_time() {
+  systemctl --quiet enable swarm.socket swarm.service
+  if has_systemd; then systemctl start swarm.socket swarm.service; fi
+}
+
+# Containers and their traffic continue.
+restart_if_running() {
+  has_systemd || return 0
+  systemctl daemon-reload
+  if daemon_runs; then systemctl restart swarm.service; fi
+}
+
+# Removal takes containers and networks along, because nothing could manage them afterwards. Only the daemon knows them.
+remove_containers() {
+  systemctl start swarm.service || true  # it returns when the daemon is ready
+  systemctl kill --kill-who=main --signal=QUIT swarm.service || true
+}
+
+stop_and_disable() {
+  if has_systemd; then
+    remove_containers
+    systemctl stop swarm.service swarm.socket
+  fi
+  systemctl --quiet disable swarm.socket swarm.service
+}
+
+# Keeps this node's identity and, on managers, the state of the cluster.
+remove_leftovers() {
+  # What the daemon wrote for Podman and other runtimes (agent/engines/cni/files.py), if it could not do this itself.
+  rm -f /usr/lib/cni/overswarm /usr/libexec/cni/overswarm /opt/cni/bin/overswarm /usr/lib/netavark/overswarm \
+    /etc/cni/net.d/zz-overswarm-*.conflist /opt/cni/config/zz-overswarm-*.conflist
+  for file in /etc/containers/networks/*.json; do
+    ! grep -qs '"overswarm.network"' "$file" || rm -f "$file"
+  done
+  # Docker's socket (agent/api/redirect.py), likewise.
+  if [ "$(readlink /run/docker.sock)" = swarm/docker.sock ]; then mv -f /run/docker-engine.sock /run/docker.sock || true; fi
+  # Network namespaces of containers are kept as mounts.
+  cut -d ' ' -f 2 /proc/mounts | grep '^/run/swarm/' | sort -r | xargs -r umount --lazy || true
+  rm -rf /run/swarm /dev/shm/run-swarm /run/docker/plugins/overswarm.sock
+  rm -rf /usr/lib/overswarm  # Python may have compiled modules again
+  rmdir /run/docker/plugins /run/docker 2>/dev/null || true
+  if has_systemd; then systemctl daemon-reload; fi
+}
+
