@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, Final
 
@@ -16,6 +15,7 @@ from swarm.docker.client import EngineError
 from swarm.docker.frames import split_frames
 from swarm.docker.upgrade import RawStream, upgrade
 from swarm.errors import HostError, SwarmError, UnavailableError
+from swarm.linux import libc
 
 STATE_TIMEOUT: Final = 30.0
 """Seconds by which the engine's description of a command may lag behind its streams."""
@@ -104,7 +104,7 @@ class _EngineExec(CommandSession):
             try:
                 if self._container_id.encode() not in (directory / "cgroup").read_bytes():
                     raise HostError("the daemon cannot send signals to the engine's processes")
-                signal.pidfd_send_signal(process, number)
+                libc.pidfd_send_signal(process, number)
             finally:
                 os.close(process)
 

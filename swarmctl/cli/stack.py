@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from swarm.linux import libc
 from swarmctl.cli.api import Api
 from swarmctl.cli.docker_command import docker_environment, find_docker
 from swarmctl.cli.output import print_warning
@@ -52,7 +53,7 @@ def _check(host: str | None, arguments: Sequence[str]) -> None:
 def _copy_stdin() -> bytes:
     """Return the standard input, and leave a copy of it in its place for the docker command."""
     data = sys.stdin.buffer.read()
-    with os.fdopen(os.memfd_create("stack"), "w+b") as copy:
+    with os.fdopen(libc.memfd_create("stack"), "w+b") as copy:
         copy.write(data)
         copy.seek(0)
         os.dup2(copy.fileno(), sys.stdin.fileno())
