@@ -318,7 +318,9 @@ class Networks:
         async with self._local.use(assigned.network) as network:
             service_id = "" if request.service is None else request.service.service_id
             limited = OUTBOUND in (request.labels or ())
-            await self.policy.admit(network.network, service_id, limited=limited)
+            await self.policy.admit(
+                network.network, service_id, limited=limited and bool(service_id)
+            )
             attachment = new_attachment(
                 request,
                 task_id,
