@@ -66,11 +66,13 @@ _IFA_F_NODAD, _IFA_F_NOPREFIXROUTE = 0x02, 0x200
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_MULTIPATH, _RTA_TABLE, _RTA_VIA = 1, 4, 5, 9, 15, 18
 _RTA_PRIORITY: Final = 6
 _RTNH_F_ONLINK: Final = 4
+_RTM_F_CLONED: Final = 0x200
 _SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_HOST = 0, 253, 254
 _NDA_DST, _NDA_LLADDR = 1, 2
 _NDTA_NAME, _NDTA_PARMS = 1, 6
 _NDTPA_IFINDEX, _NDTPA_RETRANS_TIME, _NDTPA_MCAST_PROBES = 1, 5, 11
 _FRA_SRC, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK, _FR_ACT_TO_TBL = 2, 6, 10, 15, 16, 1
+_FRA_SUPPRESS_PREFIXLEN = 14
 
 _EXISTS: Final = frozenset({errno.EEXIST})
 
@@ -317,7 +319,10 @@ def append_loopback_route(index: int, *, protocol: int) -> Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """A routing rule: packets with a mark (the bits in ``mask``), or from an address, use another table."""
+    """A routing rule: packets with a mark (the bits in ``mask``), or from an address, use another table.
+
+    With ``min_length``, routes with a shorter prefix do not count.
+    """
 
     version: int
     table: int
@@ -325,6 +330,7 @@ class Rule:
     mark: int = 0
     mask: int = 0
     source: IPAddress | None = None
+    min_length: int = 0
 
 
 def create_rule(rule: Rule) -> Message:
@@ -343,6 +349,8 @@ def _rule(rule: Rule) -> bytes:
         body += attribute(_FRA_FWMARK, rule.mark) + attribute(_FRA_FWMASK, rule.mask)
     if rule.source is not None:
         body += attribute(_FRA_SRC, rule.source)
+    if rule.min_length:
+        body += attribute(_FRA_SUPPRESS_PREFIXLEN, rule.min_length - 1)
     return body
 
 
@@ -476,8 +484,10 @@ class RouteSocket(NetlinkSocket):
         return [parse_address(body) for body in self.dump(request)]
 
     def routes(self, version: int) -> list[RouteEntry]:
+        """Return the routes of all tables, without those that the kernel has cached after a redirect or a smaller MTU."""
         request = Message(_GETROUTE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
-        return [parse_route(body) for body in self._dump_family(request)]
+        bodies = self._dump_family(request)
+        return [parse_route(b) for b in bodies if not _RTMSG.unpack_from(b)[-1] & _RTM_F_CLONED]
 
     def rules(self, version: int) -> list[Rule]:
         """Return the routing rules of an IP version."""
@@ -570,6 +580,7 @@ def parse_rule(body: bytes) -> Rule:
         mark=mark,
         mask=to_int(found.get(_FRA_FWMASK)) if mark else 0,
         source=ipaddress.ip_address(source) if source else None,
+        min_length=(to_int(found.get(_FRA_SUPPRESS_PREFIXLEN, b"\xff" * 4)) + 1) % (1 << 32),
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -14,6 +14,7 @@ from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
     LOOPBACK,
     NUD_PERMANENT,
+    RT_TABLE_MAIN,
     RouteEntry,
     RouteSocket,
     Rule,
@@ -29,7 +30,7 @@ from agent.linux.rtnetlink import (
 from agent.linux.sysctl import IpSysctls
 from agent.nft import compare
 from swarm.errors import HostError, InvalidArgumentError, NotFoundError
-from swarm.ip import IPAddress, IPInterface
+from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 
@@ -39,6 +40,11 @@ REPLY_TABLE: Final = 6007
 OPTIONS_METRIC: Final = 10_000
 """Of the routes that a network's options add; the container's own take precedence. The interface's index is added, so that
 routes of several networks to one target exist side by side, and the network that was connected first is used."""
+
+OPTIONS_TABLES: Final = 6500
+"""Routes through a gateway are not in the main table, where Docker would refuse every further interface whose address they
+cover. There is a table for each prefix length, with rules that keep the order of a single table: the longest prefix wins, and
+of two equal ones the container's own. The numbers of tables and priorities count down from here."""
 
 ARP_INTERVAL: Final = 20
 """Milliseconds between two ARP requests, which go to the router and no further.
@@ -71,6 +77,8 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
             addresses = netlink.addresses()
             entries = _route_entries(netlink, wanted, link.index)
             if _missing_subnets(wanted, entries) or not _has_basics(netlink, wanted, link.index):
+                return None
+            if not _has_rules(netlink, wanted.option_routes, entries):
                 return None
             reply_routes = _reply_routes(netlink, wanted, link.index)
             udp_replies = wanted.udp_replies and _has_replies_table(wanted)
@@ -127,11 +135,7 @@ def configure(wanted: ContainerInterface) -> None:
             (ROUTE_PROTOCOL, 0, wanted.routes),
             (OPTIONS_PROTOCOL, OPTIONS_METRIC + index, wanted.option_routes),
         ):
-            put = partial(put_route, protocol=protocol, index=index, metric=metric)
-            for target, via in sorted(routes, key=str):
-                requests.append(put(target, via=via, onlink=via is not None and via.version == 4))
-            for target, via in _own_routes(entries, protocol) - routes:
-                requests.append(delete_route(target, protocol=protocol, index=index, via=via))
+            requests += _route_requests(routes, entries, protocol, index, metric)
         for source, via in wanted.reply_routes:
             default = ipaddress.ip_network((bytes(len(source.packed)), 0))
             requests += [
@@ -145,6 +149,50 @@ def configure(wanted: ContainerInterface) -> None:
         if wanted.udp_replies and not _has_replies_table(wanted):
             with Nftables() as nft:
                 nft.run(firewall.command(_replies_table(wanted), put=True))
+
+
+def _route_requests(
+    routes: ContainerRoutes, entries: Iterable[RouteEntry], protocol: int, index: int, metric: int
+) -> Iterator[Message]:
+    """Yield the requests that replace an interface's routes of one protocol."""
+    wanted = {(*route, _table(protocol, *route)) for route in routes}
+    put = partial(put_route, protocol=protocol, index=index, metric=metric)
+    for target, via, table in sorted(wanted, key=str):
+        yield put(target, via=via, table=table, onlink=via is not None and via.version == 4)
+    yield from map(create_rule, _rules(routes) if protocol == OPTIONS_PROTOCOL else ())
+    found = {(each.target, each.via, each.table) for each in entries if each.protocol == protocol}
+    for target, via, table in found - wanted:
+        yield delete_route(target, protocol=protocol, index=index, via=via, table=table)
+
+
+def _table(protocol: int, target: IPNetwork, via: IPAddress | None) -> int:
+    if protocol != OPTIONS_PROTOCOL or via is None:
+        return RT_TABLE_MAIN
+    return OPTIONS_TABLES - 2 * target.prefixlen
+
+
+def _rules(option_routes: ContainerRoutes) -> list[Rule]:
+    """Return the rules that lead to the tables of some routes, in the order of their priority."""
+    rules = set()
+    for target, via in option_routes:
+        if (table := _table(OPTIONS_PROTOCOL, target, via)) != RT_TABLE_MAIN:
+            rule = partial(Rule, version=target.version)
+            rules.add(rule(table=RT_TABLE_MAIN, priority=table - 1, min_length=target.prefixlen))
+            rules.add(rule(table=table, priority=table))
+    return sorted(rules, key=lambda each: each.priority)
+
+
+def _has_rules(
+    netlink: RouteSocket, routes: ContainerRoutes, entries: Iterable[RouteEntry]
+) -> bool:
+    """Tell whether the routes of a network's options have their rules, and none is in another table."""
+    rules = set(_rules(routes))
+    versions = {rule.version for rule in rules}
+    return rules <= {rule for version in versions for rule in netlink.rules(version)} and all(
+        each.table == _table(each.protocol, each.target, each.via)
+        for each in entries
+        if each.protocol == OPTIONS_PROTOCOL
+    )
 
 
 def _reply_rule(source: IPAddress) -> Rule:

@@ -80,7 +80,7 @@ def test_only_the_gateway_sends_from_its_prefix_and_never_from_the_subnets(world
     """The prefixes contain the network's own subnets."""
     site = Site(world, network)
     active, standby = site.gateways
-    assert "10.0.0.0/8" not in active.sh("ip route")
+    assert "10.0.0.0/8" not in active.sh("ip route show table all")
     active.sh("ip addr add 10.9.0.1/32 dev lo; ip addr add 2001:db8:9::1/128 dev lo")
     assert site.clients[1].call("refusal", "10.9.0.1") == "EHOSTUNREACH"
     site.route(4, "10.0.0.0/8", "::/0")
@@ -121,3 +121,30 @@ def test_routes_are_repaired_survive_a_restart_and_end_with_their_holder(world, 
     for node, client in zip(site.nodes, site.clients, strict=True):
         assert client.call("refusal", "10.9.0.1") == "EHOSTUNREACH"
         assert node.plane("check").drift == 0
+
+
+def test_routes_through_gateways_leave_the_main_table_to_the_container(world, network):
+    """Docker refuses an interface whose address a route there covers. The longest prefix still wins."""
+    site = Site(world, network)
+    node, client = site.nodes[0], site.clients[0]
+    assert "proto 85" not in client.sh("ip route show 10.0.0.0/8; ip -6 route")
+    client.sh(
+        "ip link add own up type veth peer other; ip link set other up; ip addr add 172.16.0.2/24 dev own;"
+        " ip route add default dev own; ip route add 8.0.0.0/6 dev own; ip route add 10.7.0.0/16 dev own"
+    )
+
+    def device(address):
+        return client.sh(f"ip route get {address}").partition(" dev ")[2].split()[0]
+
+    addresses = ("10.9.0.1", "2001:db8:9::1", "10.7.0.1", "11.0.0.1", "192.168.0.1")
+    assert list(map(device, addresses)) == ["eth0", "eth0", "own", "own", "own"]
+    assert node.plane("check").drift == 0
+    for damage in (
+        "ip rule del lookup 6484",
+        "ip route flush table 6484; ip route add 10.0.0.0/8 via 10.0.1.1 proto 85",  # as release 0.2.0
+    ):
+        client.sh(damage)
+        assert node.plane("check").drift > 0
+        assert (device("10.9.0.1"), client.sh("ip route show 10.0.0.0/8")) == ("eth0", "")
+    client.sh("ip route add 10.0.0.0/8 dev own")
+    assert device("10.9.0.1") == "own"
