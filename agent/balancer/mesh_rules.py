@@ -95,6 +95,8 @@ def router_table(subnets: Collection[IPNetwork], addresses: Collection[IPAddress
         for name in ("open", "restricted"):
             sets[f"{name}{version}"] = f"{address} . inet_proto . inet_service"
     rules = ['in-mark iifname != "vx-*" ct mark != 0 ct direction reply meta mark set ct mark']
+    # The router's own errors, such as those about a smaller MTU, return through the same node.
+    rules.append(f"out-errors ct state related ct mark & {NODE_MARK:#x} != 0 meta mark set ct mark")
     for version in sorted({subnet.version for subnet in subnets}):
         ip = "ip" if version == 4 else "ip6"
         own = [f"{subnet}" for subnet in subnets if subnet.version == version]
@@ -127,6 +129,7 @@ def router_table(subnets: Collection[IPNetwork], addresses: Collection[IPAddress
         "in-mark": Chain("prerouting priority -150"),
         "in-target": Chain("prerouting priority -100", type="nat"),
         "forward": Chain("forward priority 10"),
+        "out-errors": Chain("output priority -150", type="route"),
         # Even without rules it lets the kernel change a source port that two zones use.
         "out-source": Chain("postrouting priority 100", type="nat"),
     }

@@ -29,7 +29,7 @@ PROBE_PAUSE: Final = 5.0
 """Seconds between two searches for paths that are due for a probe."""
 PROBE_INTERVAL: Final = (60.0, 600.0)
 """Seconds between two probes of a path with few and with many other nodes: about one probe a second. If a node has not
-answered, a tenth of it."""
+answered, or the result is new, a tenth of it."""
 SILENT_AFTER: Final = 2
 """Probes without an answer after which a path counts as cut."""
 ROLL_CALLS: Final = 3
@@ -94,7 +94,8 @@ class Paths:
                 self._unanswered[vtep] = 0 if result is not None else self._unanswered[vtep] + 1
                 if result is not None:
                     answers += 1
-                    await self._apply_path_result(vtep, result)
+                    if await self._apply_path_result(vtep, result):
+                        self.next_probe[vtep] = now + interval / 10
             return answers
 
     async def examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:

@@ -370,7 +370,7 @@ class Reconciler:
             requested=requested,
             mtu=mtu,
             settings=self._settings,
-            checksum_offload=self.underlay.checksum_offload,
+            checksum_offload=None if self.underlay.checksum_offload else False,
             can_copy=can_copy,
         )
 
@@ -456,7 +456,7 @@ class Reconciler:
 
         The next check adapts the networks.
         """
-        changed = self.underlay.apply_path_result(vtep, result)
+        changed = self.underlay.apply_path_result(vtep, result, self.vteps())
         for network in self._networks.values():
             network.checksum_offload = self.underlay.checksum_offload
         return changed

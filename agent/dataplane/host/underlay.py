@@ -17,7 +17,6 @@ class Underlay:
 
     Attributes:
         path_mtus: path MTUs below the device's MTU, by tunnel endpoint.
-        checksum_offload: whether the device's checksums arrive intact.
     """
 
     def __init__(self, settings: DataplaneSettings, kernel: Kernel) -> None:
@@ -25,7 +24,12 @@ class Underlay:
         self._kernel = kernel
         self._mtu: int | None = None
         self.path_mtus: dict[IPAddress, int] = {}
-        self.checksum_offload = True
+        self._bad_checksums: set[IPAddress] = set()
+
+    @property
+    def checksum_offload(self) -> bool:
+        """Whether the device's checksums arrived intact on every path, when that was last probed."""
+        return not self._bad_checksums
 
     def device_mtu(self) -> int:
         """Return the MTU of the device; the last known one while no device has the tunnel address."""
@@ -64,11 +68,16 @@ class Underlay:
             [self.device_mtu(), *(mtu for vtep, mtu in self.path_mtus.items() if vtep in vteps)]
         )
 
-    def apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
-        """Note what a path carries; return whether that is new."""
+    def apply_path_result(
+        self, vtep: IPAddress, result: PathResult, vteps: Collection[IPAddress]
+    ) -> bool:
+        """Note what a path carries; return whether that is new. ``vteps`` are the paths that are still probed."""
         before = self.path_mtus.pop(vtep, None), self.checksum_offload
         mtu = result.mtu + VXLAN_OVERHEAD[vtep.version]
         if mtu < self.device_mtu():
             self.path_mtus[vtep] = mtu
-        self.checksum_offload = self.checksum_offload and result.checksum_offload
+        if result.checksum_offload:
+            self._bad_checksums = self._bad_checksums.intersection(vteps) - {vtep}
+        else:
+            self._bad_checksums = self._bad_checksums | {vtep}
         return before != (self.path_mtus.get(vtep), self.checksum_offload)

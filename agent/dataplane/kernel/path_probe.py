@@ -3,7 +3,8 @@
 Some networks silently drop packets above a size that the interface does not know of (VLANs of hosting
 companies), and some network cards write wrong checksums into VXLAN packets (vmxnet3). Connections between
 containers then hang indefinitely. The data plane finds both within 7 s after it has heard of a node (2 s for the
-probes of a bad path), or within 10 minutes if a path changes later. It adapts the MTU or computes checksums itself.
+probes of a bad path), or within 10 minutes if a path changes later. It adapts the MTU or computes checksums itself, until a
+later probe gets through.
 
 Each node has a VXLAN device with a VNI of its own in a namespace of its own, with the tunnel address inside as
 well as outside, and an echo service behind it. Docker engines do not answer, so silence proves nothing.
@@ -47,6 +48,8 @@ FIRST_TIMEOUT, MIN_TIMEOUT, TIMEOUT_FACTOR = 1.0, 0.1, 8
 """Seconds to wait for the first answer; later ones get a multiple of what that took."""
 FEW, MANY = 3, 5
 """Attempts until a packet counts as dropped; a lossy path must not be taken for one with a small MTU."""
+MAX_ROUNDS: Final = 2 * MANY
+"""Attempts after which a path is too lossy for any conclusion."""
 
 _HEADERS: Final = {4: 28, 6: 48}
 _SO_NO_CHECK, _UDP_NO_CHECK6_TX, _UDP_NO_CHECK6_RX = 11, 101, 102
@@ -175,6 +178,10 @@ class PathResult:
     checksum_offload: bool
 
 
+class _InconclusiveError(Exception):
+    """The path loses all kinds of packets, or the node has disappeared."""
+
+
 class PathProber:
     """Probes paths from the event loop, and answers the probes of other nodes.
 
@@ -220,33 +227,55 @@ class PathProber:
             answer.set_result(None)
 
     async def measure(self, peer: IPAddress) -> PathResult | None:
-        """Probe the path to another node; None if it does not answer."""
+        """Probe the path to another node; None if it does not answer reliably."""
         start = time.monotonic()
         if not await self._arrives(peer, SMALL, FEW, FIRST_TIMEOUT):
             return None
         elapsed = time.monotonic() - start
         timeout = min(FIRST_TIMEOUT, max(MIN_TIMEOUT, TIMEOUT_FACTOR * elapsed))
-        offload = await self._arrives(peer, SMALL, MANY, timeout, offload=True)
-        mtu = self._device.mtu
-        if not await self._arrives(peer, mtu, MANY, timeout):
-            mtu = await self._find_mtu(peer, timeout)
-        if not (mtu and offload) and not await self._arrives(peer, SMALL, FEW, timeout):
-            return None  # the node has disappeared in the meantime
+        try:
+            offload = await self._passes(peer, SMALL, MANY, timeout, offload=True)
+            mtu = self._device.mtu
+            if not await self._passes(peer, mtu, MANY, timeout):
+                mtu = await self._find_mtu(peer, timeout)
+        except _InconclusiveError:
+            return None
         return PathResult(mtu=mtu, checksum_offload=offload) if mtu else None
 
     async def _find_mtu(self, peer: IPAddress, seconds: float) -> int:
         """Return the size of the largest packet that arrives, a multiple of MTU_STEP; 0 if none does."""
         minimum = MIN_MTU[self._device.version]
-        if not await self._arrives(peer, minimum, MANY, seconds):
+        if not await self._passes(peer, minimum, MANY, seconds):
             return 0
         good, bad = minimum // MTU_STEP, -(-self._device.mtu // MTU_STEP)
         while bad - good > 1:
             middle = (good + bad) // 2
-            if await self._arrives(peer, middle * MTU_STEP, FEW, seconds):
+            if await self._passes(peer, middle * MTU_STEP, FEW, seconds):
                 good = middle
             else:
                 bad = middle
         return good * MTU_STEP
+
+    async def _passes(
+        self, peer: IPAddress, size: int, losses: int, seconds: float, *, offload: bool = False
+    ) -> bool:
+        """Tell whether a path carries a kind of packet.
+
+        It does not if ``losses`` of them in a row are lost, although a small, plain packet right behind each is answered.
+
+        Raises:
+            _InconclusiveError: too many of these controls were lost as well.
+        """
+        lost = 0
+        for _ in range(MAX_ROUNDS):
+            arrived, control = await asyncio.gather(
+                self._arrives(peer, size, 1, seconds, offload=offload),
+                self._arrives(peer, SMALL, 1, seconds),
+            )
+            lost = lost + 1 if control else 0
+            if arrived or lost == losses:
+                return arrived
+        raise _InconclusiveError
 
     async def _arrives(
         self,

@@ -89,14 +89,23 @@ def router_tables(devices: Collection[str]) -> Iterator[Table]:
     # its source. Docker addresses frames to the MAC of the endpoint, not to that of the VXLAN device, so the
     # kernel considers them another host's: those in the set "macs" are accepted.
     ingress = (
-        "ip saddr @local4 drop",
-        "ip6 saddr @local6 drop",
         "ether daddr @macs meta pkttype set host",
+        "ip saddr @local4 goto local-source",
+        "ip6 saddr @local6 goto local-source",
     )
+    # All routers of a network have the gateway's address, from which one with a smaller MTU reports that.
+    local_source = (
+        "icmp type destination-unreachable icmp code frag-needed accept",
+        "icmpv6 type packet-too-big accept",
+        "drop",
+    )
+    hooks = {
+        name: Chain(f'ingress device "{name}" priority 0', ingress) for name in sorted(devices)
+    }
     yield build_table(
         "netdev",
         TABLE,
-        {name: Chain(f'ingress device "{name}" priority 0', ingress) for name in sorted(devices)},
+        {"local-source": Chain("", local_source), **hooks},
         sets={"macs": "ether_addr", "local4": "ipv4_addr", "local6": "ipv6_addr"},
         devices=devices,
     )

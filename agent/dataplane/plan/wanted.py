@@ -80,7 +80,7 @@ class WantedNetwork:
         requested: the network as requested.
         mtu: the requested MTU in bytes, capped at what the underlay allows.
         settings: the node's settings.
-        checksum_offload: whether the hardware may compute checksums.
+        checksum_offload: whether the hardware may compute checksums. None leaves the devices as they are, until a probe tells.
         can_copy: whether the kernel can copy packets, for ``multicast``.
         endpoints: local ones by id.
         owners: id of the local endpoint that has an address, a MAC or a port's name.
@@ -92,7 +92,7 @@ class WantedNetwork:
     requested: OverlayNetwork
     mtu: int
     settings: DataplaneSettings
-    checksum_offload: bool = True
+    checksum_offload: bool | None = None
     can_copy: bool = True
     multicast: Multicast = field(init=False)
     endpoints: dict[str, LocalEndpoint] = field(default_factory=dict)
@@ -235,8 +235,10 @@ class WantedNetwork:
         # may have a source address of another. A strict reverse path filter would drop it.
         for key in ("rp_filter", "proxy_arp", "arp_ignore"):
             yield Sysctl(path=f"net/ipv4/conf/{name}/{key}", value="0", ifname=name)
-        if not self.checksum_offload:
-            yield ChecksumOffload(ifname=name, enabled=False)
+        # Other routers report a smaller MTU from the gateway's address, which this one has, too.
+        yield Sysctl(path=f"net/ipv4/conf/{name}/accept_local", value="1", ifname=name)
+        if self.checksum_offload is not None:
+            yield ChecksumOffload(ifname=name, enabled=self.checksum_offload)
 
     def endpoint_objects(self, endpoint: LocalEndpoint) -> Iterator[KernelObject]:
         """Yield what the router needs for a local endpoint."""

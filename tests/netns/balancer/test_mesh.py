@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ipaddress
+import socket
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
 from agent.gossip.records import EndpointRecord
 from swarm.balancing import Balancing
+from swarm.linux.netns import in_netns
 from swarm.model import PortConfig, PortProtocol
 
 pytestmark = pytest.mark.netns
@@ -290,3 +293,22 @@ def test_a_host_that_did_not_forward_packets_forwards_only_ours(ingress: Ingress
     assert one.call("read", "/proc/sys/net/ipv4/ip_forward") == "0"
     assert not {"overswarm-ports", "overswarm-mesh"} & set(one.sh("nft list tables").split())
     assert "ovmesh0" not in one.sh("ip -o link")
+
+
+@pytest.mark.long
+def test_a_client_learns_that_the_backends_node_has_a_smaller_mtu(ingress: Ingress) -> None:
+    two = ingress.pair.two
+    two.plane("put_network", replace(ingress.net, mtu=1300))
+    ingress.task(two, "10.0.1.12", "b")
+    ingress.record(two, "10.0.1.12")
+    for family, entry in ((socket.AF_INET, "198.51.100.1"), (socket.AF_INET6, "2001:db8:1::1")):
+        with in_netns(ingress.client.netns), socket.socket(family, socket.SOCK_DGRAM) as client:
+            client.settimeout(20)
+            client.connect((entry, 30080))
+            client.send(bytes(1350))
+            with pytest.raises(OSError, match="Message too long"):
+                client.recv(99)
+            client.send(bytes(1350))
+            assert client.recv(99).startswith(b"b ")
+    # Clients vanish here, so the kernel's own timeouts apply.
+    assert ingress.pair.inside(two, "sysctl -n net.netfilter.nf_conntrack_tcp_timeout_unacknowledged") == "300\n"  # fmt: skip

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from support.checksums import partial_checksum
+from support.conversations import Conversation
 from support.waiting import eventually
+
+from agent.linux import ethtool
+from swarm.linux.netns import in_netns
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]
 
@@ -106,6 +111,42 @@ def test_a_device_with_wrong_checksums_is_found(world: Any, network: Any) -> Non
     assert not site.two.plane("stats").software_checksums
     assert site.a.call("udp_from", "10.0.1.2", "10.0.1.3")
     assert site.one.plane("check").drift == 0
+    one = site.one
+    one.sh("nft delete table netdev broken")
+    site.probe()
+    assert not one.plane("stats").software_checksums
+    with in_netns(one.router(network(1))):
+        assert ethtool.checksum_offload("vx-001010")
+    assert "checksums" not in one.call("plane_fast_path")
+
+
+@pytest.mark.parametrize("lost", ["1-5", "1-9", "2-14"])
+def test_a_burst_of_loss_changes_nothing(world: Any, network: Any, lost: str) -> None:
+    site = Site(world, network)
+    site.probe()
+    site.switch.sh(
+        "nft 'table bridge burst { chain f { type filter hook forward priority 0; ip saddr 192.0.2.1"
+        f" udp dport 4789 ip length >= 178 numgen inc mod 1000000 {lost} drop; }}; }}'"
+    )
+    site.one.plane("probe_paths")
+    stats = site.one.plane("stats")
+    assert (stats.software_checksums, stats.path_mtu) == (False, 0)
+
+
+def test_a_sender_learns_that_another_node_has_a_smaller_mtu(world: Any, network: Any) -> None:
+    net = network(1, "10.0.1.0/24", "fd00:1::/64")
+    one, two = world.pair(net)
+    two.plane("put_network", replace(net, mtu=1300))
+    a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
+    b = world.attach(two, net, "10.0.1.3/24", "fd00:1::3/64")
+    world.gossip()
+    for address in ("10.0.1.3", "fd00:1::3"):
+        with Conversation(a.netns, b.netns, address, udp=True) as talk:
+            talk.client.send(bytes(1400))
+            with pytest.raises(OSError, match="Message too long"):
+                talk.client.recv(1)
+            talk.exchange(1400)
+    assert one.plane("check").drift == 0  # although the container has cached a route
 
 
 @pytest.mark.parametrize("v6", [False, True])
