@@ -8,7 +8,8 @@ attaches the programs, and empties the cache after every change (:mod:`agent.dat
 - :mod:`~agent.fastpath.fastpath`: ``FastPath`` attaches, repairs and removes them.
 - :mod:`~agent.fastpath.libbpf`: loads them, and accesses their maps.
 - :mod:`~agent.fastpath.tracking`: makes up for the packets that connection tracking misses.
-- :mod:`~agent.fastpath.tc`: the qdiscs and filters that run them.
+- :mod:`~agent.fastpath.tc`: the qdiscs and filters that run them; :mod:`~agent.fastpath.underlay`: their place on the
+  host's interface.
 
 More in ``docs/fast-path.md``.
 """

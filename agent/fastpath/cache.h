@@ -24,6 +24,7 @@
 
 #define SLOTS_LOG2 14
 #define MAX_RESETS 65536
+#define MAX_WAITING 8192
 #define LIFETIME 1000000000 /* nanoseconds */
 
 #define ORDINARY TC_ACT_UNSPEC /* other filters and then the kernel get the packet */
@@ -132,8 +133,11 @@ struct {
 	__type(value, struct state);
 } state SEC(".maps");
 
-/* TCP connections whose last packet on a port was a reset. Connection tracking has missed too many packets to believe
- * it, so the agent lets their entries expire. */
+/* TCP connections whose last packet on a port was a reset, or data that stays unanswered. Connection tracking has missed
+ * too many packets to tell, so the agent lets their entries expire. */
+#define WAS_RESET 0
+#define UNANSWERED 1
+
 struct reset {
 	struct ends ends;
 	union address peer;
@@ -147,6 +151,20 @@ struct {
 	__type(key, struct reset);
 	__type(value, __u8);
 } resets SEC(".maps");
+
+/* TCP connections whose last packet on the ordinary path had data. The answer may have taken the fast path, but not if
+ * more data follows after a whole period: every period begins with ordinary packets in both directions. */
+struct waiting {
+	__u64 since;
+	bool inbound;
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_LRU_HASH);
+	__uint(max_entries, MAX_WAITING);
+	__type(key, struct reset);
+	__type(value, struct waiting);
+} waiting SEC(".maps");
 
 /* A TCP or UDP packet of a container. */
 struct packet {

@@ -1,6 +1,6 @@
 """Attaches the programs to the underlay and to routers, and empties their cache. For one worker thread.
 
-The filters keep the programs and their maps in the kernel, so nothing is pinned, and they work without this process.
+The interfaces keep the programs and their maps in the kernel, so nothing is pinned, and they work without this process.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 
 import structlog
 
-from agent.fastpath import libbpf, tc, tracking
+from agent.fastpath import libbpf, tc, tracking, underlay
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
 from swarm.errors import HostError
@@ -35,7 +35,7 @@ KERNEL: Final = (
 
 _U32: Final = struct.Struct("=I")
 _STATE: Final = struct.Struct("=II")
-_UPLINK: Final = struct.Struct("=III")
+_UPLINK: Final = struct.Struct("=II")
 _KEPT: Final = ("state", "received", "resets")
 _ONLY: Final = _U32.pack(0)
 
@@ -81,7 +81,7 @@ class FastPath:
         self._state = -1
         self._generation = 0
         self._underlay: Link | None = None
-        self._attached = 0  # index of the interface with our filters
+        self._attached = 0  # index of the interface with our programs
         self._routers: dict[str, _Router] = {}
         self._reasons: dict[str, str] = {}  # by the subject that has failed
 
@@ -101,7 +101,7 @@ class FastPath:
         """
         self._host = host
         with self._attempt("programs"), RouteSocket() as netlink:
-            self._attached, earlier = _attachment(netlink)
+            self._attached, earlier = underlay.find(netlink)
             if veto:
                 raise HostError(veto)
             self._load(earlier)
@@ -150,37 +150,24 @@ class FastPath:
 
     # --- the host ----------------------------------------------------------------------------
 
-    def put_underlay(self, underlay: Link | None) -> None:
+    def put_underlay(self, link: Link | None) -> None:
         """Have the programs on the interface that carries the tunnels, as long as a router uses them."""
-        self._underlay = underlay
+        self._underlay = link
         if self._programs is None and not self._attached:
             return
         with self._attempt("underlay"), RouteSocket() as netlink:
-            if self._attached and not (
-                self._routers and underlay and underlay.index == self._attached
-            ):
-                _detach(netlink, self._attached)
+            if self._attached and not (self._routers and link and link.index == self._attached):
+                underlay.detach(netlink, self._attached)
                 self._attached = 0
             if self._programs is None:
                 return
-            if underlay is None:
+            if link is None:
                 raise HostError("no interface has the data path address")
-            if len(underlay.mac) != len("00:00:00:00:00:00"):
-                raise HostError(f"{underlay.name} is not an Ethernet interface")
-            if tc.qdiscs(netlink).get(underlay.index, "clsact") != "clsact":
-                raise HostError(
-                    f"{underlay.name} has an 'ingress' qdisc; replace it with 'clsact', which can be shared"
-                )
+            underlay.check(netlink, link)
             if self._routers:
-                self._attached = underlay.index
-                netlink.request(tc.add_qdisc(underlay.index))
-                hooks = {  # in this order, because the next agent looks for the first
-                    "to_underlay": tc.egress(underlay.index),
-                    "from_underlay": tc.ingress(underlay.index),
-                }
-                for name, hook in hooks.items():
-                    if tc.program_id(netlink, hook) != self._programs.program_id(name):
-                        netlink.request(tc.put_filter(hook, self._programs.program(name)))
+                self._attached = link.index
+                libbpf.update(self._programs.map("direct"), _ONLY, _U32.pack(_may_skip_queue(link)))
+                underlay.attach(netlink, link.index, self._programs)
 
     def disconnected(self) -> list[str]:
         """Return the routers whose uplink is down or missing on the host."""
@@ -217,6 +204,7 @@ class FastPath:
                     tc.delete_filter(tc.SHARED_EGRESS),
                     rtnetlink.delete_link(UPLINK),
                 )
+                tracking.restore_timeouts()
             if veto:
                 raise HostError(veto)
 
@@ -246,7 +234,9 @@ class FastPath:
             uplink, router = (far.index, near.index), self._routers.get(name)
             if router is None or (router.uplink, router.programs) != (uplink, attached):
                 self._forget_vnis(name)
-                shared = {each: programs.map(each) for each in ("slots", "state", "resets")}
+                shared = {
+                    each: programs.map(each) for each in ("slots", "state", "resets", "waiting")
+                }
                 ids = _attach_router(netlink, host, uplink, shared, attached[0])
                 router = self._routers[name] = _Router(uplink, ids)
             if not far.up:
@@ -305,7 +295,7 @@ class FastPath:
             self.empty()
 
     def take_resets(self) -> dict[str, list[tracking.Reset]]:
-        """Return the connections that have been reset since the last call, by router."""
+        """Return the connections that have been reset or left unanswered since the last call, by router."""
         found: dict[str, list[tracking.Reset]] = {}
         if self._programs is not None and (resets := tracking.take(self._programs.map("resets"))):
             names = {router.uplink[0]: name for name, router in self._routers.items()}
@@ -338,9 +328,7 @@ def _attach_router(
         kept = {"traffic": maps["traffic"]} if "traffic" in maps else {}
         programs = libbpf.Programs(PROGRAMS / "router.o", {**shared, **kept})
     with programs:
-        libbpf.update(
-            programs.map("uplink"), _ONLY, _UPLINK.pack(*uplink, _counts_direct_packets())
-        )
+        libbpf.update(programs.map("uplink"), _ONLY, _UPLINK.pack(*uplink))
         host.request(
             tc.add_qdisc(uplink[0]),
             tc.put_filter(tc.ingress(uplink[0]), programs.program("into_host")),
@@ -352,24 +340,11 @@ def _attach_router(
         return tuple(map(programs.program_id, ("into_router", "to_container", "into_host")))
 
 
-def _counts_direct_packets() -> bool:
-    """Tell whether a veth counts what ``bpf_redirect_peer`` delivers, which ``docker stats`` relies on."""
-    return [int(each) for each in re.findall(r"\d+", platform.release())[:2]] >= [6, 7]
+def _may_skip_queue(link: Link) -> bool:
+    """Tell whether ``bpf_redirect_peer`` may deliver packets from an interface to containers.
 
-
-def _attachment(netlink: RouteSocket) -> tuple[int, int | None]:
-    """Return the index of the interface with the host's programs, and the id of its ingress program."""
-    for index, kind in tc.qdiscs(netlink).items():
-        if kind == "clsact" and tc.program_id(netlink, tc.egress(index)):
-            return index, tc.program_id(netlink, tc.ingress(index))
-    return 0, None
-
-
-def _detach(netlink: RouteSocket, index: int) -> None:
-    """Remove the host's programs from an interface, and the qdisc unless another program uses it."""
-    hooks = (tc.ingress(index), tc.egress(index))
-    netlink.request(*map(tc.delete_filter, hooks))
-    if tc.qdiscs(netlink).get(index) == "clsact" and not any(
-        tc.filters(netlink, hook) for hook in hooks
-    ):
-        netlink.request(tc.delete_qdisc(index))
+    Before Linux 6.7, their interfaces would not count them, which ``docker stats`` relies on. Before 6.15 (commit c4327229),
+    a packet would keep the connection tracking entry that it got on the way up, as in a bridge with ``br_netfilter``.
+    """
+    release = [int(each) for each in re.findall(r"\d+", platform.release())[:2]]
+    return release >= ([6, 7] if link.kind in {"", "veth", "bond"} else [6, 15])

@@ -22,6 +22,14 @@ struct {
 	__type(value, __u64);
 } received SEC(".maps");
 
+/* Whether packets may skip the queue in front of a container; the agent knows what the kernel does then. */
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, __u32);
+} direct SEC(".maps");
+
 /* Parse a VXLAN packet with a unicast frame, from its outer IP header on. */
 static __always_inline bool parse_tunnel(struct __sk_buff *skb, const struct state *current, bool inbound,
 					 union tunnel *tunnel, struct packet *packet)
@@ -50,7 +58,6 @@ int to_underlay(struct __sk_buff *skb)
 	current = only_entry(&state);
 	if (!current || !parse_tunnel(skb, current, false, &tunnel, &packet))
 		return ORDINARY;
-	skb->tc_index = 0;
 	vni = bpf_ntohl(tunnel.vni) >> 8;
 	found = bpf_map_lookup_elem(&routers, &vni);
 	slot = slot_of(&packet.ends);
@@ -60,6 +67,7 @@ int to_underlay(struct __sk_buff *skb)
 
 	bpf_spin_lock(&slot->lock);
 	if (slot->ticket == ticket && slot->router == router && same_ends(&slot->ends, &packet.ends)) {
+		skb->tc_index = 0; /* any other ticket may be for the programs of another release */
 		if (!slot->out_size) {
 			slot->device = device;
 			slot->remote = packet.remote;
@@ -108,6 +116,7 @@ int from_underlay(struct __sk_buff *skb)
 	struct packet packet;
 	union address peer;
 	union frame frame;
+	const __u32 *may_skip;
 	struct slot *slot;
 	__u64 now;
 
@@ -157,6 +166,9 @@ int from_underlay(struct __sk_buff *skb)
 	skb->tc_index = ticket;
 	if (!router)
 		return ORDINARY;
+	may_skip = only_entry(&direct);
+	if (!may_skip || !*may_skip)
+		how = QUEUED;
 	count(tunnel.ip.saddr, skb->len - ETH_HLEN);
 	if (decapsulate(skb, &packet) || bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
 	    forward(skb, ETH_HLEN, true, &packet, &peer))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import functools
 import os
 import struct
@@ -23,6 +24,11 @@ LIBRARY: Final = "libbpf.so.1"
 _MAX_MAPS: Final = 16
 """Of one program."""
 _PROGRAM_INFO: Final = struct.Struct("=4xI44xIQ")  # id, nr_map_ids, map_ids
+_PROGRAM_NAME: Final = struct.Struct("=64x16s")
+_ATTACH_OPTIONS: Final = struct.Struct("@NIi")  # sz, flags, replace_prog_fd
+_REPLACE: Final = 1 << 2
+_MAX_TCX: Final = 64
+"""Programs on one hook."""
 _MAP_INFO: Final = struct.Struct("=24x16s")  # name
 
 _SIGNATURES: Final = {
@@ -40,6 +46,9 @@ _SIGNATURES: Final = {
     "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
     "bpf_map_delete_elem": (c_int, c_int, c_char_p),
     "bpf_map_get_next_key": (c_int, c_int, c_char_p, c_void_p),
+    "bpf_prog_attach_opts": (c_int, c_int, c_int, c_int, c_char_p),
+    "bpf_prog_detach2": (c_int, c_int, c_int, c_int),
+    "bpf_prog_query": (c_int, c_int, c_int, c_uint32, c_void_p, c_void_p, c_void_p),
     "bpf_prog_bind_map": (c_int, c_int, c_int, c_void_p),
     "bpf_prog_get_fd_by_id": (c_int, c_uint32),
     "bpf_map_get_fd_by_id": (c_int, c_uint32),
@@ -103,15 +112,53 @@ class Programs:
 def maps_of(program_id: int | None) -> Iterator[dict[str, int]]:
     """Open the maps of a loaded program, and yield their descriptors by name; none if it does not exist."""
     library, found = _load(), {}
-    with contextlib.ExitStack() as stack:
-        if program_id and (program := library.bpf_prog_get_fd_by_id(program_id)) >= 0:
-            stack.callback(os.close, program)
+    with _opened(program_id) as program, contextlib.ExitStack() as stack:
+        if program is not None:
             for map_id in _program_info(program)[1]:
                 descriptor = _check(library.bpf_map_get_fd_by_id(map_id), "open a BPF map")
                 stack.callback(os.close, descriptor)
                 (name,) = _MAP_INFO.unpack(_info(descriptor, bytes(_MAP_INFO.size)))
                 found[name.rstrip(b"\0").decode()] = descriptor
         yield found
+
+
+@contextlib.contextmanager
+def _opened(program_id: int | None) -> Iterator[int | None]:
+    """Yield a descriptor of a loaded program; None if it does not exist."""
+    program = _load().bpf_prog_get_fd_by_id(program_id) if program_id else -1
+    try:
+        yield program if program >= 0 else None
+    finally:
+        if program >= 0:
+            os.close(program)
+
+
+def tcx_programs(index: int, hook: int) -> dict[str, int] | None:
+    """Return the ids of the programs on an interface's tcx hook, by name; None if the kernel has no tcx."""
+    ids, count, flags = (c_uint32 * _MAX_TCX)(), c_uint32(_MAX_TCX), c_uint32()
+    result = _load().bpf_prog_query(index, hook, 0, ctypes.byref(flags), ids, ctypes.byref(count))
+    if result < 0:
+        return {} if -result in {errno.ENOENT, errno.ENODEV} else None
+    found = {}
+    for program_id in ids[: count.value]:
+        with _opened(program_id) as program:
+            if program is not None:
+                (name,) = _PROGRAM_NAME.unpack(_info(program, bytes(_PROGRAM_NAME.size)))
+                found[name.rstrip(b"\0").decode()] = program_id
+    return found
+
+
+def tcx_attach(index: int, hook: int, program: int, replaced_id: int | None) -> None:
+    """Attach a program after the others, or in the place of one. Without a link, it outlives this process."""
+    with _opened(replaced_id) as old:
+        options = _ATTACH_OPTIONS.pack(_ATTACH_OPTIONS.size, _REPLACE if old else 0, old or 0)
+        _check(_load().bpf_prog_attach_opts(program, index, hook, options), "attach a BPF program")
+
+
+def tcx_detach(index: int, hook: int, program_id: int) -> None:
+    with _opened(program_id) as program:
+        if program is not None:
+            _check(_load().bpf_prog_detach2(program, index, hook), "detach a BPF program")
 
 
 def update(descriptor: int, key: bytes, value: bytes) -> None:
@@ -123,8 +170,8 @@ def delete(descriptor: int, key: bytes) -> bool:
     return not _load().bpf_map_delete_elem(descriptor, key)
 
 
-def take_keys(descriptor: int, size: int, limit: int) -> list[bytes]:
-    """Delete up to ``limit`` entries, and return their keys."""
+def take(descriptor: int, size: int, value_size: int, limit: int) -> dict[bytes, bytes]:
+    """Delete up to ``limit`` entries, and return them."""
     keys: list[bytes] = []
     key = ctypes.create_string_buffer(size)
     while len(keys) < limit:
@@ -132,7 +179,8 @@ def take_keys(descriptor: int, size: int, limit: int) -> list[bytes]:
         if _load().bpf_map_get_next_key(descriptor, keys[-1] if keys else None, key):
             break
         keys.append(key.raw)
-    return [each for each in dict.fromkeys(keys) if delete(descriptor, each)]
+    entries = ((each, lookup(descriptor, each, value_size)) for each in dict.fromkeys(keys))
+    return {each: value for each, value in entries if delete(descriptor, each)}
 
 
 def lookup(descriptor: int, key: bytes, size: int) -> bytes:

@@ -4,7 +4,6 @@
 
 struct uplink {
 	__u32 in_host, in_router; /* interface indexes of its ends */
-	__u32 direct;             /* a container's interface also counts packets that skip its queue (Linux 6.7) */
 };
 
 struct {
@@ -42,7 +41,7 @@ static __always_inline long relay(struct __sk_buff *skb, const struct uplink *in
 	}
 	counted->rx_packets++;
 	counted->rx_bytes += skb->len - ETH_HLEN;
-	if (how == DIRECT && inbound->direct) {
+	if (how == DIRECT) {
 		skb->mark = skb->priority = 0; /* as a veth would */
 		return bpf_redirect_peer(interface, 0);
 	}
@@ -50,14 +49,35 @@ static __always_inline long relay(struct __sk_buff *skb, const struct uplink *in
 	return bpf_redirect(interface, 0);
 }
 
-static __always_inline void track_reset(const struct packet *packet, __u32 router, __u32 port)
+/* Note what the agent must tell connection tracking; see tracking.py. */
+static __always_inline void track(const struct packet *packet, bool inbound, __u32 router, __u32 port)
 {
 	struct reset key = { .ends = packet->ends, .peer = packet->remote, .router = router, .port = port };
-	__u8 nothing = 0;
+	bool data = packet->payload && !packet->control;
+	struct waiting *found, first = {};
+	__u8 why = WAS_RESET;
+
+	if (packet->ends.protocol != IPPROTO_TCP)
+		return;
+	found = bpf_map_lookup_elem(&waiting, &key);
+	first.since = data ? bpf_ktime_get_coarse_ns() : 0;
+	first.inbound = inbound;
+	if (found && found->inbound == inbound && !packet->control) {
+		why = UNANSWERED;
+		if (data && first.since > found->since + LIFETIME)
+			bpf_map_update_elem(&resets, &key, &why, BPF_ANY);
+		return;
+	}
+	if (data && found)
+		*found = first;
+	else if (data)
+		bpf_map_update_elem(&waiting, &key, &first, BPF_ANY);
+	else if (found)
+		bpf_map_delete_elem(&waiting, &key);
 
 	if (packet->reset)
-		bpf_map_update_elem(&resets, &key, &nothing, BPF_NOEXIST);
-	else if (packet->ends.protocol == IPPROTO_TCP && !packet->control && bpf_map_lookup_elem(&resets, &key))
+		bpf_map_update_elem(&resets, &key, &why, BPF_ANY);
+	else if (!packet->control && bpf_map_lookup_elem(&resets, &key))
 		bpf_map_delete_elem(&resets, &key);
 }
 
@@ -147,7 +167,7 @@ static __always_inline long from_container(struct __sk_buff *skb, const struct u
 
 ordinary:
 	skb->tc_index = ticket;
-	track_reset(&packet, link->in_host, port);
+	track(&packet, false, link->in_host, port);
 	return ORDINARY;
 }
 
@@ -186,7 +206,7 @@ int to_container(struct __sk_buff *skb)
 	if (!link || load(skb, 0, &frame.eth, ETH_HLEN) || frame.eth.h_dest[0] & 1 ||
 	    !parse(skb, ETH_HLEN, frame.eth.h_proto, true, &packet))
 		return ORDINARY;
-	track_reset(&packet, link->in_host, port);
+	track(&packet, true, link->in_host, port);
 	slot = ticket ? slot_of(&packet.ends) : NULL;
 	if (!slot)
 		return ORDINARY;

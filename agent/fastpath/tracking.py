@@ -1,8 +1,9 @@
 """Makes up for the packets that a router's connection tracking misses. Runs in the router's network namespace.
 
 Its sequence numbers are out of date after the first packets on the fast path. So it may take an idle connection for one
-with unacknowledged data, which it would forget after five minutes, and it believes no reset. Sysctls correct the first.
-But recent kernels use the same timeout after such a reset, so the programs note resets, and the agent ends the entries.
+with unacknowledged data, which it would forget after five minutes, and it believes no reset. Sysctls keep it from
+shortening any entry's life. Instead, the programs note resets and data that really stays unanswered, and the agent gives
+these entries the timeouts that the kernel would have given them.
 
 Source: Linux ``net/netfilter/nf_conntrack_proto_tcp.c``, ``nf_conntrack_tcp_packet``.
 """
@@ -26,17 +27,22 @@ MAX_RESETS: Final = 65536
 """That the programs remember until the agent takes them, as in ``cache.h``."""
 
 _ESTABLISHED: Final = str(5 * 24 * 3600)
+UNANSWERED_TIMEOUT: Final = 300
+"""Seconds; the kernel's default for both ``_TIMEOUTS``."""
+_TIMEOUTS: Final = (
+    "net/netfilter/nf_conntrack_tcp_timeout_unacknowledged",
+    "net/netfilter/nf_conntrack_tcp_timeout_max_retrans",
+)
 _SYSCTLS: Final = {
     "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst": "1",  # or it would not be translated
-    "net/netfilter/nf_conntrack_tcp_timeout_unacknowledged": _ESTABLISHED,
-    "net/netfilter/nf_conntrack_tcp_timeout_max_retrans": _ESTABLISHED,
+    **dict.fromkeys(_TIMEOUTS, _ESTABLISHED),
 }
 _RESET: Final = struct.Struct("=16sHH2xH16sII")
 _GETROUTE, _RTA_DST = 26, 1
 
 
 class Reset(NamedTuple):
-    """A TCP connection as its container sees it, with the indexes of the router's uplink and of the port."""
+    """A TCP connection as its container sees it, with the indexes of the router's uplink and of the port, and its remaining seconds."""
 
     local: IPAddress
     local_port: int
@@ -44,6 +50,7 @@ class Reset(NamedTuple):
     peer_port: int
     router: int
     port: int
+    timeout: int
 
 
 def tolerate_gaps() -> None:
@@ -54,15 +61,23 @@ def tolerate_gaps() -> None:
                 sysctls.write(path, value)
 
 
+def restore_timeouts() -> None:
+    """Leave the timeouts to the kernel again, in a router that has lost the programs."""
+    conntrack.forget_unacknowledged()  # what it believes is out of date
+    with IpSysctls() as sysctls:
+        for path in _TIMEOUTS:
+            sysctls.write(path, str(UNANSWERED_TIMEOUT))
+
+
 def take(resets: int) -> list[Reset]:
     """Empty the map with this descriptor, and return what it had; in any namespace."""
     found = []
-    for key in libbpf.take_keys(resets, _RESET.size, MAX_RESETS):
+    for key, (unanswered,) in libbpf.take(resets, _RESET.size, 1, MAX_RESETS).items():
         local, local_port, peer_port, version, peer, router, port = _RESET.unpack(key)
         near, far = (ip_address(each[:4] if version == 4 else each) for each in (local, peer))
-        found.append(
-            Reset(near, socket.ntohs(local_port), far, socket.ntohs(peer_port), router, port)
-        )
+        ends = near, socket.ntohs(local_port), far, socket.ntohs(peer_port)
+        timeout = UNANSWERED_TIMEOUT if unanswered else conntrack.RESET_TIMEOUT
+        found.append(Reset(*ends, router, port, timeout))
     return found
 
 
@@ -75,4 +90,6 @@ def expire(resets: Collection[Reset]) -> None:
             with contextlib.suppress(NetlinkError):  # it is unreachable
                 if body := netlink.get(Message(_GETROUTE, 0, header + attribute(_RTA_DST, ip))):
                     ports[ip] = rtnetlink.parse_route(body).ifindex
-    conntrack.expire_tcp(each[:4] for each in resets if ports.get(each.local) == each.port)
+    conntrack.expire_tcp(
+        (*each[:4], each.timeout) for each in resets if ports.get(each.local) == each.port
+    )

@@ -31,13 +31,13 @@ _TUPLE_IP, _TUPLE_PROTO, _PROTO_NUM, _IP_V4_SRC, _IP_V6_SRC = 1, 2, 1, 1, 3
 _IP_V4_DST, _IP_V6_DST, _SRC_PORT, _DST_PORT = 2, 4, 2, 3
 _SEEN_REPLY, _SRC_NAT, _DST_NAT = 1 << 1, 1 << 4, 1 << 5
 _MAX_HINTS: Final = 32
-_PROTOINFO_TCP, _TCP_STATE = 1, 1
+_PROTOINFO_TCP, _TCP_STATE, _TCP_FLAGS, _UNACKNOWLEDGED = 1, 1, (4, 5), 0x10
 _NFGENMSG = struct.Struct("=BBH")
 _FAMILIES: Final = {4: 2, 6: 10}
 _TIMEOUT: Final = 7
 _TCP: Final = 6
 _TCP_ESTABLISHED, _TCP_CLOSE = 3, 8
-_RESET_TIMEOUT: Final = 10
+RESET_TIMEOUT: Final = 10
 """Seconds; ``nf_conntrack_tcp_timeout_close``."""
 _TCP_CLOSED: Final = frozenset({0, 7, 8})
 """TCP_CONNTRACK_NONE, _TIME_WAIT and _CLOSE."""
@@ -123,13 +123,15 @@ def delete_if(is_stale: Callable[[Connection], bool], hints: Collection[bytes]) 
     return len(messages)
 
 
-def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int]]) -> None:
-    """Let entries expire as after a reset, unless another packet arrives.
+def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int, int]]) -> None:
+    """Let entries expire, unless another packet arrives.
 
-    Each is given by the source and the destination, with their ports, of its packets in either direction.
+    Each is given by the source and the destination, with their ports, of its packets in either direction, and by
+    its remaining seconds.
     """
-    timeout, messages = attribute(_TIMEOUT, _RESET_TIMEOUT.to_bytes(4, "big")), []
-    for source, source_port, target, port in connections:
+    messages = []
+    for source, source_port, target, port, seconds in connections:
+        timeout = attribute(_TIMEOUT, seconds.to_bytes(4, "big"))
         kinds = (_IP_V4_SRC, _IP_V4_DST) if source.version == 4 else (_IP_V6_SRC, _IP_V6_DST)
         ports = (
             attribute(_PROTO_NUM, bytes([_TCP])),
@@ -140,6 +142,24 @@ def expire_tcp(connections: Iterable[tuple[IPAddress, int, IPAddress, int]]) -> 
         body = nested(_TUPLE_ORIG, addresses, nested(_TUPLE_PROTO, *ports)) + timeout
         header = _NFGENMSG.pack(_FAMILIES[source.version], 0, 0)
         messages.append(Message(_NEW, 0, header + body, accepted=NOT_FOUND))
+    with NetlinkSocket(NETLINK_NETFILTER) as netlink:
+        netlink.request(*messages)
+
+
+def forget_unacknowledged() -> None:
+    """Have all open TCP connections count as acknowledged in both directions."""
+    cleared = (attribute(kind, bytes([0, _UNACKNOWLEDGED])) for kind in _TCP_FLAGS)  # flags, mask
+    change = nested(_PROTOINFO, nested(_PROTOINFO_TCP, *cleared))
+    messages = [
+        Message(
+            _NEW,
+            0,
+            _NFGENMSG.pack(_FAMILIES[found.backend.version], 0, 0) + found.identity + change,
+            accepted=NOT_FOUND,
+        )
+        for found in _find([bytes([_TCP])])
+        if found.open
+    ]
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         netlink.request(*messages)
 
@@ -176,7 +196,7 @@ def parse(body: bytes) -> Connection | None:
     # see expire_tcp.
     if (
         state == _TCP_ESTABLISHED
-        and int.from_bytes(found.get(_TIMEOUT, b"\xff"), "big") <= _RESET_TIMEOUT
+        and int.from_bytes(found.get(_TIMEOUT, b"\xff"), "big") <= RESET_TIMEOUT
     ):
         state = _TCP_CLOSE
     identity = nested(_TUPLE_ORIG, found.get(_TUPLE_ORIG, b""))

@@ -11,6 +11,9 @@ from support.cluster import Cluster
 from support.conversations import Conversation, container_netns, restart_with, router_netns
 from support.labs import clean_lab
 
+from agent.fastpath import underlay
+from agent.linux.rtnetlink import RouteSocket
+from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -60,8 +63,13 @@ def test_each_node_uses_the_path_that_it_reports(cluster: Cluster) -> None:
     assert "off on m1, w1: the daemon's option" in checks[0]
     assert "1 node on the fast path" in checks[1]
 
-    assert "overswarm" in lab.run("w2", "tc", "filter", "show", "dev", "eth0", "ingress").stdout
+    def is_attached() -> bool:
+        with in_netns(lab.state.netns("w2")), RouteSocket() as netlink:
+            return bool(underlay.find(netlink)[0])
+
+    assert is_attached()
     cluster.remove("w2", "on-w2")
     cluster.swarm("w2", "leave")
+    assert not is_attached()
     assert "clsact" not in lab.run("w2", "tc", "qdisc").stdout
     assert ": fp" not in lab.run("w2", "ip", "link").stdout

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from agent.fastpath import libbpf, tc
+from agent.fastpath import libbpf, tc, underlay
 from agent.linux.rtnetlink import RouteSocket
 from endurance.snapshot import Snapshot
 from endurance.testbed import HOSTS, MANAGERS, Testbed
@@ -119,7 +119,9 @@ def _kernel(netns: Path) -> Iterator[str]:
 def _fast_vnis() -> list[int]:
     """Return the VNIs that have a router in the BPF map of this thread's network namespace."""
     with closing(RouteSocket()) as netlink:
-        program = tc.program_id(netlink, tc.egress(netlink.index("eth0")))
+        index = netlink.index("eth0")
+        program = tc.program_id(netlink, tc.egress(index))
+    program = program or underlay._tcx_id(index, underlay.EGRESS)
     with libbpf.maps_of(program) as maps:
         found, key = [], ctypes.create_string_buffer(4)
         while maps and not libbpf._load().bpf_map_get_next_key(

@@ -18,6 +18,7 @@ from agent.dataplane.names import (
     HOST,
     MESH_DEVICE,
     MESH_MARK_TABLE,
+    MESH_PEER,
     MULTICAST_TABLE,
     PLAIN_SOURCE_PORTS,
     PORT_PREFIX,
@@ -76,7 +77,8 @@ def _multicast_dropped(nft: Nftables) -> int:
 class Kernel:
     """Creates and removes routers, and reads and changes what is in a scope.
 
-    Routers have the fast path (:mod:`agent.fastpath`), unless their network is encrypted. Every step in a namespace ends by
+    Routers have the fast path (:mod:`agent.fastpath`), unless their network is encrypted or the ingress network, where
+    its programs would not see all connections (:mod:`agent.fastpath.tracking`). Every step in a namespace ends by
     emptying its cache, whether it has changed something or not. That costs each connection two packets on the ordinary
     path, and no feature has to know that there is a cache.
     """
@@ -149,8 +151,12 @@ class Kernel:
             nft = self._nft(scope)
             executor.execute(operations, settings=self._settings, host=self._host, nft=nft)
         self.monitor.follow(scope, operations)
-        if any(isinstance(each.object, VxlanDevice | ChecksumOffload) for each in operations):
-            self._equip(scope)
+        if any(
+            isinstance(each.object, VxlanDevice | ChecksumOffload)
+            or each.object.ifname == MESH_PEER
+            for each in operations
+        ):
+            self._equip(scope.partition("/")[0])
         elif ports := [
             each.object.ifname
             for each in operations
@@ -382,9 +388,10 @@ class Kernel:
             if any(link.source_ports != PLAIN_SOURCE_PORTS for link in devices):
                 devices = []
             offloaded = all(ethtool.checksum_offload(link.name) for link in devices)
+            is_ingress = any(link.name == MESH_PEER for link in links)
             self._fast.put_router(
                 router,
-                vnis={link.vni for link in devices},
+                vnis=() if is_ingress else {link.vni for link in devices},
                 ports=[link.index for link in links if link.name.startswith(PORT_PREFIX)],
                 veto="" if offloaded else _CHECKSUMS,
             )

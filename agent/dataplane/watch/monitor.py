@@ -63,6 +63,7 @@ from agent.linux.subscription import (
     NEWLINK,
     NEWNEIGH,
     NEWNETCONF,
+    NEWQDISC,
     NEWROUTE,
     NFTABLES_GROUP,
     OVERWRITES,
@@ -81,6 +82,7 @@ THREAD_NAME: Final = "swarm-dataplane"
 _NEWGEN, _GEN_PROC_NAME = 10 << 8 | 15, 3
 _NETCONF_IFINDEX, _NETCONF_FORWARDING = 1, 2
 _IFLA_EVENT, _IFLA_EVENT_FEATURES = 44, 2
+_INGRESS_PARENT: Final = 0xFFFF_FFF1  # TC_H_INGRESS
 _XFRM_UPDSA: Final = 0x1A
 
 _GROUPS: Final = {
@@ -97,7 +99,7 @@ _CHANGES: Final = (
 )
 _ROUTER_FILTERS: Final = {NETLINK_ROUTE: _CHANGES, NETLINK_NETFILTER: accept(_NEWGEN)}
 _HOST_FILTERS: Final = {
-    NETLINK_ROUTE: (*_CHANGES, *accept(NEWADDR, NEWROUTE)),
+    NETLINK_ROUTE: (*_CHANGES, *accept(NEWADDR, NEWROUTE, NEWQDISC)),
     NETLINK_NETFILTER: (),  # all: most tables are not ours, so their names matter
     NETLINK_XFRM: (
         IGNORE_OWN,
@@ -268,6 +270,8 @@ def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> N
                 _note_link(kind, body, notes, on_host=on_host)
             elif kind in {DELQDISC, DELTFILTER}:
                 notes.filters = True
+            elif kind == NEWQDISC:
+                notes.filters |= to_int(body[12:16]) == _INGRESS_PARENT
             else:
                 notes.subjects.update(_subjects(kind, flags, body, on_host=on_host))
     elif (message := next(split(data)))[0] == _NEWGEN:  # the end of a transaction

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import socket
 import struct
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any
 
 import pytest
 from support import wire
 from support.conversations import Conversation, forwarded, set_offloads, statistics
+from support.waiting import wait_until
 
 from agent.linux import conntrack
 from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes
 from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
 
 pytestmark = [pytest.mark.netns, pytest.mark.long]
 
@@ -114,3 +117,40 @@ def test_a_reset_arrives_after_the_sequence_numbers_have_wrapped(nodes: Any) -> 
             while sent:
                 sent -= talk.client.recv_into(buffer)
         _reset(talk.server, talk.client)
+
+
+def test_unanswered_data_shortens_an_entrys_life_as_it_would_without_the_cache(nodes: Any) -> None:
+    """On both nodes, and only until the peer is back."""
+    client, server, routers = _service(nodes)
+
+    def lifetimes() -> list[int]:
+        for node in (nodes.one, nodes.two):
+            node.plane("check")
+        return [each for router in routers for each in _timeouts(router)]
+
+    with Conversation(client, server, VIP) as talk:
+        assert talk.bypasses(routers, 30_000)
+        with in_netns(client), Nftables() as nft:
+            nft.run("table ip t { chain c { type filter hook input priority 0; drop; }; }")
+            talk.server.send(b"news")
+            wait_until(lambda: max(lifetimes()) <= 300, seconds=60, what="the entries stay")
+            nft.run("delete table ip t")
+        talk.client.settimeout(120)  # until the next retransmission
+        talk.client.send(b"back")
+        assert (talk.server.recv(4), talk.client.recv(4)) == (b"back", b"news")
+        talk.exchange()
+        assert min(lifetimes()) > 4 * 24 * 3600
+
+
+def test_the_kernels_timeouts_return_when_it_is_turned_off(nodes: Any) -> None:
+    """An open connection must not suffer from the acknowledgements that connection tracking has missed."""
+    client, server, routers = _service(nodes)
+    one = nodes.one
+    with Conversation(client, server, VIP) as talk:
+        assert talk.bypasses(routers, 30_000)
+        one.settings = replace(one.settings, fast_path=False)
+        one.restart()
+        setting = "sysctl -n net.netfilter.nf_conntrack_tcp_timeout_unacknowledged"
+        assert nodes.inside(one, setting) == "300\n"
+        talk.exchange()
+        wait_until(lambda: min(_timeouts(routers[0])) > 300, seconds=20, what="it seems dead")

@@ -22,6 +22,7 @@ import sys
 import threading
 import time
 import traceback
+import types
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import SimpleNamespace
@@ -501,6 +502,20 @@ def forget_programs() -> None:
     from agent.fastpath import fastpath
 
     fastpath.PROGRAMS = Path("/nonexistent")
+
+
+def forget_tcx() -> None:
+    """Attach to the underlay as before Linux 6.6."""
+    from agent.fastpath import underlay
+
+    underlay.has_tcx = lambda: False
+
+
+def pretend_release(release: str) -> None:
+    """Have the fast path take the kernel for another version."""
+    from agent.fastpath import fastpath
+
+    fastpath.platform = types.SimpleNamespace(release=lambda: release)
 
 
 def plane_changes() -> Any:

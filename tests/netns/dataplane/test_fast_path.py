@@ -21,9 +21,10 @@ from netns.dataplane.test_docker import introduce, with_engine
 from netns.dataplane.test_gateways import Site as GatewaySite
 from support import wire
 from support.conversations import Conversation, forwarded, set_offloads, statistics
+from support.waiting import eventually
 
 from agent.dataplane.names import router_mac
-from agent.fastpath import UPLINK, uplink_name
+from agent.fastpath import UPLINK, libbpf, underlay, uplink_name
 from swarm.facts import FAST_PATH_DISABLED
 from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
@@ -65,6 +66,27 @@ class Site:
 @pytest.fixture
 def site(world: Any, network: Any) -> Site:
     return Site(world, network)
+
+
+@pytest.fixture
+def without_tcx(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes that are created afterwards use a ``clsact`` qdisc, as before Linux 6.6."""
+    create = world._node
+
+    def node(*args: Any, **kwargs: Any) -> Any:
+        created = create(*args, **kwargs)
+        created.call("forget_tcx")
+        return created
+
+    monkeypatch.setattr(world, "_node", node)
+
+
+def _attached(node: Any) -> set[str]:
+    """Return the names of the programs on the tcx hooks of a node's interface."""
+    with in_netns(node.netns):
+        index = socket.if_nametoindex("eth0")
+        places = (underlay.INGRESS, underlay.EGRESS)
+        return {name for place in places for name in libbpf.tcx_programs(index, place.tcx)}
 
 
 def test_connections_take_it_with_and_without_offloads(site: Site) -> None:
@@ -278,6 +300,7 @@ def test_the_counters_include_it_and_survive_a_restart(site: Site) -> None:
 @long
 def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
     """Also when the fast path is turned off and on, which leaves the other program's filter alone."""
+    site.one.sh("tc qdisc replace dev eth0 clsact")
     site.one.sh("tc filter add dev eth0 ingress prio 1 u32 match ip dport 1 0xffff classid 1:1")
     with site.cached() as talk, ThreadPoolExecutor(1) as pool:
         stop = threading.Event()
@@ -312,7 +335,8 @@ def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
 
 
 @long
-def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any, watching: None) -> None:
+@pytest.mark.usefixtures("watching", "without_tcx")
+def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any) -> None:
     site = Site(world, network)
     one, far = site.one, uplink_name(site.net.id[:12])
     for command in (f"ip link del {far}", f"ip link set {far} down"):
@@ -345,6 +369,7 @@ def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any, watchi
 
 
 @long
+@pytest.mark.usefixtures("without_tcx")
 def test_a_node_says_why_it_uses_the_ordinary_path(world: Any, network: Any) -> None:
     def reason(site: Site) -> str:
         with site.talk() as talk:
@@ -406,3 +431,53 @@ def test_it_outlives_the_last_outbound_interface(site: Site) -> None:
     with site.cached() as talk:
         site.one.plane("detach", list(site.world.endpoints)[-1])
         assert talk.bypasses(site.routers)
+
+
+@long
+@pytest.mark.skipif(not underlay.has_tcx(), reason="needs Linux 6.6")
+@pytest.mark.usefixtures("watching")
+def test_the_administrator_can_shape_incoming_traffic(world: Any, network: Any) -> None:
+    """The place of the qdisc is free, and its filters see cached packets, too."""
+    site = Site(world, network)
+    one, both = site.one, {"from_underlay", "to_underlay"}
+    site.restart(one)
+    assert _attached(one) == both
+    for qdisc, parent, left in (("handle ffff: ingress", "parent ffff:", {"to_underlay"}), ("clsact", "ingress", set())):  # fmt: skip
+        one.sh(f"tc qdisc add dev eth0 {qdisc}")
+        eventually(lambda: _attached(one), left)
+        with site.cached() as talk:
+            one.sh(f"tc filter add dev eth0 {parent} protocol ip u32 match ip dport 4789 0xffff classid :1")  # fmt: skip
+            assert not talk.bypasses(site.routers[:1], attempts=3)  # a match ends the search
+        one.sh(f"tc qdisc del dev eth0 {qdisc}")
+        eventually(lambda: _attached(one), both)
+    with site.cached():
+        assert one.call("plane_fast_path") == "on"
+    one.plane("destroy")
+    assert not _attached(one)
+    assert "clsact" not in one.sh("tc qdisc")
+
+
+@long
+def test_packets_from_a_bridge_are_scrubbed(site: Site) -> None:
+    """A veth does that. Before Linux 6.15, a packet that skips it keeps the host's connection tracking entry."""
+    one = site.one
+    one.sh(
+        "ip link add br0 up type bridge; ip addr flush dev eth0; ip link set eth0 master br0;"
+        " ip addr add 192.0.2.1/24 dev br0"
+    )
+    site.two.sh("ip neigh flush dev eth0")
+
+    def sent() -> int:
+        (link,) = json.loads(one.in_router(site.net, "ip -j -s link show ep000000000001"))
+        return link["stats64"]["tx"]["packets"]
+
+    def skips_the_port(talk: Conversation) -> bool:
+        before = sent()
+        talk.exchange(rounds=200)
+        return sent() - before < 200
+
+    for release, skips in (("6.14.0", False), ("6.15.0", True)):
+        one.call("pretend_release", release)
+        site.restart(one)
+        with site.cached() as talk:
+            assert skips_the_port(talk) == skips

@@ -1,0 +1,95 @@
+"""Attaches the host's programs to the interface that carries the tunnels, which belongs to the administrator.
+
+tcx (Linux 6.6) needs no qdisc, and so leaves its place free. But it runs before all filters, so a cached packet would get
+past the administrator's shaping. Therefore a program is a late filter wherever the interface has a qdisc for that. Without
+tcx, we add a ``clsact`` qdisc.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from agent.fastpath import libbpf, tc
+from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket
+from swarm.errors import HostError
+
+
+class Place(NamedTuple):
+    """A program's name, its tcx hook, and its filter's hook with the qdiscs that have one."""
+
+    program: str
+    tcx: int
+    hook: Callable[[int], tc.Hook]
+    qdiscs: tuple[str, ...]
+
+
+EGRESS: Final = Place("to_underlay", 47, tc.egress, ("clsact",))
+INGRESS: Final = Place("from_underlay", 46, tc.ingress, ("clsact", "ingress"))
+
+
+def has_tcx() -> bool:
+    with contextlib.suppress(HostError):  # without libbpf
+        return libbpf.tcx_programs(LOOPBACK, INGRESS.tcx) is not None
+    return False
+
+
+def find(netlink: RouteSocket) -> tuple[int, int | None]:
+    """Return the index of the interface with the programs, and the id of its ingress program."""
+    qdiscs = tc.qdiscs(netlink)
+
+    def program_id(index: int, place: Place) -> int | None:
+        is_filter = qdiscs.get(index) in place.qdiscs
+        return (is_filter and tc.program_id(netlink, place.hook(index))) or _tcx_id(index, place)
+
+    for index in (index for index, _ in socket.if_nameindex()) if has_tcx() else qdiscs:
+        if program_id(index, EGRESS):
+            return index, program_id(index, INGRESS)
+    return 0, None
+
+
+def check(netlink: RouteSocket, link: Link) -> None:
+    """Raise HostError if an interface cannot have the programs."""
+    if len(link.mac) != len("00:00:00:00:00:00"):
+        raise HostError(f"{link.name} is not an Ethernet interface")
+    if not has_tcx() and tc.qdiscs(netlink).get(link.index, "clsact") != "clsact":
+        raise HostError(
+            f"{link.name} has an 'ingress' qdisc; use Linux 6.6 or newer, or replace it with 'clsact'"
+            " and write 'ingress' instead of 'parent ffff:' in its filters"
+        )
+
+
+def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
+    """Attach the programs, or replace or move those that an interface has. No packet passes neither."""
+    if not has_tcx():
+        netlink.request(tc.add_qdisc(index))
+    qdisc = tc.qdiscs(netlink).get(index)
+    for place in (EGRESS, INGRESS):  # in this order, because the next agent looks for the first
+        program, wanted = programs.program(place.program), programs.program_id(place.program)
+        in_tcx = _tcx_id(index, place)
+        if qdisc in place.qdiscs:
+            if tc.program_id(netlink, place.hook(index)) != wanted:
+                netlink.request(tc.put_filter(place.hook(index), program))
+            if in_tcx:
+                libbpf.tcx_detach(index, place.tcx, in_tcx)
+        elif in_tcx != wanted:
+            libbpf.tcx_attach(index, place.tcx, program, in_tcx)
+
+
+def detach(netlink: RouteSocket, index: int) -> None:
+    """Remove the programs from an interface, and a ``clsact`` qdisc that has no other filters."""
+    for place in (INGRESS, EGRESS):
+        if in_tcx := _tcx_id(index, place):
+            libbpf.tcx_detach(index, place.tcx, in_tcx)
+    hooks = (tc.ingress(index), tc.egress(index))
+    netlink.request(*map(tc.delete_filter, hooks))
+    if tc.qdiscs(netlink).get(index) == "clsact" and not any(
+        tc.filters(netlink, hook) for hook in hooks
+    ):
+        netlink.request(tc.delete_qdisc(index))
+
+
+def _tcx_id(index: int, place: Place) -> int | None:
+    return (libbpf.tcx_programs(index, place.tcx) or {}).get(place.program) if has_tcx() else None
