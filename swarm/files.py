@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import dataclasses
 import enum
 import functools
@@ -49,6 +50,8 @@ def replace_file(path: Path, content: bytes, *, durable: bool = False, mode: int
         if durable:
             sync_directory(path.parent)
     except OSError as error:
+        with contextlib.suppress(OSError):
+            staged.unlink()
         raise HostError(f"cannot write {path}: {error.strerror}") from error
 
 

@@ -59,3 +59,10 @@ def test_a_missing_file_is_no_damage_but_an_empty_one_is(tmp_path, text):
     (tmp_path / "f").write_text(text)
     with pytest.raises(HostError, match="f is damaged"):
         files.load(Attachment, tmp_path / "f")
+
+
+def test_a_failed_write_leaves_no_file_behind(tmp_path):
+    (tmp_path / "taken").mkdir()
+    with pytest.raises(HostError, match="cannot write"):
+        files.replace_file(tmp_path / "taken", b"content")
+    assert [path.name for path in tmp_path.iterdir()] == ["taken"]
