@@ -82,7 +82,7 @@ class Slot:
                 current.append(task)
             elif service.job_status is not None:
                 continue  # of an earlier iteration
-            rank = _rank(task, matches=matches, is_moved=task.id in moved)
+            rank = _rank(task, matches=matches, is_moved=matches and task.id in moved)
             if rank > best:
                 best, self.head, self.is_outdated = rank, task, not matches
         if self.head is not None:

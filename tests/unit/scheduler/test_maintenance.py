@@ -74,6 +74,15 @@ def test_a_rebalance_moves_few_tasks_at_the_pace_of_an_update(world, start_first
     assert (load(world), len(tasks(world)), moves(world)) == ({"n1": 2, "n2": 1, "n3": 1}, 6, [])
 
 
+def test_an_update_takes_over_moves_that_are_under_way(world):
+    crowd(world, world.spec("web", replicas=4, parallelism=2, start_first=True))
+    world.agents.cut_off.update({"n2", "n3"})
+    world.rebalance("web")
+    world.run(1)
+    deploy(world, world.spec("web", replicas=4, update_delay=20))
+    assert sum(task.spec.force_update == 0 for task in running(world)) == 3
+
+
 def test_a_failure_pauses_a_rebalance_and_rolls_nothing_back(world):
     spec = world.spec("web", action="rollback", update_delay=20)
     crowd(world, spec)

@@ -199,7 +199,12 @@ class Checker:
             )
         elif record.ended is not None and record.replaced != record.ended.id:
             record.replaced = record.ended.id
-            if record.ended.spec == task.spec:
+            # Start-first has kept the old task, and a later update tries the same spec again.
+            is_update = record.ended.status.applied_at < self._spec_changed[service.id] and any(
+                is_active(it) and not is_same(it.spec, task.spec)
+                for it in self._tasks(service, slot)
+            )
+            if record.ended.spec == task.spec and not is_update:
                 since = max(self._spec_changed[service.id], record.spec_changed)
                 allowed = self._may_restart(record, since, -SLACK)
                 self.require(allowed, "a restart limit is exceeded", task.id, record.restarts)
