@@ -130,6 +130,15 @@ TIMEZONE_LABEL: Final = "overswarm.schedule.timezone"
 UPDATABLE_LABEL: Final = "overswarm.updatable"
 """On a secret or config: ``true`` lets its content change, by a rolling update of the services that use it."""
 
+AVAILABILITY_LABEL: Final = "overswarm.migrate.availability"
+"""Label of a node that a migration has paused or drained: its availability before."""
+
+FORMER_MANAGER_LABEL: Final = "overswarm.migrate.manager"
+"""Label of a manager that a takeover has demoted. Constraints count it as a manager until it is promoted again."""
+
+REPLACE_SUFFIX: Final = ".replace"
+"""Ends the name of a task's container that the agent must create again instead of adopting it."""
+
 PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 """Label of networks that every engine has by default."""
 

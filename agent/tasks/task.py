@@ -369,7 +369,10 @@ class ServiceTask:
         if observed is None or observed.state is State.CREATED:
             return
         if observed.state is State.RUNNING:
-            if self.task.status.state is not TaskState.RUNNING:  # after a restart, managers know it
+            status = self.task.status
+            is_other = status.container and status.container.container_id != observed.container_id
+            # After a restart of the agent, managers know it already.
+            if status.state is not TaskState.RUNNING or is_other:
                 self._report(TaskState.RUNNING)
         elif observed.exit_code == 0:
             self._report(TaskState.COMPLETE)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import quote
@@ -106,9 +106,27 @@ class Wiring:
     async def add_networks(self, container_id: str, settings: NetworkSettings) -> None:
         """Add the networks after the first to a new container; older engines take only one at creation."""
         for name, endpoint in list(settings.endpoints.items())[1:]:
-            request = {"Container": container_id, "EndpointConfig": endpoint}
-            path = f"/networks/{quote(name, safe='')}/connect"
-            await self._host.engine.call("POST", path, request)
+            await self._connect(container_id, name, endpoint)
+
+    async def adopt(
+        self, container_id: str, container: specs_pb2.ContainerSpec, connected: Collection[str]
+    ) -> None:
+        """Connect a running container that Docker's swarm mode has left, except to the ``connected`` networks."""
+        settings = await self.prepare(container)
+        async with self.starting(container_id, container):
+            for name, endpoint in settings.endpoints.items():
+                if name not in connected:
+                    await self._connect(container_id, name, endpoint)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the task has an endpoint on each of its overlay networks."""
+        attachments = self._networks.attachments(self._networks.task_container(self._task.id))
+        return len(attachments) >= len(endpoints.overlays(self._task))
+
+    async def _connect(self, container_id: str, name: str, endpoint: Mapping[str, Any]) -> None:
+        request = {"Container": container_id, "EndpointConfig": endpoint}
+        await self._host.engine.call("POST", f"/networks/{quote(name, safe='')}/connect", request)
 
     @contextlib.asynccontextmanager
     async def starting(
