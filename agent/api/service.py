@@ -126,6 +126,18 @@ class LocalService:
         )
         return local_pb2.RestoreResponse(node_id=info.node_id)
 
+    async def SetMigration(
+        self, request: local_pb2.SetMigrationRequest, _: Context
+    ) -> local_pb2.SetMigrationResponse:
+        self._member.set_migration(request.notice, request.timeout)
+        return local_pb2.SetMigrationResponse()
+
+    async def PreferAddresses(
+        self, request: local_pb2.PreferAddressesRequest, _: Context
+    ) -> local_pb2.PreferAddressesResponse:
+        self._member.networks().leases.prefer(request.network_id, tuple(request.addresses))
+        return local_pb2.PreferAddressesResponse()
+
     async def Leave(self, request: local_pb2.LeaveRequest, _: Context) -> local_pb2.LeaveResponse:
         await self._member.leave(force=request.force)
         return local_pb2.LeaveResponse()

@@ -52,6 +52,7 @@ async def init(member: Member, options: InitOptions) -> tuple[MemberInfo, str]:
             return await _force_new_cluster(member, options), ""
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
+        _refuse_during_migration(member)
         options.cluster.check()
         addresses = await choose_addresses(options)
         async with _all_or_nothing(member):
@@ -74,12 +75,13 @@ async def restore(
         if state:
             state = await asyncio.to_thread(backup.inflate, state)
         else:
+            _refuse_during_migration(member)
             state = await asyncio.to_thread(backup.unseal, sealed, passphrase)
         addresses = await choose_addresses(options)
         async with _all_or_nothing(member):
             member.state_dir.save_backup(state)
             member.state_dir.save_manager_config(restore_config(options, addresses))
-            await member.start_manager().ready(MANAGER_TIMEOUT)
+            await member.start_manager().ready(max(MANAGER_TIMEOUT, member.min_timeout))
             # The other nodes do not know this manager. It contacts them, and they find it in gossip.
             nodes = await member.manager_client.node_addresses()
             member.run_dir.save_members((address, GOSSIP_PORT) for address in nodes)
@@ -127,6 +129,8 @@ async def join(member: Member, options: JoinOptions) -> MemberInfo:
     async with member.changing:
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
+        if options.credentials is None:
+            _refuse_during_migration(member)
         managers = joining.manager_addresses(options.remote_addrs)
         addresses = await choose_addresses(options, managers[0])
         async with _all_or_nothing(member):
@@ -174,17 +178,25 @@ async def _enter(
 
 async def _wait_until_accepted(member: Member, accepted: asyncio.Future[None]) -> None:
     """Wait for a manager, and then for this node's own start, which is not the manager's fault."""
-    problem = f"the manager did not accept this node within {ACCEPT_TIMEOUT:.0f} s"
+    accept, start = (max(each, member.min_timeout) for each in (ACCEPT_TIMEOUT, START_TIMEOUT))
+    problem = f"the manager did not accept this node within {accept:.0f} s"
     try:
-        await asyncio.wait({accepted}, timeout=ACCEPT_TIMEOUT)
+        await asyncio.wait({accepted}, timeout=accept)
         if member.running is not None and member.running.sessions:
-            problem = f"this node's networks did not start within {START_TIMEOUT:.0f} s"
-            await asyncio.wait({accepted}, timeout=START_TIMEOUT)
+            problem = f"this node's networks did not start within {start:.0f} s"
+            await asyncio.wait({accepted}, timeout=start)
         if not accepted.done():
             raise DeadlineError(": ".join(filter(None, (problem, member.error))))
         accepted.result()
     finally:
         accepted.cancel()
+
+
+def _refuse_during_migration(member: Member) -> None:
+    if member.migration:
+        raise PreconditionError(
+            f"{member.migration}. To give up on that swarm instead, run 'swarm leave --force'"
+        )
 
 
 @contextlib.asynccontextmanager

@@ -107,6 +107,8 @@ class Member:
         engine: the host's container engine.
         ready: set once calls can be served.
         damage: why the membership cannot be read; empty if it can.
+        migration: what to tell users while ``swarm migrate`` is unfinished; otherwise empty.
+        min_timeout: seconds that each step of entering a swarm gets at least, during a migration.
         address_problem: which of its addresses the host has lost, and what to do; empty if it has all.
         check_addresses: set it to have the addresses compared with the host's, and a paused run resumed.
         changing: held during init, join, leave, and a change of role or addresses.
@@ -141,6 +143,8 @@ class Member:
         self.changes = Changes()
         self._failure = ""
         self.damage = ""
+        self.migration = self.state_dir.load_migration()
+        self.min_timeout = 0.0
         self.address_problem = ""
         self.check_addresses = asyncio.Event()
         self._unlock_key = b""
@@ -198,7 +202,7 @@ class Member:
         """What is wrong now, for a person; empty if nothing is."""
         if self.lifecycle is Lifecycle.LOCKED:
             return LOCKED
-        found = [self.damage, self._failure, self.problem]
+        found = [self.damage, self._failure, self.problem, "" if self.info else self.migration]
         if self.running is not None:
             found.append(self.running.session_error)
         if self.current_networks is not None:
@@ -225,7 +229,7 @@ class Member:
 
     def _require_member(self, refusal: str = NOT_MEMBER) -> MemberInfo:
         if self.info is None:
-            raise PreconditionError(self.damage or refusal)
+            raise PreconditionError(self.damage or self.migration or refusal)
         return self.info
 
     def require_manager(self) -> MemberInfo:
@@ -248,7 +252,7 @@ class Member:
 
     def _why_no_networks(self) -> str:
         if self.lifecycle is Lifecycle.INACTIVE:
-            return "this host is not part of a swarm"
+            return self.migration or "this host is not part of a swarm"
         if self.lifecycle is Lifecycle.LOCKED:
             return 'the swarm is locked: run "swarm unlock"'
         return self.error or "no manager has answered yet"
@@ -293,6 +297,11 @@ class Member:
         state = await self.manager_client.export_state()
         return await asyncio.to_thread(backup.seal, state, passphrase)
 
+    def set_migration(self, notice: str, timeout: float = 0.0) -> None:
+        """Note that a migration has begun, or, without a notice, that it is over."""
+        self.state_dir.save_migration(notice)
+        self.migration, self.min_timeout = notice, timeout
+
     async def leave(self, *, force: bool = False) -> None:
         """Leave the cluster and delete everything about it; containers go on without its networks.
 
@@ -301,6 +310,9 @@ class Member:
         async with self.changing:
             if self.damage and force:
                 await self.reset()
+                return
+            if self.migration and self.info is None and force:
+                self.set_migration("")
                 return
             info = self._require_member(NOT_IN_SWARM)
             if info.manager and not force:

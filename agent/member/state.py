@@ -8,6 +8,7 @@
 ``<state>/manager.json``       configuration of the manager process, on manager nodes
 ``<state>/engine``             what the container engine last said about itself
 ``<state>/unreachable``        why NAT keeps other nodes from reaching this one, if it does
+``<state>/migration``          what commands say while ``swarm migrate`` is unfinished
 ``<state>/backup``             state of a cluster that the manager process restores
 ``<run>/session.json``         session id, encryption keys and node object
 ``<run>/former-nodes``         ids that this host had before its state directory was lost
@@ -47,6 +48,7 @@ NODE_FILE: Final = "node.json"
 MANAGERS_FILE: Final = "state.json"
 ORIGIN_FILE: Final = "origin.json"
 ENGINE_FILE: Final = "engine"
+MIGRATION_FILE: Final = "migration"
 NAT_FILE: Final = "unreachable"
 
 _ORIGIN: Final = ("detected", "listen_interface", "advertise_interface", "data_path_interface")
@@ -203,13 +205,28 @@ class StateDirectory:
         """Save the state of a cluster, which the manager restores and then deletes."""
         replace_file(self.path / BACKUP, state, durable=True)
 
+    def load_migration(self) -> str:
+        """Return the notice of an unfinished migration; empty if there is none."""
+        try:
+            return (self.path / MIGRATION_FILE).read_text(errors="replace")
+        except OSError:
+            return ""
+
+    def save_migration(self, notice: str) -> None:
+        """Save or delete that notice. It outlasts a failed attempt to enter the swarm."""
+        if notice:
+            private_directory(self.path)
+            replace_file(self.path / MIGRATION_FILE, notice.encode(), durable=True)
+        else:
+            (self.path / MIGRATION_FILE).unlink(missing_ok=True)
+
     def require_unused(self) -> None:
         """Create the directory, or raise PreconditionError if it contains files.
 
         Leaving the cluster deletes everything in it.
         """
         private_directory(self.path)
-        files = sorted(entry.name for entry in self.path.iterdir())
+        files = sorted({entry.name for entry in self.path.iterdir()} - {MIGRATION_FILE})
         if files:
             raise PreconditionError(
                 f"the state directory {self.path} is not empty ({', '.join(files[:3])}): "
@@ -222,7 +239,7 @@ class StateDirectory:
         for entry in self.path.iterdir() if self.path.exists() else ():
             if entry.is_dir() and not entry.is_symlink():
                 shutil.rmtree(entry, ignore_errors=True)
-            else:
+            elif entry.name != MIGRATION_FILE:
                 entry.unlink(missing_ok=True)
 
     def wipe_manager(self) -> None:

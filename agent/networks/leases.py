@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import secrets
+from typing import Final
 
 from agent.networks.allocation import Allocations, allocated_addresses
+from swarm.errors import SwarmError
 from swarm.model import Task
+
+RELEASE_SECONDS: Final = 5.0
+"""How long a preferred address waits for the release of the attachment that has had it."""
 
 
 class Leases:
@@ -16,10 +22,15 @@ class Leases:
         self._tasks: dict[str, Task] = {}
         self._names: set[str] = set()
         """What managers know as the containers of the leases that are not allocated yet."""
+        self._preferred: dict[str, tuple[str, ...]] = {}
 
     def __contains__(self, task: Task) -> bool:
         name = task.spec.attachment and task.spec.attachment.container_id
         return task.id in self._tasks or name in self._names
+
+    def prefer(self, network_id: str, addresses: tuple[str, ...]) -> None:
+        """Let the next lease that accepts any addresses try these first."""
+        self._preferred[network_id] = addresses
 
     async def obtain(
         self, network_id: str, addresses: tuple[str, ...]
@@ -32,6 +43,10 @@ class Leases:
         Raises:
             SwarmError: see :meth:`Allocations.allocate`.
         """
+        if (preferred := self._preferred.pop(network_id, ())) and not addresses:
+            await self._allocations.wait_released(RELEASE_SECONDS)
+            with contextlib.suppress(SwarmError):
+                return await self.obtain(network_id, preferred)
         name = secrets.token_hex(32)
         self._names.add(name)
         try:

@@ -8,18 +8,78 @@ The node itself requests the drain and ends it. This grants no privilege: it onl
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Final
 
 from manager.cluster.network_keys import KEY_BYTES
 from manager.store import Transaction, View
-from swarm.contract import KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM
+from swarm.contract import (
+    AVAILABILITY_LABEL,
+    FORMER_MANAGER_LABEL,
+    KEY_SUBSYSTEMS,
+    KEYS_PER_SUBSYSTEM,
+)
 from swarm.errors import InvalidArgumentError
-from swarm.model import EncryptionKey, Node, NodeAvailability, NodeSpec, Service, Task, TaskState
+from swarm.local_data import unprotected_data
+from swarm.model import (
+    EncryptionKey,
+    Node,
+    NodeAvailability,
+    NodeRole,
+    NodeSpec,
+    NodeState,
+    Service,
+    Task,
+    TaskState,
+)
+from swarm.scheduler.constraints import satisfies
+from swarm.specs import restart_policy_of, update_config_of
 
-AVAILABILITY_LABEL: Final = "overswarm.migrate.availability"
-"""Label of a node that is being moved: its availability before."""
+
+def stranded_data(view: View, node_id: str) -> list[str]:
+    """Describe the services that a drain could start on another node, without the data that they have on this one."""
+    others = [
+        node
+        for node in view.nodes
+        if node.id != node_id
+        and node.spec.availability is NodeAvailability.ACTIVE
+        and node.status.state is not NodeState.DOWN
+    ]
+    return [
+        f"{service.spec.annotations.name} may start on another node, without {', '.join(data)}"
+        for service in _local_services(view, node_id)
+        if (data := _local_data(service))
+        and any(satisfies(service.spec.task.placement, node) for node in others)
+    ]
+
+
+def never_replaced(view: View, node_id: str) -> list[str]:
+    """Describe the services whose tasks a drain would end for good."""
+    return [
+        f"{service.spec.annotations.name} has the restart condition none, and will not come back"
+        for service in _local_services(view, node_id)
+        if service.spec.replicated is not None
+        and not restart_policy_of(service.spec.task).after_failure
+    ]
+
+
+def running_counts(view: View, node_id: str, service_ids: Iterable[str]) -> dict[str, int]:
+    """Count the running tasks of services by name. A node learns only of services that have had a task on it."""
+    known = {task.service_id for task in view.tasks.by_node(node_id)}
+    services = filter(None, map(view.services.get, known.intersection(service_ids)))
+    return {
+        service.spec.annotations.name: len(_serving(view, service))
+        for service in services
+        if service.job_status is None
+    }
+
+
+def with_role(node: Node, role: NodeRole) -> Node:
+    """Return a node with a new role, which from now on is also the one that constraints see."""
+    labels = dict(node.spec.annotations.labels)
+    labels.pop(FORMER_MANAGER_LABEL, None)
+    annotations = replace(node.spec.annotations, labels=labels)
+    return replace(node, role=role, spec=replace(node.spec, annotations=annotations))
 
 
 def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[str]:
@@ -37,6 +97,15 @@ def drain_step(tx: Transaction, node_id: str, *, force: bool = False) -> list[st
         _update(tx, node, NodeAvailability.PAUSE if exposed else NodeAvailability.DRAIN, labels)
         for service in exposed:
             _send_one_ahead(tx, service, node_id)
+    if force:  # with start-first, a task on a drained node would wait for its replacement
+        waiting = {
+            each.id
+            for each in services
+            if each.spec.replicated is not None and update_config_of(each.spec).start_first
+        }
+        for task in local:
+            if task.service_id in waiting and task.desired_state <= TaskState.RUNNING:
+                tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
     return sorted(service.spec.annotations.name for service in services)
 
 
@@ -93,6 +162,22 @@ def _update(
     spec = replace(node.spec, availability=availability, annotations=annotations)
     if spec != node.spec:
         tx.update(replace(node, spec=spec))
+
+
+def _local_services(view: View, node_id: str) -> list[Service]:
+    ids = {
+        task.service_id
+        for task in view.tasks.by_node(node_id)
+        if max(task.status.state, task.desired_state) <= TaskState.RUNNING
+    }
+    services = filter(None, map(view.services.get, ids))
+    return sorted(services, key=lambda service: service.spec.annotations.name)
+
+
+def _local_data(service: Service) -> list[str]:
+    """Name the mounts in which a service's tasks can keep data on their node."""
+    sources = unprotected_data(service.spec)
+    return [f"its {'files in' if each.startswith('/') else 'volume'} {each}" for each in sources]
 
 
 def _runs_only_on(view: View, service: Service, node_id: str) -> bool:

@@ -380,6 +380,11 @@ class Dispatcher:
         """Give all nodes more time, because they cannot connect: too many try at the same time."""
         self._sessions.postpone(self._now())
 
+    def hold(self, node_id: str) -> None:
+        """Wait longer for a node that changes from Docker to our agent."""
+        self._check_running()
+        self._sessions.hold(node_id, self._now())
+
     def managers_changed(self) -> None:
         """Send all nodes the new list of managers."""
         self._all_changed.set()

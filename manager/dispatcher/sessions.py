@@ -41,6 +41,9 @@ MAX_POSTPONED: Final = 300 * SECOND
 """How much more time nodes get at most while managers are busy. Otherwise a flood of connections from anybody could hide
 for ever that a node is down."""
 
+MAX_HOLD: Final = 300 * SECOND
+"""How long a node may be silent while it changes from Docker to our agent."""
+
 ORPHAN_AFTER: Final = 24 * 3600 * SECOND
 """How long a node is down before its tasks are given up."""
 
@@ -76,6 +79,8 @@ class _Entry:
     """The heartbeat period last sent to the node."""
     deadline: int | None = None
     """When the next phase begins; None for never."""
+    held_until: int = 0
+    """The node is not down before this time, unless it opens another session."""
     registrations: deque[int] = field(default_factory=lambda: deque(maxlen=RATE_LIMIT))
     """When the last sessions were opened."""
 
@@ -114,6 +119,11 @@ class Sessions:
         """Declare no node down for a while, because this manager is too busy to hear from all."""
         self._postponed_to = now + MISSED_HEARTBEATS * self.period
 
+    def hold(self, node_id: str, now: int) -> None:
+        """Do not declare a node down until its next session, or for :data:`MAX_HOLD`."""
+        if (entry := self._entries.get(node_id)) is not None:
+            entry.held_until = now + MAX_HOLD
+
     def forget(self, node_id: str) -> None:
         """Forget a node that was removed from the cluster."""
         self._entries.pop(node_id, None)
@@ -131,7 +141,7 @@ class Sessions:
             if len(recent) == RATE_LIMIT and now - recent[0] < RATE_WINDOW:
                 raise UnavailableError(f"node {node_id} attempted registration too recently")
             recent.append(now)
-            entry.session_id = new_id()
+            entry.session_id, entry.held_until = new_id(), 0
         if entry.phase in _RETURNING:
             self._return_until = now + MISSED_HEARTBEATS * self.period
         entry.phase = Phase.REGISTERED
@@ -157,7 +167,7 @@ class Sessions:
                 # Whoever raises the period before some maintenance need not wait for the next heartbeat.
                 entry.deadline += MISSED_HEARTBEATS * (shortest - entry.period)
                 entry.period = shortest
-            if entry.deadline is None or now < entry.deadline:
+            if entry.deadline is None or now < max(entry.deadline, entry.held_until):
                 continue
             if entry.phase is Phase.DOWN:
                 entry.phase, entry.deadline = Phase.ORPHANED, None

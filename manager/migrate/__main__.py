@@ -24,11 +24,14 @@ def main() -> int:
     parser = ArgumentParser(prog="python -m manager.migrate", description="Convert a Docker swarm.")
     parser.add_argument("directory", type=Path, help="such as /var/lib/docker/swarm")
     parser.add_argument("--state", action="store_true", help="write the state after the report")
+    parser.add_argument(
+        "--drained", action="append", default=[], metavar="TASK", help="replace this stopped task"
+    )
     options = parser.parse_args()
     try:
         text = sys.stdin.readline().strip()
         docker = read_docker_state(options.directory, parse_unlock_key(text) if text else None)
-        converted = convert(docker, time.time_ns())
+        converted = convert(docker, time.time_ns(), set(options.drained))
         size, limit = len(converted.state.snapshot), min(MAX_STATE_BYTES.values())
         if size > limit:
             raise ExhaustedError(

@@ -6,7 +6,7 @@ it, and then the store's own checks for conflicts. At the end, the scheduler pla
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -33,7 +33,7 @@ from manager.store.undo import UndoLog
 from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import backup_pb2, store_pb2
-from swarm.contract import PREDEFINED_LABEL
+from swarm.contract import AVAILABILITY_LABEL, PREDEFINED_LABEL
 from swarm.docker.jobs import take_literally
 from swarm.docker.network_options import is_overlay_option
 from swarm.errors import InvariantError, SwarmError, UnimplementedError, WireError
@@ -79,17 +79,20 @@ class Converted:
     findings: list[Finding]
 
 
-def convert(docker: DockerState, now: int) -> Converted:
+def convert(docker: DockerState, now: int, drained: Collection[str] = ()) -> Converted:
     """Convert a swarm; ``now`` is in nanoseconds since the epoch.
+
+    ``drained`` are the ids of tasks that the migration has stopped. They are replaced, whatever their restart condition.
 
     Raises:
         WireError: the state is malformed, or lacks the cluster or its manager.
     """
-    return _Conversion(docker, now).run()
+    return _Conversion(docker, now, drained).run()
 
 
 class _Conversion:
-    def __init__(self, docker: DockerState, now: int) -> None:
+    def __init__(self, docker: DockerState, now: int, drained: Collection[str]) -> None:
+        self._drained = drained
         self._docker = docker
         self._now = now
         self._store = StoreState()
@@ -266,6 +269,8 @@ class _Conversion:
 
     def _add_node(self, message: objects_pb2.Node) -> None:
         message.ClearField("manager_status")
+        if message.spec.annotations.labels.pop(AVAILABILITY_LABEL, "") == "active":
+            message.spec.availability = types_pb2.NODE_AVAILABILITY_ACTIVE  # the takeover paused it
         if message.status.state != types_pb2.NODE_STATE_DOWN:
             message.status.state = types_pb2.NODE_STATE_UNKNOWN
             message.status.message = "waiting for the node after the takeover from Docker"
@@ -292,21 +297,25 @@ class _Conversion:
             self._view.networks.resolve(config.target)
 
     def _add_tasks(self) -> None:
-        local: dict[str, int] = {}
+        local: set[str] = set()
         # If two tasks have the same address, the one that is meant to run keeps it.
-        for task in sorted(self._messages(TableId.TASK), key=_is_stopping):
+        tasks = sorted(self._messages(TableId.TASK), key=_is_stopping)
+        emptied = {
+            _slot(task)
+            for task in tasks
+            if task.id in self._drained and task.status.state != TaskState.COMPLETE
+        }
+        emptied -= {_slot(task) for task in tasks if not _is_stopping(task)}
+        for task in tasks:
             state = task.status.state
-            if state < TaskState.ASSIGNED or task.service_id in self._refused:
+            is_missing = state < TaskState.ASSIGNED or _slot(task) in emptied
+            if is_missing or task.service_id in self._refused:
                 continue  # nothing runs, and our scheduler creates what is missing
             if task.desired_state == TaskState.COMPLETE:  # how Docker marks the tasks of jobs
                 task.desired_state = types_pb2.TASK_STATE_RUNNING
-            if task.node_id == self._docker.node_id and state <= TaskState.RUNNING:
-                if not _is_stopping(task):
-                    local[task.service_id] = local.get(task.service_id, 0) + 1
-                if not task.service_id:
-                    continue
-                # Docker stops it when this host leaves swarm mode.
-                task.desired_state = task.status.state = types_pb2.TASK_STATE_SHUTDOWN
+            is_local = task.node_id == self._docker.node_id and state <= TaskState.RUNNING
+            if is_local and task.service_id and not _is_stopping(task):
+                local.add(task.service_id)
             self._shorten(task.networks)
             try:
                 self._store_object(TableId.TASK, task)
@@ -328,23 +337,18 @@ class _Conversion:
         name = f"{service}.{task.slot or task.node_id}" if service else ""
         self._note(code, "task", task.id, name, reason, advice)
 
-    def _note_local_tasks(self, counts: dict[str, int]) -> None:
-        if not counts:
-            return
-        services = [self._view.services.get(service_id) for service_id in counts]
-        names = sorted(each.spec.annotations.name for each in services if each is not None)
-        if "" in counts:
-            names.append("containers attached to overlay networks")
-        node = self._view.nodes.require(self._docker.node_id)
-        self._note(
-            Code.LOCAL_TASKS,
-            "node",
-            node.id,
-            hostname_of(node),
-            f"this host runs tasks, which cannot keep running through the takeover: {', '.join(names)}",
-            "use a manager without tasks, such as a new one that joins with '--availability drain';"
-            " or add --drain to restart them",
-        )
+    def _note_local_tasks(self, service_ids: set[str]) -> None:
+        services = filter(None, map(self._view.services.get, service_ids))
+        if names := sorted(each.spec.annotations.name for each in services):
+            node = self._view.nodes.require(self._docker.node_id)
+            self._note(
+                Code.LOCAL_TASKS,
+                "node",
+                node.id,
+                hostname_of(node),
+                f"this host runs tasks: {', '.join(names)}",
+                "nothing: they keep running",
+            )
 
     # The whole swarm
 
@@ -391,6 +395,10 @@ class _Conversion:
                 "its last file is shorter than Docker creates it, so recent changes may be missing",
                 "nothing if Docker has repaired it after a crash; otherwise use another manager",
             )
+
+
+def _slot(task: objects_pb2.Task) -> tuple[str, int | str]:
+    return task.service_id, task.slot or task.node_id
 
 
 def _is_stopping(task: Any) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
+from manager.cluster.node_move import stranded_data
 from manager.migrate.docker_state import DockerState
 from manager.store import View
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
@@ -20,9 +21,12 @@ class Code(StrEnum):
     UNSETTLED = "unsettled"
     """Docker is still changing the object."""
     LOCAL_TASKS = "local-tasks"
-    """The object has containers on this host, which cannot keep running as they are."""
+    """The object has tasks on this host. This is only a warning, unless the host cannot adopt them."""
     DIFFERENT = "different"
     """The object is taken over, or left out, with a difference. This is only a warning."""
+
+
+_WARNINGS: Final = frozenset({Code.LOCAL_TASKS, Code.DIFFERENT})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +45,7 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
     """Return the report."""
     cluster = view.clusters.only()
     addresses = {member.node_id: member.addr for member in state.members.values()}
-    # Not from the view, where the tasks of this host have ended.
+    # Not from the view, which lacks the tasks of refused services.
     tasks = [objects_pb2.Task.FromString(data) for data in state.objects["task"].values()]
     running = [task for task in tasks if task.status.state == types_pb2.TASK_STATE_RUNNING]
     return {
@@ -58,9 +62,10 @@ def describe(state: DockerState, view: View, findings: list[Finding]) -> dict[st
             "Configs": len(state.objects["config"]),
         },
         "Nodes": [_node(node, addresses.get(node.id, "")) for node in view.nodes.all()],
+        "StrandedByDrain": stranded_data(view, state.node_id),
         "Findings": [
             {
-                "Severity": "warning" if finding.code is Code.DIFFERENT else "error",
+                "Severity": "warning" if finding.code in _WARNINGS else "error",
                 "Code": finding.code,
                 "Kind": finding.kind,
                 "ID": finding.id,

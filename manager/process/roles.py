@@ -9,12 +9,12 @@ Source: SwarmKit ``manager/role_manager.go``.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 import structlog
 
 from manager.cluster.changes import ChangeFeed
+from manager.cluster.node_move import with_role
 from manager.replication import Log, NotLeaderError
 from manager.store import Store, Transaction
 from swarm.errors import InvariantError, SwarmError
@@ -61,7 +61,7 @@ async def _apply_role(store: Store, replication: Log, node_id: str) -> None:
     def build(tx: Transaction) -> None:
         current = tx.nodes.get(node_id)
         if current is not None and current.spec.desired_role is role:
-            tx.update(replace(current, role=role))
+            tx.update(with_role(current, role))
 
     await store.transact(build)
     log.info("role.changed", node=node_id, role=role.name.lower())

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from manager.cluster.node_move import drain_step, resume, rewind_keys
+from manager.cluster.node_move import (
+    drain_step,
+    never_replaced,
+    resume,
+    rewind_keys,
+    running_counts,
+    stranded_data,
+)
+from manager.dispatcher.dispatcher import Dispatcher
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient
 from manager.store import Transaction
@@ -14,8 +22,22 @@ from swarm.model import EncryptionKey
 class NodeMove:
     """Handler of ``overswarm.v1.NodeMove``."""
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, dispatcher: Dispatcher) -> None:
         self._client = client
+        self._dispatcher = dispatcher
+
+    async def InspectSelf(
+        self, request: pb.InspectSelfRequest, caller: Caller
+    ) -> pb.InspectSelfResponse:
+        view, node_id = await self._client.read(), caller.node_id
+        return pb.InspectSelfResponse(
+            running=running_counts(view, node_id, request.service_ids),
+            drain_risks=[*stranded_data(view, node_id), *never_replaced(view, node_id)],
+        )
+
+    async def HoldSelf(self, _: pb.HoldSelfRequest, caller: Caller) -> pb.HoldSelfResponse:
+        self._dispatcher.hold(caller.node_id)
+        return pb.HoldSelfResponse()
 
     async def DrainSelf(self, request: pb.DrainSelfRequest, caller: Caller) -> pb.DrainSelfResponse:
         pending: list[str] = []

@@ -99,7 +99,7 @@ def manager_services(
         (diagnostics_pb2, "Diagnostics", Diagnostics(client)),
         (exec_pb2, "Exec", Exec(client)),
         (log_pb2, "Log", LogService(client, replication, prepare_log, log_changes)),
-        (migration_pb2, "NodeMove", NodeMove(client)),
+        (migration_pb2, "NodeMove", NodeMove(client, dispatcher)),
         (reachability_pb2, "Reachability", Reachability()),
         (events_pb2, "Events", Events(client)),
         (raft_pb2, "Raft", raft),

@@ -10,6 +10,7 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Final
 
+from swarm.contract import FORMER_MANAGER_LABEL
 from swarm.errors import InvalidArgumentError
 from swarm.model import Node, Platform
 from swarm.specs import parse_placement
@@ -133,11 +134,12 @@ def value_of(node: Node, key: str) -> str:
         engine = description.engine if description else None
         return engine.labels.get(key[len(_ENGINE_LABEL) :], "") if engine else ""
     platform = description.platform if description else None
+    is_former_manager = FORMER_MANAGER_LABEL in node.spec.annotations.labels
     return {
         "node.id": node.id,
         "node.hostname": description.hostname if description else "",
         "node.ip": node.status.addr,
-        "node.role": node.role.name.lower(),
+        "node.role": "manager" if is_former_manager else node.role.name.lower(),
         "node.platform.os": platform.os if platform else "",
         "node.platform.arch": platform.architecture if platform else "",
     }[folded]

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, NoReturn
 
 import click
 
@@ -21,19 +21,24 @@ from swarm.text import first_line
 from swarmctl.cli.groups import Group
 from swarmctl.cli.options import add_options, flag, option
 from swarmctl.cli.output import printable
-from swarmctl.migrate import forward
-from swarmctl.migrate.check import CheckFailedError, check_files, check_swarm
+from swarmctl.migrate import forward, worker
+from swarmctl.migrate.check import CheckFailedError, check_files, check_swarm, require_active
 from swarmctl.migrate.converter import Report
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.host import Host
-from swarmctl.migrate.journal import Journal
+from swarmctl.migrate.journal import Journal, Record
+from swarmctl.migrate.plan import announce, make_plan
 from swarmctl.migrate.undo import undo as undo_migration
+from swarmctl.migrate.verify import DiffersError
 
 NOT_READY: Final = 2
 """Exit status if the check has found errors; 1 means that it could not be made."""
 
 RESTART_DOCKER: Final = 3
 """Exit status of an undo that continues after a restart of Docker."""
+
+DIFFERS: Final = 4
+"""Exit status if all steps were taken, but not everything runs as before."""
 
 SHOWN_STEPS: Final = 12
 
@@ -47,10 +52,12 @@ _COMMON: Final = (
         show_default=False,
     ),
 )
-_DRAIN: Final = flag("--drain", "On a manager that runs tasks: restart them instead of refusing")
+_DRAIN: Final = flag("--drain", "Replace this host's tasks instead of keeping them running")
+_FORCE: Final = flag("--force", "Drain although tasks may lose their data or have no replacement")
+_ACCEPT: Final = flag("--accept", "Finish although containers or services differ from before")
 _TIMEOUT: Final = option(
     "--timeout",
-    "Seconds that each step waits for other nodes",
+    "Seconds that each step may take",
     type=click.IntRange(1),
     default=300,
     metavar="SECONDS",
@@ -58,15 +65,15 @@ _TIMEOUT: Final = option(
 
 
 @click.group(cls=Group, invoke_without_command=True, subcommand_metavar="[COMMAND]")
-@add_options((*_COMMON, _TIMEOUT, _DRAIN))
-@flag("--force", "On a worker: stop its tasks without waiting for replacements")
+@add_options((*_COMMON, _TIMEOUT, _DRAIN, _FORCE, _ACCEPT))
 @click.pass_context
-def migrate(ctx: click.Context, /, drain: bool, force: bool, **flags: Any) -> int:
+def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **flags: Any) -> int:
     """Take over a running Docker swarm.
 
-    Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on that host, and the
-    containers on all other hosts keep running. Then run it on the other hosts whenever it suits you, to move them from
-    Docker's swarm mode to the Swarm daemon.
+    Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on that host. Then run it on
+    the other hosts whenever it suits you, to move them from Docker's swarm mode to the Swarm daemon. Containers keep running.
+
+    The exit status is 0 only if containers, services and ports are as before; otherwise it is 4.
 
     If it is interrupted, run it again. On the manager, that also shows which steps are left.
     """
@@ -77,7 +84,9 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, **flags: Any) -> in
         return 0
     with _host(ctx.obj, **flags) as host:
         try:
-            record = forward.migrate(host, drain=drain, force=force)
+            record = forward.migrate(host, drain=drain, force=force, accept=accept)
+        except DiffersError as failed:
+            _exit_with_differences(failed)
         except CheckFailedError as failed:
             _print_findings(failed.report)
             click.echo(f"Error: {failed}", err=True)
@@ -94,7 +103,7 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, **flags: Any) -> in
 
 
 @migrate.command()
-@add_options((*_COMMON, _DRAIN))
+@add_options((*_COMMON, _DRAIN, _FORCE))
 @option(
     "--docker-dir",
     "Check this copy of /var/lib/docker/swarm, without asking Docker",
@@ -109,16 +118,17 @@ def check(
     engine: str,
     key_file: BinaryIO | None,
     drain: bool,
+    force: bool,
     docker_dir: Path | None,
     form: str,
 ) -> int:
-    """Find out whether this host can take the swarm over. Nothing is changed.
+    """Find out whether this host can be migrated, and what that interrupts. Nothing is changed.
 
     The exit status is 0 if it can, 2 if there are errors to resolve, and 1 if the check could not be made.
     """
     ask_key = _key_source(key_file)
     if docker_dir is not None:
-        report = check_files(docker_dir, ask_key, drain=drain)
+        report = check_files(docker_dir, ask_key)
     else:
         _require_root()
         docker = Docker(engine or _engine_of(daemon))
@@ -126,7 +136,16 @@ def check(
         def fetch_key() -> str:
             return str(docker.call("GET", "/swarm/unlockkey")["UnlockKey"])
 
-        report = check_swarm(docker, ask_key if key_file else fetch_key, drain=drain)
+        journal, swarm = Journal(docker.root()), docker.swarm()
+        if (record := journal.load()) is not None and (record.undoing or journal.aside.exists()):
+            raise PreconditionError(_progress_of(record))
+        require_active(swarm)
+        plan = make_plan(docker, drain=drain)
+        if swarm["ControlAvailable"]:
+            report = check_swarm(docker, ask_key if key_file else fetch_key, plan, force=force)
+        else:
+            risks = worker.check(journal, worker.manager_addresses(swarm), plan, force=force)
+            report = {"Ready": True, "Findings": [], "Plan": [*announce(plan), *risks]}
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
@@ -135,11 +154,11 @@ def check(
 
 
 @migrate.command()
-@add_options((*_COMMON, _TIMEOUT))
+@add_options((*_COMMON, _TIMEOUT, _ACCEPT))
 @flag("-y, --yes", "Do not ask for confirmation")
 @flag("--force", "Continue even if the managers are unreachable or tasks have no replacement")
 @click.pass_obj
-def undo(daemon: str | None, /, yes: bool, force: bool, **flags: Any) -> int:
+def undo(daemon: str | None, /, yes: bool, force: bool, accept: bool, **flags: Any) -> int:
     """Give this host back to Docker, and the swarm too if this host took it over.
 
     It first lists the changes that will be lost. Docker must then be restarted (exit status 3), and a second run finishes.
@@ -156,7 +175,11 @@ def undo(daemon: str | None, /, yes: bool, force: bool, **flags: Any) -> int:
         click.confirm("Go back to Docker?", abort=True)
 
     with _host(daemon, **flags) as host:
-        if undo_migration(host, confirm, force=force):
+        try:
+            is_back = undo_migration(host, confirm, force=force, accept=accept)
+        except DiffersError as failed:
+            _exit_with_differences(failed)
+        if is_back:
             click.echo("This host is back in Docker's swarm mode.")
             return 0
     click.echo(
@@ -187,9 +210,11 @@ def _host(
     configure(level="error")
     with connect(daemon) as client:
         found = client.info().engine
-        if not engine and not found:
-            raise HostError("the Swarm daemon found no Docker engine on this host: start Docker")
-        docker = Docker(engine or found)
+        docker = Docker(engine or found) if engine or found else None
+        if docker is None or not docker.answers():
+            raise HostError(
+                "Docker does not answer on this host: start it, and run 'swarm migrate' again"
+            )
         journal = Journal(docker.root())
         with journal.locked():
             yield Host(
@@ -201,6 +226,22 @@ def _host(
                 unlock_key=_key_source(key_file),
                 timeout=timeout,
             )
+
+
+def _progress_of(record: Record) -> str:
+    if record.undoing:
+        return forward.UNDOING
+    if record.finished:
+        return "this host has been migrated: 'swarm migrate' shows which steps are left"
+    return forward.UNFINISHED
+
+
+def _exit_with_differences(failed: DiffersError) -> NoReturn:
+    for each in failed.differences:
+        click.echo(printable(f"differs: {each.problem}"))
+        click.echo(f"  What to do: {printable(each.repair)}\n")
+    click.echo(f"Error: {failed}", err=True)
+    click.get_current_context().exit(DIFFERS)
 
 
 def _require_root() -> None:
@@ -237,6 +278,23 @@ def _key_source(file: BinaryIO | None) -> Callable[[], str]:
 
 
 def _print_report(report: Report, *, drain: bool) -> None:
+    others = _print_swarm(report) if "Counts" in report else []
+    _print_findings(report)
+    if not report["Ready"]:
+        click.echo("The swarm cannot be taken over until these errors are resolved.")
+        return
+    click.echo(f"Ready. Next, on this host: swarm migrate{' --drain' * drain}")
+    if others:
+        click.echo(printable(f"It demotes {', '.join(others)}; their containers keep running."))
+        click.echo(
+            "Until they are migrated and promoted again, nothing there can manage the swarm."
+        )
+    for line in report.get("Plan", ()):
+        click.echo(printable(line))
+
+
+def _print_swarm(report: Report) -> list[str]:
+    """Return the names of the other managers."""
     names = {"RunningTasks": "running task"}
     counts = [
         f"{count} {names.get(kind, kind.lower()[:-1])}{'s' * (count != 1)}"
@@ -247,13 +305,7 @@ def _print_report(report: Report, *, drain: bool) -> None:
     click.echo(f"Swarm {printable(report['ClusterID'])}: {', '.join(counts)}")
     click.echo(printable(f"Managers: {', '.join(['this host', *others])}"))
     click.echo(f"Autolock: {'on; have the unlock key ready' if report['Autolock'] else 'off'}\n")
-    _print_findings(report)
-    if not report["Ready"]:
-        click.echo("The swarm cannot be taken over until these errors are resolved.")
-        return
-    click.echo(f"Ready. Next, on this host: swarm migrate{' --drain' * drain}")
-    if others:
-        click.echo(printable(f"It demotes {', '.join(others)}; their containers keep running."))
+    return others
 
 
 def _print_findings(report: Report) -> None:

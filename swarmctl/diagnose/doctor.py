@@ -68,6 +68,9 @@ def examine(
         yield failed("daemon", str(error), "systemctl start swarm")
         return
     yield from check_host(state_dir, daemon_runs=True)
+    if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE and info.error:
+        yield failed("daemon", info.error, "swarm migrate")
+        return
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         text = f"version {info.version} is running; this host is not part of a swarm"
         yield passed("daemon", text)

@@ -62,7 +62,7 @@ class Nodes:
         info = client.info()
         if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
             raise PreconditionError(
-                "this host is not part of a swarm: run 'swarm init' or 'swarm join'"
+                info.error or "this host is not part of a swarm: run 'swarm init' or 'swarm join'"
             )
         self.local = info.node_id
         self.all: list[Node] = []

@@ -97,7 +97,7 @@ def _no_manager(info: local_pb2.InfoResponse) -> str:
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED:
         return _LOCKED
     if not info.node_id:
-        return _OUTSIDE
+        return info.error or _OUTSIDE
     return "" if info.manager else _WORKER
 
 

@@ -153,7 +153,9 @@ class DockerEngine:
 
     @property
     def running(self) -> bool:
-        return self._dockerd is not None and self._dockerd.poll() is None
+        if self._dockerd is None:
+            return False
+        return self._dockerd.poll() is None or bool(self._successors())
 
     @property
     def proc(self) -> Path:
@@ -214,12 +216,15 @@ class DockerEngine:
             return
         self.signal(number)
         self._dockerd.wait(timeout=STOP_TIMEOUT)
+        wait_until(
+            lambda: not self._successors(), seconds=STOP_TIMEOUT, what="the engine does not stop"
+        )
         self._dockerd = None
 
     def signal(self, number: int) -> None:
         """Send a signal to ``dockerd``, which is the child of the process that we have started."""
         if self._dockerd is not None:
-            for pid in _children(self._dockerd.pid):
+            for pid in _children(self._dockerd.pid) or self._successors():
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
 
@@ -295,6 +300,18 @@ class DockerEngine:
             self.host, self.within(["nsenter", "--target", pid, "--net", *argv])
         )
         return _run(command, timeout=timeout, environment=environment)
+
+    def _successors(self) -> list[int]:
+        """Return the ``dockerd`` that ``swarm migrate`` has started in place of ours, if any."""
+        if self._dockerd is None or self._dockerd.poll() is None:
+            return []
+        found, argument = [], f"\0unix://{self.socket}\0".encode()
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                is_dockerd = (process / "comm").read_text() == "dockerd\n"
+                if is_dockerd and argument in (process / "cmdline").read_bytes():
+                    found.append(int(process.name))
+        return found
 
     def _spawn(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         command, environment = self.lab.argv(self.host, argv)

@@ -4,9 +4,13 @@ Each command resumes where an interrupted one left off: ``journal`` records what
 own directory. ``docs/docker-swarm.md`` describes the procedure.
 
 - ``check``: what a takeover would find; the conversion itself is :mod:`manager.migrate`, run by ``converter``;
+- ``plan``: whether this host's tasks can be adopted, and what is interrupted;
 - ``forward``: the steps, which are in ``takeover`` for a Docker manager and in ``worker`` for any other node;
+- ``adoption``, ``dockerd``, ``leftovers``: how Docker leaves swarm mode without stopping its tasks;
+- ``inventory``, ``verify``: what ran before, and whether it still does;
 - ``undo``: reverts either kind of migration;
-- ``host``: what these share, mainly the step that takes Docker out of swarm mode;
-- ``docker``, ``drain``, ``attached``: calls to the engine and to the managers, and standalone containers;
+- ``host``: what these share;
+- ``docker``, ``drain``: calls to the engine and to the managers;
+- ``attached``, ``plain_docker``, ``pauses``: standalone containers, the default socket, and tasks on other nodes;
 - ``changes``, ``network_keys``: what an undo loses, and how it keeps the nodes connected.
 """

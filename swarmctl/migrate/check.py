@@ -9,10 +9,14 @@ from typing import Any, Final
 from swarm.errors import PermissionDeniedError, PreconditionError
 from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import Docker, hostname
-from swarmctl.migrate.journal import SWARM_DIR
+from swarmctl.migrate.dockerd import is_mount_point
+from swarmctl.migrate.journal import SWARM_DIR, Plan
+from swarmctl.migrate.pauses import role_bound_services
+from swarmctl.migrate.plan import announce
 
 LOCAL_TASKS: Final = "local-tasks"
 UNSUPPORTED: Final = "unsupported"
+MOUNT_ADVICE: Final = "stop Docker, and replace the mount by a directory or a symbolic link"
 
 
 class CheckFailedError(PreconditionError):
@@ -23,29 +27,47 @@ class CheckFailedError(PreconditionError):
         self.report = report
 
 
-def check_files(directory: Path, ask_key: Callable[[], str], *, drain: bool = False) -> Report:
-    """Check a manager's directory. ``ask_key`` is called if it is locked; ``drain`` allows tasks on its host."""
+def check_files(directory: Path, ask_key: Callable[[], str]) -> Report:
+    """Check a manager's directory. ``ask_key`` is called if it is locked."""
     try:
         report, _ = convert(directory, "")
     except PermissionDeniedError:
         report, _ = convert(directory, ask_key())
-    for finding in report["Findings"]:
-        if drain and finding["Code"] == LOCAL_TASKS:
-            finding |= {"Severity": "warning", "Advice": "nothing: --drain restarts them"}
     return _concluded(report)
 
 
-def check_swarm(docker: Docker, ask_key: Callable[[], str], *, drain: bool = False) -> Report:
-    """Check the swarm that the engine of this host manages. The arguments are those of :func:`check_files`."""
+def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force: bool) -> Report:
+    """Check the swarm that the engine of this host manages; with ``force``, a drain may strand data."""
     swarm = docker.swarm()
     require_active(swarm)
     if not swarm["ControlAvailable"]:
         managers = ", ".join(peer["Addr"] for peer in swarm.get("RemoteManagers") or ())
         raise PreconditionError(f"this host is a worker: run the check on a manager ({managers})")
     nodes = docker.nodes()  # fails without a leader, whose files may be out of date
-    report = check_files(docker.root() / SWARM_DIR, ask_key, drain=drain)
-    report["Findings"] += _unreachable_managers(nodes)
-    return _concluded(report)
+    own = next(node for node in nodes if node["ID"] == swarm["NodeID"])
+    directory = docker.root() / SWARM_DIR
+    report = check_files(directory, ask_key)
+    findings = [each for each in report["Findings"] if each["Code"] != LOCAL_TASKS]
+    findings += _unreachable_managers(nodes)
+    findings += _election_stops_tasks(docker, own, nodes)
+    if plan.obstacles:
+        problem = f"this host's tasks cannot keep running, because {'; '.join(plan.obstacles)}"
+        advice = "change that, use another manager, or add --drain to restart them"
+        findings.append(_finding(LOCAL_TASKS, own, problem, advice))
+    for problem in report["StrandedByDrain"] if plan.drains else ():
+        advice = "leave out --drain, or constrain the service to this node; --force accepts it"
+        severity = "warning" if force else "error"
+        findings.append(_finding("local-data", own, problem, advice) | {"Severity": severity})
+    if problem := immovable(directory):
+        findings.append(_finding("mount-point", own, problem, MOUNT_ADVICE))
+    return _concluded(report | {"Findings": findings, "Plan": list(announce(plan))})
+
+
+def immovable(directory: Path) -> str:
+    """Say why Docker's directory cannot be moved aside; empty if it can."""
+    return (
+        f"{directory} is a mount point, and cannot be renamed" if is_mount_point(directory) else ""
+    )
 
 
 def require_active(swarm: dict[str, Any]) -> None:
@@ -66,16 +88,37 @@ def _unreachable_managers(nodes: list[dict[str, Any]]) -> Iterator[dict[str, str
     for node in nodes:
         reachable = node.get("ManagerStatus", {}).get("Reachability") == "reachable"
         if node["Spec"]["Role"] == "manager" and not reachable:
-            yield {
-                "Severity": "error",
-                "Code": "manager-unreachable",
-                "Kind": "node",
-                "ID": node["ID"],
-                "Name": hostname(node),
-                "Problem": "this manager is unreachable, and would not learn that it has been replaced",
-                "Advice": "start and unlock it; or, if it is gone for good:"
+            yield _finding(
+                "manager-unreachable",
+                node,
+                "this manager is unreachable, and would not learn that it has been replaced",
+                "start and unlock it; or, if it is gone for good:"
                 f" docker node demote {node['ID']} && docker node rm {node['ID']}",
-            }
+            )
+
+
+def _election_stops_tasks(
+    docker: Docker, own: dict[str, Any], nodes: list[dict[str, Any]]
+) -> Iterator[dict[str, str]]:
+    """A new leader of Docker applies the constraints of global services even to paused nodes."""
+    leader = next((each for each in nodes if each.get("ManagerStatus", {}).get("Leader")), own)
+    services = [each for each in role_bound_services(docker) if "Global" in each["Spec"]["Mode"]]
+    if leader is not own and services:
+        names = ", ".join(sorted(each["Spec"]["Name"] for each in services))
+        problem = f"demoting the leader would stop tasks of {names}, because of node.role"
+        yield _finding("not-leader", own, problem, f"take the swarm over on {hostname(leader)}")
+
+
+def _finding(code: str, node: dict[str, Any], problem: str, advice: str) -> dict[str, str]:
+    return {
+        "Severity": "error",
+        "Code": code,
+        "Kind": "node",
+        "ID": node["ID"],
+        "Name": hostname(node),
+        "Problem": problem,
+        "Advice": advice,
+    }
 
 
 def _concluded(report: Report) -> Report:

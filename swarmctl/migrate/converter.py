@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -14,14 +15,19 @@ Report: TypeAlias = dict[str, Any]
 """See :func:`manager.migrate.report.describe`."""
 
 
-def convert(directory: Path, unlock_key: str, *, state: bool = False) -> tuple[Report, bytes]:
+def convert(
+    directory: Path, unlock_key: str, *, state: bool = False, drained: Iterable[str] = ()
+) -> tuple[Report, bytes]:
     """Return the report on a Docker manager's directory and, if asked for, the state to restore.
+
+    ``drained`` are ids of tasks that must be replaced, whatever their restart condition.
 
     Raises:
         PermissionDeniedError: the unlock key is missing or wrong.
         SwarmError: the files cannot be used.
     """
     options = ["--state"] if state else []
+    options += [f"--drained={task_id}" for task_id in drained]
     result = subprocess.run(
         [sys.executable, "-P", "-m", "manager.migrate", *options, "--", str(directory)],
         input=unlock_key.encode(),

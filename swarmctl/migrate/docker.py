@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from swarm.docker.client import Engine
-from swarm.errors import InvalidArgumentError
+from swarm.contract import DOCKER_SOCKET, RUN_DIR
+from swarm.docker.client import Engine, EngineError
+from swarm.errors import InvalidArgumentError, UnavailableError
 
 DEFAULT_SOCKET: Final = "/run/docker.sock"
+MOVED_SOCKET: Final = "/run/docker-engine.sock"
+"""Where the engine is while our daemon has its default socket."""
+
 CALL_TIMEOUT: Final = 90.0
 
 
@@ -45,6 +50,34 @@ class Docker:
 
         return asyncio.run(call())
 
+    def answers(self) -> bool:
+        try:
+            self.call("GET", "/_ping")
+        except UnavailableError:
+            return False
+        return True
+
+    def is_own_socket(self, path: str) -> bool:
+        """Return whether a path is one by which programs reach this engine, or our API in its place."""
+        own = {_canonical(str(self.path))}
+        if own <= {DEFAULT_SOCKET, MOVED_SOCKET}:
+            own = {DEFAULT_SOCKET, MOVED_SOCKET, f"{RUN_DIR}/{DOCKER_SOCKET}"}
+        return _canonical(path) in own
+
+    def containers(self, *, stopped: bool = False) -> list[dict[str, Any]]:
+        """Inspect the running containers, or all."""
+        found = []
+        for listed in self.call("GET", "/containers/json", query={"all": str(int(stopped))}):
+            with contextlib.suppress(EngineError):  # it has been removed
+                found.append(self.call("GET", f"/containers/{listed['Id']}/json"))
+        return found
+
+    def disconnect(self, container: str, network: str) -> None:
+        """Disconnect a container, also from a network that no longer exists."""
+        self.call(
+            "POST", f"/networks/{network}/disconnect", {"Container": container, "Force": True}
+        )
+
     def root(self) -> Path:
         """Return the engine's data directory, usually ``/var/lib/docker``."""
         return Path(self.call("GET", "/info")["DockerRootDir"])
@@ -58,7 +91,7 @@ class Docker:
         nodes: list[dict[str, Any]] = self.call("GET", "/nodes")
         return nodes
 
-    def update_node(self, node_id: str, **changes: str) -> None:
+    def update_node(self, node_id: str, **changes: object) -> None:
         """Change fields of a node's spec, such as ``Role``."""
         node = self.call("GET", f"/nodes/{node_id}")
         if (spec := {**node["Spec"], **changes}) != node["Spec"]:
@@ -73,3 +106,8 @@ class Docker:
 
 def hostname(node: Mapping[str, Any]) -> str:
     return str(node.get("Description", {}).get("Hostname") or node["ID"])
+
+
+def _canonical(path: str) -> str:
+    path = os.path.normpath(path)
+    return path.removeprefix("/var") if path.startswith("/var/run/") else path

@@ -1,11 +1,11 @@
-"""Asks our managers to drain this node, with the certificate that it has from Docker."""
+"""Asks our managers about this node and to drain it, with the certificate that it has from Docker."""
 
 from __future__ import annotations
 
 import asyncio
 import re
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +33,27 @@ def worker_credentials(directory: Path) -> Credentials:
     verify_chain(certificate, root, datetime.now(UTC))
     key = key_pem_of(load_key(_PEM_HEADER.sub(b"", key)))
     return Credentials(root_pem=root, cert_pem=certificate, key_pem=key)
+
+
+def inspect(
+    managers: Sequence[str], credentials: Credentials, service_ids: Iterable[str]
+) -> migration_pb2.InspectSelfResponse:
+    """Return how many tasks of services run, and what a drain risks; raise UnimplementedError for Docker's managers."""
+    request = migration_pb2.InspectSelfRequest(service_ids=service_ids)
+    answer: migration_pb2.InspectSelfResponse = asyncio.run(
+        _call(managers, credentials, "InspectSelf", request)
+    )
+    return answer
+
+
+def hold(host: Host, managers: Sequence[str], credentials: Credentials) -> None:
+    """Keep the managers from replacing this node's tasks while it has no agent."""
+
+    def pending() -> str:
+        asyncio.run(_call(managers, credentials, "HoldSelf", migration_pb2.HoldSelfRequest()))
+        return ""
+
+    host.wait(pending)
 
 
 def drain(host: Host, managers: Sequence[str], credentials: Credentials, *, force: bool) -> None:

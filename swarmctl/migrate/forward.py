@@ -2,40 +2,60 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final
+
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import Node, NodeRole
-from swarmctl.migrate import attached, takeover, worker
+from swarmctl.migrate import adoption, attached, plain_docker, takeover, worker
 from swarmctl.migrate.check import require_active
 from swarmctl.migrate.host import Host
-from swarmctl.migrate.journal import Record
+from swarmctl.migrate.inventory import Promise
+from swarmctl.migrate.journal import Plan, Record
+from swarmctl.migrate.plan import announce, make_plan, with_open_ports
+from swarmctl.migrate.verify import verify
+
+UNFINISHED: Final = (
+    "the migration of this host from Docker is not finished: run 'swarm migrate' to continue,"
+    " or 'swarm migrate undo' to go back"
+)
+UNDOING: Final = "this host is going back to Docker: run 'swarm migrate undo' to continue"
 
 
-def migrate(host: Host, *, drain: bool, force: bool) -> Record:
+def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Record:
     """Migrate this host, or continue with that.
 
     Args:
         host: this host.
-        drain: on a manager, restart its tasks instead of refusing.
-        force: on a worker, do not wait for replacements of its tasks.
+        drain: replace its tasks instead of adopting them.
+        force: drain although data or services may be lost, and do not wait for replacements.
+        accept: finish without comparing the inventory.
+
+    Raises:
+        DiffersError: the host is migrated, but not everything runs as before.
     """
     record = host.journal.load()
     if record is not None and record.undoing:
-        raise PreconditionError("this host is going back to Docker: run 'swarm migrate undo' first")
+        raise PreconditionError(UNDOING)
     if record is None or not host.journal.aside.exists():
         record = _prepare(host, record, drain=drain, force=force)
+    plan = host.journal.load_plan()
     if not host.is_member(record):
         if record.joined:
             raise PreconditionError(
                 "this host has left the swarm since its migration, and Docker's files are out of"
                 " date: use 'swarm join' or 'swarm migrate undo'"
             )
-        _change_sides(host, record)
+        _change_sides(host, record, plan)
     if not record.finished:
-        record.joined = True
-        host.journal.save(record)
-        (takeover if record.manager else worker).finish(host, record)
-        attached.reconnect(host, record)
+        _finish(host, record, plan)
+        if not accept:
+            promise = Promise.ADOPT if plan.adopts else Promise.DRAIN
+            ask_manager = partial(takeover.tasks, host, record)
+            ask_as_worker = partial(worker.tasks, host.journal, record, plan.before)
+            verify(host, plan.before, promise, ask_manager if record.manager else ask_as_worker)
         record.finished = True
         host.journal.save(record)
     return record
@@ -48,7 +68,7 @@ def next_steps(nodes: list[Node], record: Record) -> list[tuple[str, str, str]]:
     for node in sorted(nodes, key=lambda node: (node.id not in record.demoted, name_of(node))):
         name = name_of(node)
         if not runs_our_agent(node):
-            steps.append((name, "swarm migrate", "moves it to our agent, and restarts its tasks"))
+            steps.append((name, "swarm migrate", "moves it to our agent, with its tasks"))
         if node.id in record.demoted and node.spec.desired_role is NodeRole.WORKER:
             steps.append((here, f"swarm node promote {name}", "makes it a manager again"))
     return steps
@@ -73,23 +93,57 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
         raise PreconditionError(
             "the Swarm daemon and Docker are both running as this node: stop one of them"
         )
+    plan, report = make_plan(host.docker, drain=drain), {}
+    if record.manager:
+        report = takeover.check(host, record, plan, force=force)
+    else:
+        record.managers = worker.manager_addresses(swarm)
+        for risk in worker.check(host.journal, record.managers, plan, force=force):
+            host.progress.warn(risk)
+    plan.before = with_open_ports(plan, swarm)
     if earlier is not None and earlier.node_id == record.node_id:
         # Docker no longer knows what an interrupted attempt has changed.
         record.availability, record.demoted = earlier.availability, earlier.demoted
         record.attached = earlier.attached
+        attempt = host.journal.load_plan()
+        plan.redirects_socket |= attempt.redirects_socket
+        if attempt.drains and not plan.adopts:
+            plan.before, plan.drains = attempt.before, True
+    host.progress.step("What will happen on this host")
+    for line in announce(plan):
+        host.progress.detail(line)
+    host.journal.save_plan(plan)
+    host.journal.save(record)
     if record.manager:
-        takeover.prepare(host, record, drain=drain)
+        takeover.prepare(host, record, plan, report)
     else:
-        worker.prepare(host, record, swarm, force=force)
+        worker.prepare(host, record, plan, force=force)
+    attached.remember(host, record)
+    host.journal.save(record)
     return record
 
 
-def _change_sides(host: Host, record: Record) -> None:
-    host.progress.step(f"Taking Docker out of swarm mode; its files move to {host.journal.aside}")
+def _change_sides(host: Host, record: Record, plan: Plan) -> None:
     try:
-        host.leave_swarm_mode(record)
+        if plan.redirects_socket:
+            plain_docker.redirect(host.docker, on=True)
+        host.set_notice(UNFINISHED)
+        if plan.adopts and not record.manager:
+            worker.hold_tasks(host, record)
+        host.progress.step(
+            f"Taking Docker out of swarm mode; its files move to {host.journal.aside}"
+        )
+        if plan.config is not None:
+            adoption.kill_engine(host, record, plan.config)
+        else:
+            host.leave_swarm_mode(record)
+        with ThreadPoolExecutor(1) as pool:
+            released = pool.submit(adoption.release_containers, host, plan) if plan.adopts else None
+            state = takeover.converted(host, record, plan) if record.manager else b""
+            if released is not None:
+                released.result()
         if record.manager:
-            takeover.restore(host, record)
+            takeover.restore(host, record, state)
         else:
             worker.join(host, record)
     except SwarmError as error:
@@ -97,3 +151,18 @@ def _change_sides(host: Host, record: Record) -> None:
             f"{error}. The containers on other hosts keep running: run 'swarm migrate' again to"
             " continue, or 'swarm migrate undo' to go back"
         ) from error
+
+
+def _finish(host: Host, record: Record, plan: Plan) -> None:
+    """Take the steps that follow once our daemon is the node, the urgent ones first."""
+    record.joined = True
+    host.journal.save(record)
+    if not record.manager and not plan.adopts:
+        worker.make_available(host, record)
+    attached.reconnect(host, record)
+    host.set_notice("")
+    if plan.config is not None:
+        adoption.restore_config(host, plan.config)
+        adoption.restart_socket_holders(host, plan)
+    if record.manager:
+        takeover.finish(host, record)

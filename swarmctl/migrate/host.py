@@ -18,7 +18,7 @@ from swarmctl.migrate.journal import Journal, Record
 
 POLL_SECONDS: Final = 0.5
 ENTER_TIMEOUT: Final = 180.0
-"""Seconds for our daemon to enter or leave the swarm."""
+"""Seconds for our daemon to enter or leave the swarm, besides three steps that may each take ``--timeout``."""
 
 
 class Progress(Protocol):
@@ -36,7 +36,7 @@ class Host:
     Attributes:
         run_dir: our daemon's run directory.
         unlock_key: returns the unlock key; called only if it is needed.
-        timeout: seconds that each step waits for other nodes.
+        timeout: seconds that each step may take.
     """
 
     docker: Docker
@@ -47,7 +47,13 @@ class Host:
     unlock_key: Callable[[], str]
     timeout: float
 
-    def wait(self, pending: Callable[[], str], *, timeout: float | None = None) -> None:
+    def wait(
+        self,
+        pending: Callable[[], str],
+        *,
+        timeout: float | None = None,
+        pause: float = POLL_SECONDS,
+    ) -> None:
         """Wait until ``pending`` returns nothing, and show what it is waiting for.
 
         Errors that a change of leader causes are waited out, too.
@@ -71,7 +77,23 @@ class Host:
             if text != shown:
                 self.progress.detail(f"waiting for {text}")
                 shown = text
-            time.sleep(POLL_SECONDS)
+            time.sleep(pause)
+
+    @property
+    def enter_timeout(self) -> float:
+        return ENTER_TIMEOUT + 3 * self.timeout
+
+    def set_notice(self, notice: str) -> None:
+        """Let our daemon answer commands with this while it is not part of the swarm; empty to end that."""
+        request = local_pb2.SetMigrationRequest(
+            notice=notice, timeout=int(self.timeout) if notice else 0
+        )
+
+        def pending() -> str:
+            self.daemon.local.SetMigration(request)
+            return ""
+
+        self.wait(pending)
 
     def is_member(self, record: Record) -> bool:
         """Return whether our daemon is the node of the record, or in no swarm; raise PreconditionError otherwise."""
@@ -110,8 +132,13 @@ class Host:
         Leaving deletes the directory's content, so the files are moved first. Docker finishes its log through the
         descriptor that it has open. The engine keeps running, and so do containers that are not tasks.
         """
+        if self.move_files_aside(record):
+            self.docker.call("POST", "/swarm/leave", query={"force": "1"})
+
+    def move_files_aside(self, record: Record) -> bool:
+        """Do that unless it is done; return whether Docker is still in swarm mode."""
         swarm = self.docker.swarm()
-        active = swarm["LocalNodeState"] != "inactive"
+        active: bool = swarm["LocalNodeState"] != "inactive"
         has_files = (self.journal.swarm_dir / "certificates").exists()
         if self.journal.aside.exists() and (
             has_files or swarm["NodeID"] not in {"", record.node_id}
@@ -121,5 +148,4 @@ class Host:
                 " run 'docker swarm leave' first"
             )
         self.journal.move_aside()
-        if active:
-            self.docker.call("POST", "/swarm/leave", query={"force": "1"})
+        return active

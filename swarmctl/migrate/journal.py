@@ -16,11 +16,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.errors import HostError, PreconditionError
-from swarm.files import read_json, sync_directory, write_json
+from swarm.files import load, read_json, sync_directory, write_json
+from swarmctl.migrate.dockerd import Config
+from swarmctl.migrate.inventory import Inventory
 
 SWARM_DIR: Final = "swarm"
 ASIDE_DIR: Final = "swarm.before-overswarm"
 JOURNAL_FILE: Final = "overswarm-migration.json"
+PLAN_FILE: Final = "overswarm-migration-plan.json"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -54,6 +57,33 @@ class Record:
     finished: bool = False
     inventory: dict[str, Any] = field(default_factory=dict)
     undoing: bool = False
+
+
+@dataclass(slots=True, kw_only=True)
+class Plan:
+    """How a host is migrated, and what it had before. Releases that know only the record do not read its file.
+
+    Attributes:
+        before: at the start of the migration.
+        before_undo: at the start of an undo.
+        drains: the node is drained.
+        config: Docker's configuration, if the tasks are adopted.
+        obstacles: why they cannot be adopted.
+        dependents: units that systemd may restart with Docker.
+        redirects_socket: the migration gives Docker's socket to our daemon.
+    """
+
+    before: Inventory = field(default_factory=Inventory)
+    before_undo: Inventory | None = None
+    drains: bool = False
+    config: Config | None = None
+    obstacles: tuple[str, ...] = ()
+    dependents: tuple[str, ...] = ()
+    redirects_socket: bool = False
+
+    @property
+    def adopts(self) -> bool:
+        return self.config is not None
 
 
 class Journal:
@@ -93,8 +123,15 @@ class Journal:
     def save(self, record: Record) -> None:
         write_json(self._path, dataclasses.asdict(record), durable=True)
 
+    def load_plan(self) -> Plan:
+        return load(Plan, self.root / PLAN_FILE) or Plan()
+
+    def save_plan(self, plan: Plan) -> None:
+        write_json(self.root / PLAN_FILE, plan, durable=True)
+
     def remove(self) -> None:
         with _errors(f"remove {self._path}"):
+            (self.root / PLAN_FILE).unlink(missing_ok=True)
             self._path.unlink(missing_ok=True)
 
     def move_aside(self) -> None:

@@ -8,6 +8,7 @@ the same address with the same CA, so the other engines reconnect to it as they 
 from __future__ import annotations
 
 import socket
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -16,13 +17,14 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import DeadlineError, PreconditionError
 from swarm.model import NodeState
 from swarm.net.sockets import split_target
-from swarmctl.migrate import attached
+from swarmctl.migrate import pauses
 from swarmctl.migrate.changes import inventory
 from swarmctl.migrate.check import UNSUPPORTED, CheckFailedError, check_swarm
 from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import hostname
-from swarmctl.migrate.host import ENTER_TIMEOUT, Host
-from swarmctl.migrate.journal import Record
+from swarmctl.migrate.host import Host
+from swarmctl.migrate.inventory import docker_tasks, our_tasks
+from swarmctl.migrate.journal import Plan, Record
 
 PROBE_TIMEOUT: Final = 2.0
 RECONNECT_TIMEOUT: Final = 60.0
@@ -31,12 +33,19 @@ RECONNECT_TIMEOUT: Final = 60.0
 _ENDED: Final = frozenset({"complete", "shutdown", "failed", "rejected", "remove", "orphaned"})
 
 
-def prepare(host: Host, record: Record, *, drain: bool) -> None:
-    """Do everything that comes before Docker leaves the swarm. Raises CheckFailedError."""
+def check(host: Host, record: Record, plan: Plan, *, force: bool) -> Report:
+    """Complete the plan. Raises CheckFailedError."""
     host.progress.step("Checking the swarm")
-    report = _checked(host, drain=drain)
+    report = _checked(host, plan, force=force)
     for finding in report["Findings"]:
         host.progress.warn(f"{finding['Kind']} {finding['Name']}: {finding['Problem']}")
+    running, elsewhere = docker_tasks(host.docker, record.node_id)
+    plan.before = replace(plan.before, running=running, elsewhere=elsewhere)
+    return report
+
+
+def prepare(host: Host, record: Record, plan: Plan, report: Report) -> None:
+    """Do everything that comes before Docker leaves the swarm; ``report`` is that of :func:`check`."""
     nodes = host.docker.nodes()
     own = next(node for node in nodes if node["ID"] == record.node_id)
     others = [node for node in nodes if "ManagerStatus" in node and node is not own]
@@ -45,28 +54,28 @@ def prepare(host: Host, record: Record, *, drain: bool) -> None:
     record.availability = record.availability or own["Spec"]["Availability"]
     record.demoted += [node["ID"] for node in others if node["ID"] not in record.demoted]
     host.journal.save(record)
-    if drain:
+    if plan.drains:
         host.progress.step("Draining this node")
         host.wait(partial(_drain, host, record.node_id))
+    pauses.pause(host, record, everyone=plan.adopts and bool(report["StrandedByDrain"]))
     # The leader comes last, so that there is at most one election.
     for node in sorted(others, key=lambda node: node["ManagerStatus"].get("Leader", False)):
         host.progress.step(f"Demoting the manager {hostname(node)}; its containers keep running")
         host.wait(partial(_demote, host, node))
-    if record.demoted or drain:
+    if record.demoted or plan.drains:
         host.progress.step("Checking the swarm again")
         host.wait(partial(_unsettled_nodes, host))
-        host.wait(partial(_remaining_managers, host, drain=drain))
+        host.wait(partial(_remaining_managers, host, plan))
     elif names := _other_managers(report):
         raise PreconditionError(f"the role of {names} is changing: try again in a moment")
-    if drain:
-        attached.disconnect(host, record)
 
 
-def restore(host: Host, record: Record) -> None:
-    """Convert the files of the stopped Docker manager, and start ours on them."""
-    host.progress.step("Converting the swarm's state")
+def converted(host: Host, record: Record, plan: Plan) -> bytes:
+    """Return the state in the files of the stopped Docker manager."""
     key = host.unlock_key() if record.autolock else ""
-    report, state = convert(host.journal.aside, key, state=True)
+    tasks = plan.before.tasks if plan.drains else []
+    drained = [task.task_id for task in tasks if task.service in plan.before.running]  # no jobs
+    report, state = convert(host.journal.aside, key, state=True, drained=drained)
     # An update that has begun since the check is finished by our scheduler.
     for finding in report["Findings"]:
         if finding["Code"] == UNSUPPORTED:
@@ -75,6 +84,11 @@ def restore(host: Host, record: Record) -> None:
             )
     if names := _other_managers(report):
         raise PreconditionError(f"{names} has become a manager since the check")
+    return state
+
+
+def restore(host: Host, record: Record, state: bytes) -> None:
+    """Start our manager."""
     host.progress.step(f"Starting the manager on {record.advertise_addr}")
     request = local_pb2.RestoreRequest(
         state=state,
@@ -85,7 +99,7 @@ def restore(host: Host, record: Record) -> None:
             f"NODE_AVAILABILITY_{record.availability.upper()}"
         ),
     )
-    host.daemon.local.Restore(request, timeout=ENTER_TIMEOUT)
+    host.daemon.local.Restore(request, timeout=host.enter_timeout)
 
 
 def finish(host: Host, record: Record) -> None:
@@ -105,8 +119,18 @@ def finish(host: Host, record: Record) -> None:
         host.progress.warn(f"{error}: see 'swarm node ls'")
 
 
-def _checked(host: Host, *, drain: bool) -> Report:
-    report = check_swarm(host.docker, host.unlock_key, drain=drain)
+def tasks(host: Host, record: Record) -> tuple[dict[str, int], dict[str, str]]:
+    """Return ``running`` and ``elsewhere`` of the inventory, from our manager."""
+    ready = {node.id for node in host.daemon.nodes() if node.status.state is NodeState.READY}
+    found = host.daemon.tasks()
+    running, _ = our_tasks(
+        host.daemon.services(), (each for each in found if each.node_id in ready), record.node_id
+    )
+    return running, our_tasks(host.daemon.services(), found, record.node_id)[1]
+
+
+def _checked(host: Host, plan: Plan, *, force: bool) -> Report:
+    report = check_swarm(host.docker, host.unlock_key, plan, force=force)
     if not report["Ready"]:
         raise CheckFailedError(report)
     return report
@@ -114,7 +138,8 @@ def _checked(host: Host, *, drain: bool) -> Report:
 
 def _drain(host: Host, node_id: str) -> str:
     host.docker.update_node(node_id, Availability="drain")
-    count = sum(task["Status"]["State"] not in _ENDED for task in host.docker.tasks_on(node_id))
+    found = [task for task in host.docker.tasks_on(node_id) if task.get("ServiceID")]
+    count = sum(task["Status"]["State"] not in _ENDED for task in found)
     return f"{count} task{'s' * (count > 1)} to stop" if count else ""
 
 
@@ -136,8 +161,8 @@ def _unsettled_nodes(host: Host) -> str:
     return f"{', '.join(sorted(names))} to reconnect" if names else ""
 
 
-def _remaining_managers(host: Host, *, drain: bool) -> str:
-    names = _other_managers(_checked(host, drain=drain))
+def _remaining_managers(host: Host, plan: Plan) -> str:
+    names = _other_managers(_checked(host, plan, force=True))
     return f"{names} to get a worker's certificate" if names else ""
 
 

@@ -6,58 +6,77 @@ That step is therefore left to the user, and the command is run once before and 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
+from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES
-from swarm.errors import PreconditionError, SwarmError, UnimplementedError
+from swarm.docker.client import EngineError
+from swarm.errors import DeadlineError, PreconditionError, SwarmError, UnimplementedError
 from swarm.files import read_texts
 from swarm.identity.certs import CertificateError, verify_chain
 from swarm.identity.keystore import CERT_FILE, ROOT_FILE
 from swarm.model import NodeRole
-from swarmctl.migrate import attached
+from swarmctl.migrate import adoption, attached, pauses, plain_docker, takeover, worker
 from swarmctl.migrate.changes import inventory, lost_changes
 from swarmctl.migrate.check import require_active
 from swarmctl.migrate.converter import convert
 from swarmctl.migrate.docker import hostname
-from swarmctl.migrate.drain import drain, resume, worker_credentials
-from swarmctl.migrate.forward import name_of, runs_our_agent
-from swarmctl.migrate.host import ENTER_TIMEOUT, Host
-from swarmctl.migrate.journal import Record
+from swarmctl.migrate.drain import drain, inspect, resume, worker_credentials
+from swarmctl.migrate.forward import UNDOING, name_of, runs_our_agent
+from swarmctl.migrate.host import Host
+from swarmctl.migrate.inventory import TASK_LABEL, Inventory, Promise, docker_tasks, read_containers
+from swarmctl.migrate.journal import Plan, Record
 from swarmctl.migrate.network_keys import rewind_keys
+from swarmctl.migrate.verify import verify
+
+PLACEMENT_SECONDS: Final = 30.0
+"""How long the other nodes stay paused, so that tasks return to their volumes on this host."""
 
 
-def undo(host: Host, confirm: Callable[[list[str]], None], *, force: bool) -> bool:
+def undo(
+    host: Host, confirm: Callable[[list[str]], None], *, force: bool, accept: bool = False
+) -> bool:
     """Take the next steps back; return False if Docker must be restarted before the last ones.
 
     Args:
         host: this host.
         confirm: gets what will be lost, and raises unless the user agrees.
         force: go on although our managers cannot be asked, or tasks have no replacement.
+        accept: finish without comparing the inventory.
+
+    Raises:
+        DiffersError: the host is back, but not everything runs as before.
     """
     record = host.journal.load()
     if record is None:
         raise PreconditionError("this host has not been migrated, so there is nothing to undo")
+    plan = host.journal.load_plan()
     if host.journal.aside.exists():
         if not record.undoing:
             _check_certificate(host)
-            confirm(
-                _swarm_losses(host, record, force=force)
-                if record.manager
-                else _node_losses(host, record)
-            )
+            losses = (_swarm_losses if record.manager else _node_losses)(host, record, force=force)
+            now = _inventory(host, record, plan)
+            confirm(losses + _local_losses(host))
+            plan.before_undo = plan.before_undo or now
+            host.journal.save_plan(plan)
+            attached.remember(host, record)
             if record.manager:
                 _prepare_swarm(host, record, force=force)
             elif host.is_member(record):
                 _drain(host, record, force=force)
             record.undoing = True
             host.journal.save(record)
-        _give_back(host, record)
+        _give_back(host, record, plan)
         return False
     if record.joined and not record.undoing:
         raise PreconditionError(f"there is no way back, because {host.journal.aside} is gone")
+    if plan.redirects_socket:
+        plain_docker.redirect(host.docker, on=False)
     swarm = host.docker.swarm()
     if swarm["LocalNodeState"] == "inactive":
         return False
@@ -66,10 +85,110 @@ def undo(host: Host, confirm: Callable[[list[str]], None], *, force: bool) -> bo
         host.docker.call("POST", "/swarm/unlock", {"UnlockKey": host.unlock_key()})
     host.wait(partial(_docker_starting, host))
     require_active(host.docker.swarm())
+    host.set_notice("")
     (_restore_managers if record.manager else _resume)(host, record)
-    attached.reconnect(host, record)
+    if (before := plan.before_undo) is not None:
+        attached.reconnect(host, record)
+        _start_containers(host, before)
+    if record.manager:
+        _replace_local_tasks(host, record, before or plan.before)
+        pauses.resume(host)
+    if before is not None and not accept:
+        verify(host, before, Promise.RESTART, partial(_tasks, host, record, before))
     host.journal.remove()
     return True
+
+
+def _inventory(host: Host, record: Record, plan: Plan) -> Inventory:
+    """Return what runs now and is to run again; services return to their size at the takeover."""
+    if not record.joined:
+        return replace(plan.before, elsewhere={})
+    now = Inventory(containers=read_containers(host.docker))
+    running: Mapping[str, int] = {}
+    with contextlib.suppress(SwarmError):  # the managers are unreachable or Docker's
+        if record.manager:
+            running, _ = takeover.tasks(host, record)
+            earlier = plan.before.running
+            running = {name: min(count, running.get(name, 0)) for name, count in earlier.items()}
+        else:
+            running, _ = worker.tasks(host.journal, record, now)
+    return replace(now, running=running)
+
+
+def _tasks(
+    host: Host, record: Record, before: Inventory
+) -> tuple[Mapping[str, int], Mapping[str, str]]:
+    if not record.manager:
+        try:
+            return worker.tasks(host.journal, record, before)
+        except UnimplementedError:  # Docker's managers tell a worker nothing
+            return before.running, {}
+    running, _ = docker_tasks(host.docker, record.node_id)
+    return running, {}
+
+
+def _local_tasks(host: Host) -> set[str]:
+    containers = host.docker.call("GET", "/containers/json")
+    return {(each["Labels"] or {}).get(TASK_LABEL, "") for each in containers}
+
+
+def _local_losses(host: Host) -> list[str]:
+    containers, lines = read_containers(host.docker), []
+    if services := sorted({each.service for each in containers if each.task_id}):
+        lines.append(
+            f"the tasks on this host are stopped now, and replaced without their unnamed volumes: {', '.join(services)}"
+        )
+    if names := sorted(each.name for each in containers if not each.task_id):
+        lines.append(
+            f"containers lose their overlay networks now, and restart with Docker: {', '.join(names)}"
+        )
+    return lines
+
+
+def _start_containers(host: Host, before: Inventory) -> None:
+    """Start the standalone containers that the restart of Docker has stopped."""
+    for each in before.containers:
+        if not each.task_id:
+            try:
+                host.docker.call("POST", f"/containers/{each.id}/start")
+            except EngineError as error:
+                host.progress.warn(f"cannot start {each.name}: {error}")
+
+
+def _replace_local_tasks(host: Host, record: Record, before: Inventory) -> None:
+    """Wait until Docker has replaced the tasks of this host, and replace those that it never would."""
+
+    def local_tasks() -> list[dict[str, Any]]:
+        return [each for each in host.docker.tasks_on(record.node_id) if each.get("ServiceID")]
+
+    def stale() -> str:
+        ids = {each["ID"] for each in local_tasks() if each["Status"]["State"] == "running"}
+        return "Docker to replace this host's tasks" if ids - _local_tasks(host) else ""
+
+    host.wait(stale)
+    running, _ = docker_tasks(host.docker, record.node_id)
+    for service in host.docker.call("GET", "/services"):
+        spec = service["Spec"]
+        name, template = spec["Name"], spec["TaskTemplate"]
+        is_final = (template.get("RestartPolicy") or {}).get("Condition") == "none"
+        # With tasks elsewhere, the update would restart those too; the comparison then says so.
+        if is_final and before.running.get(name) and name not in running:
+            host.progress.detail(f"starting {name}, which has the restart condition none")
+            template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
+            query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
+            host.docker.call("POST", f"/services/{service['ID']}/update", spec, query)
+
+    def unplaced() -> str:
+        wanted = {
+            each.service for each in before.tasks if each.named_volumes
+        } & before.running.keys()
+        names = {each["ID"]: each["Spec"]["Name"] for each in host.docker.call("GET", "/services")}
+        active = (each for each in local_tasks() if each["DesiredState"] in {"ready", "running"})
+        missing = wanted - {names.get(each["ServiceID"]) for each in active}
+        return f"{', '.join(sorted(missing))} to return to this host" if missing else ""
+
+    with contextlib.suppress(DeadlineError):  # the comparison reports it
+        host.wait(unplaced, timeout=min(PLACEMENT_SECONDS, host.timeout))
 
 
 def _check_certificate(host: Host) -> None:
@@ -134,19 +253,28 @@ def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:
         )
 
 
-def _node_losses(host: Host, record: Record) -> list[str]:
+def _node_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     if not host.is_member(record):
         return []
     if (info := host.daemon.info()).manager:
         raise PreconditionError(
             f"this node is a manager now: first run 'swarm node demote {info.hostname}'"
         )
-    return ["the tasks on this node are replaced, and its other containers lose their networks"]
+    record.managers = [peer.addr for peer in info.managers] or record.managers
+    risks = []
+    with contextlib.suppress(SwarmError):  # the drain reports it
+        risks = list(
+            inspect(record.managers, worker_credentials(host.journal.aside), ()).drain_risks
+        )
+    if risks and not force:
+        raise PreconditionError(
+            f"going back drains this node, and {'; '.join(risks)}. Change these services, or add --force"
+        )
+    return risks
 
 
 def _drain(host: Host, record: Record, *, force: bool) -> None:
     host.progress.step("Draining this node")
-    record.managers = [peer.addr for peer in host.daemon.info().managers] or record.managers
     try:
         drain(host, record.managers, worker_credentials(host.journal.aside), force=force)
     except UnimplementedError:
@@ -157,14 +285,19 @@ def _drain(host: Host, record: Record, *, force: bool) -> None:
         host.progress.warn(f"this node was not drained: {error}")
 
 
-def _give_back(host: Host, record: Record) -> None:
+def _give_back(host: Host, record: Record, plan: Plan) -> None:
+    host.set_notice(UNDOING)
+    if plan.config is not None:  # Docker does not start with both live-restore and a swarm
+        adoption.restore_config(host, plan.config)
     # Docker may still be in swarm mode, if the migration was interrupted.
     host.leave_swarm_mode(record)
     if host.is_member(record):
         host.progress.step("Leaving the swarm")
-        host.daemon.local.Leave(local_pb2.LeaveRequest(force=True), timeout=ENTER_TIMEOUT)
+        host.daemon.local.Leave(local_pb2.LeaveRequest(force=True), timeout=host.enter_timeout)
     host.progress.step(f"Moving Docker's files back to {host.journal.swarm_dir}")
     host.journal.move_back()
+    if plan.redirects_socket:
+        plain_docker.redirect(host.docker, on=False)
 
 
 def _docker_starting(host: Host) -> str:

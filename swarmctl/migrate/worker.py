@@ -6,31 +6,63 @@ labels and addresses, and no join token is needed.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import PreconditionError, UnimplementedError
-from swarmctl.migrate import attached
-from swarmctl.migrate.drain import drain, resume, worker_credentials
-from swarmctl.migrate.host import ENTER_TIMEOUT, Host
-from swarmctl.migrate.journal import Record
+from swarmctl.migrate.check import MOUNT_ADVICE, immovable
+from swarmctl.migrate.drain import drain, hold, inspect, resume, worker_credentials
+from swarmctl.migrate.host import Host
+from swarmctl.migrate.inventory import Inventory
+from swarmctl.migrate.journal import Journal, Plan, Record
 
 
-def prepare(host: Host, record: Record, swarm: dict[str, Any], *, force: bool) -> None:
-    """Do everything that comes before Docker leaves the swarm; ``swarm`` is :meth:`Docker.swarm`."""
-    record.managers = [peer["Addr"] for peer in swarm.get("RemoteManagers") or ()]
-    credentials = worker_credentials(host.journal.swarm_dir)
-    host.progress.step("Draining this node")
-    host.journal.save(record)
+def manager_addresses(swarm: dict[str, Any]) -> list[str]:
+    return [peer["Addr"] for peer in swarm.get("RemoteManagers") or ()]
+
+
+def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> list[str]:
+    """Complete the plan, and return the risks that ``force`` has accepted. Raises PreconditionError."""
+    if problem := immovable(journal.swarm_dir):
+        raise PreconditionError(f"{problem}: {MOUNT_ADVICE}")
+    service_ids = {task.service_id for task in plan.before.tasks}
     try:
-        drain(host, record.managers, credentials, force=force)
+        answer = inspect(managers, worker_credentials(journal.swarm_dir), service_ids)
     except UnimplementedError:
-        host.journal.remove()
         raise PreconditionError(
             "this host is a worker, and the swarm's managers are still Docker's: run 'swarm migrate'"
-            f" on one of them first ({', '.join(record.managers)})"
+            f" on one of them first ({', '.join(managers)}). If that is done, upgrade Overswarm there"
         ) from None
-    attached.disconnect(host, record)
+    plan.drains = not plan.adopts
+    plan.before = replace(plan.before, running=dict(answer.running))
+    risks = list(answer.drain_risks) if plan.drains else []
+    if risks and not force:
+        why = (
+            f"its tasks cannot be adopted ({'; '.join(plan.obstacles)})"
+            if plan.obstacles
+            else "of --drain"
+        )
+        raise PreconditionError(
+            f"this node would be drained because {why}, and {'; '.join(risks)}. Avoid the drain,"
+            " change these services, or add --force"
+        )
+    return risks
+
+
+def prepare(host: Host, record: Record, plan: Plan, *, force: bool) -> None:
+    """Do everything that comes before Docker leaves the swarm."""
+    if plan.drains:
+        host.progress.step("Draining this node")
+        drain(host, record.managers, worker_credentials(host.journal.swarm_dir), force=force)
+
+
+def hold_tasks(host: Host, record: Record) -> None:
+    """Let the tasks stay on this node although it is about to miss heartbeats."""
+    journal = host.journal
+    directory = journal.aside if journal.aside.exists() else journal.swarm_dir
+    hold(host, record.managers, worker_credentials(directory))
 
 
 def join(host: Host, record: Record) -> None:
@@ -46,10 +78,20 @@ def join(host: Host, record: Record) -> None:
         certificate=credentials.cert_pem or b"",
         key=credentials.key_pem or b"",
     )
-    host.daemon.local.Join(request, timeout=ENTER_TIMEOUT)
+    host.daemon.local.Join(request, timeout=host.enter_timeout)
 
 
-def finish(host: Host, record: Record) -> None:
-    """Let the node take tasks again."""
-    host.progress.step("Making this node available again")
+def make_available(host: Host, record: Record) -> None:
+    """Let a node that was drained take tasks again."""
     resume(host, record.managers, worker_credentials(host.journal.aside))
+
+
+def tasks(
+    journal: Journal, record: Record, before: Inventory
+) -> tuple[Mapping[str, int], Mapping[str, str]]:
+    """Return ``running`` and ``elsewhere`` for the services in an inventory; a worker cannot know the latter."""
+    credentials = worker_credentials(journal.aside if journal.aside.exists() else journal.swarm_dir)
+    service_ids = {task.service_id for task in before.tasks}
+    answer = inspect(record.managers, credentials, service_ids)
+    # The managers stop telling once they have forgotten the service's last task on this node.
+    return {**before.running, **answer.running}, {}

@@ -3,45 +3,22 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from support.docker_swarm import SECONDS, SERVER, DockerSwarm, docker_swarm
+from support.docker_swarm import SECONDS, DockerSwarm, docker_swarm, stack_files
 
 from swarmctl.lab.demo_migrate import lossless_ping
-from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
 
-STACK = f"""
-version: "3.8"
-services:
-  web:
-    image: {IMAGE}
-    command: {json.dumps(SERVER)}
-    stop_grace_period: 1s
-    networks: [blue]
-    secrets: [password]
-    configs: [motd]
-    ports: [{{target: 8080, mode: host}}]
-    deploy: {{replicas: 3, endpoint_mode: dnsrr, update_config: {{parallelism: 0, monitor: 1s}}}}
-  agent:
-    image: {IMAGE}
-    command: [sleep, "1000"]
-    stop_grace_period: 1s
-    networks: [blue]
-    deploy: {{mode: global, endpoint_mode: dnsrr}}
-networks:
-  blue: {{attachable: true}}
-secrets:
-  password: {{file: ./password}}
-configs:
-  motd: {{file: ./motd}}
-"""
+PAGE = "hello from docker\n"
 
 
 def identity(docker: Callable[..., str]) -> dict[str, object]:
@@ -95,128 +72,254 @@ def steady_requests(swarm: DockerSwarm, host: str, client: str, url: str) -> Ite
         thread.join()
 
 
-def deploy(swarm: DockerSwarm, folder: Path) -> None:
-    docker = swarm["m1"].docker
-    for name, text in {"stack.yml": STACK, "password": "hunter2", "motd": "welcome"}.items():
+def deploy(swarm: DockerSwarm, folder: Path, compose_on: str) -> tuple[str, ...]:
+    """Deploy the stack and the Compose project; return the command that deploys the stack."""
+    socket = str(swarm["m1"].socket).replace("/m1/", "/{{.Node.Hostname}}/")
+    for name, text in stack_files(socket).items():
         (folder / name).write_text(text)
-    docker("node", "update", "--label-add", "zone=east", "w1")
-    docker("stack", "deploy", "--resolve-image", "never", "-c", str(folder / "stack.yml"), "shop")
-    swarm.service("job", "--mode", "replicated-job", "--replicas", "2", command=["echo", "done"])
-    swarm.service("everywhere", "--mode", "global-job", command=["echo", "done"])
-    swarm.service("once", "--restart-condition", "none", command=["echo", "done"])
-    swarm.service("port", "--replicas", "0", "--endpoint-mode", "vip", "-p", "8080")
-    # Both replicas end up on w1, with a spec that is older than the service's.
-    pinned = "node.labels.zone==east"
-    swarm.service("pair", "--replicas", "2", "--network", "shop_blue", "--constraint", pinned)
-    swarm.await_running(shop_web=3, shop_agent=3, pair=2)
-    docker("service", "update", "-d", "--no-resolve-image", "--constraint-rm", pinned, "pair")
-    docker("service", "scale", "-d", "shop_web=2")  # this may leave a gap in the slots
-    swarm.mixed.idle("m2", "left", "shop_blue")
-    swarm.mixed.idle("m3", "right", "shop_blue")
-    swarm.mixed.idle("w1", "guest", "shop_blue", ("--network-alias", "visitor"))
-    swarm.await_running(shop_web=2, job=0, everywhere=0, once=0)
+    command = (
+        "stack",
+        "deploy",
+        "--resolve-image",
+        "never",
+        "-c",
+        str(folder / "stack.yml"),
+        "shop",
+    )
+    swarm["m1"].docker(*command)
+    swarm.await_running(shop_web=2, shop_db=1, shop_proxy=len(swarm.mixed.engines))
+    subprocess.run(
+        ["docker-compose", "-p", "office", "-f", folder / "compose.yml", "up", "-d"],
+        env=os.environ | {"DOCKER_HOST": f"unix://{swarm[compose_on].socket}"},
+        check=True,
+        timeout=SECONDS,
+    )
+    for prefix, path in (("shop_db.", "/data/rows"), ("shop_proxy.", "/cache/rows")):
+        for host, name in swarm.running(prefix):
+            swarm[host].docker("exec", name, "sh", "-c", f"echo precious > {path}")
+    return command
 
-    def settled() -> bool:
-        states = docker(
-            "service", "ps", "--format", "{{.CurrentState}}", "job", "everywhere", "once"
+
+def await_page(swarm: DockerSwarm, host: str, client: str, *names: str) -> None:
+    script = " && ".join(f"wget -qO- http://{name}:8080/" for name in names)
+    seen = []
+
+    def answers() -> bool:
+        seen.append(swarm.mixed.busybox(host, client, "sh", "-c", script, seconds=SECONDS))
+        return seen[-1].stdout == PAGE * len(names)
+
+    wait_until(answers, seconds=SECONDS, what=lambda: str(seen[-1]))
+
+
+def read(swarm: DockerSwarm, prefix: str, *paths: str) -> list[str]:
+    return [swarm[host].docker("exec", name, "cat", *paths) for host, name in swarm.running(prefix)]
+
+
+def without(containers: dict[str, tuple[str, ...]], *prefixes: str) -> dict[str, tuple[str, ...]]:
+    return {key: each for key, each in containers.items() if not each[1].startswith(prefixes)}
+
+
+def addresses(swarm: DockerSwarm, host: str, *names: str) -> str:
+    template = "{{.NetworkSettings.Networks.shop_blue.IPAddress}}"
+    return swarm[host].docker("inspect", "--format", template, *names)
+
+
+def deploy_again(swarm: DockerSwarm, command: tuple[str, ...]) -> None:
+    """Deploy the unchanged stack and scale a service with a health check; nothing may restart."""
+    containers = swarm.containers()
+    swarm.ours(*command)
+    swarm.ours("service", "scale", "-d", "shop_web=3")
+    swarm.await_running(shop_web=3)
+    services = json.loads(swarm.ours("service", "inspect", "shop_web", "shop_db", "shop_proxy"))
+    assert [each.get("UpdateStatus") for each in services] == [None] * 3
+    assert containers.items() <= swarm.containers().items()
+    assert read(swarm, "shop_web.", "/run/secrets/password", "/motd") == ["hunter2welcome"] * 3
+
+
+def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
+    with docker_swarm("one", managers=("m1",)) as swarm:
+        engine, cluster = swarm["m1"], swarm.mixed.cluster
+        command = deploy(swarm, tmp_path, compose_on="m1")
+        swarm.service("mesh", "--endpoint-mode", "vip", "--network", "shop_blue", "-p", "8000:8080")
+        swarm.mixed.idle("m1", "guest", "shop_blue", ("--network-alias", "visitor"))
+        swarm.mixed.idle("m1", "fixed", "shop_blue", ("--ip", "10.0.1.200"))
+        swarm.mixed.idle("m1", "stopped", "shop_blue")
+        engine.docker("kill", "stopped")
+        swarm.await_ready_to_migrate(shop_web=2, mesh=1)
+        config = (engine.folder / "daemon.json").read_text()
+        containers = swarm.containers()
+        names = [name for _, name in swarm.running("")]
+        before = addresses(swarm, "m1", *names)
+
+        check = swarm.migrate("m1", "check")
+        assert "daemon.json has live-restore" in check
+        assert "get a new container on this host: shop_proxy." in check
+
+        # The daemon cannot start its manager, which interrupts the takeover after Docker's has stopped.
+        obstacle = cluster.lab.state.state_dir("m1") / "obstacle"
+        obstacle.touch()
+        assert "run 'swarm migrate' again" in swarm.migrate("m1", status=1)
+        obstacle.unlink()
+        for words in ("swarm migrate check", "swarm init", "swarm node ls", "docker service ls"):
+            assert "run 'swarm migrate' to continue" in cluster.lab.run("m1", *words.split()).stderr
+
+        # A container that stops meanwhile is not passed over.
+        engine.docker("kill", "fixed")
+        output = swarm.migrate("m1", "--timeout", "20", status=4)
+        assert "differs: fixed does not run\n  What to do: docker start fixed" in output
+        engine.docker("start", "fixed")
+        output = swarm.migrate("m1", status=4)
+        assert [line for line in output.splitlines() if line.startswith("differs")] == [
+            "differs: fixed has restarted"
+        ]
+        assert "no steps remain" in swarm.migrate("m1", "--accept")
+
+        changed = ("shop_proxy.", "fixed")
+        assert without(swarm.containers(), *changed) == without(containers, *changed)
+        assert addresses(swarm, "m1", *names) == before
+        assert read(swarm, "shop_proxy.", "/cache/rows") == ["precious\n"]
+        ((_, proxy),) = swarm.running("shop_proxy.")
+        assert str(cluster.lab.state.run_dir("m1")) in engine.docker("inspect", proxy)
+        assert (engine.folder / "daemon.json").read_text() == config
+        assert engine.docker("info", "--format", "{{.LiveRestoreEnabled}}") == "false\n"
+        await_page(swarm, "m1", "guest", "web", "db", "proxy", "mesh", "tool")
+        swarm.mixed.eventually_pings("m1", "office-tool-1", "visitor")
+        for port in (8000, 5432):
+            url = f"http://{engine.address}:{port}/"
+            assert cluster.lab.run("m1", "busybox", "wget", "-qO-", url).stdout == PAGE
+        engine.docker("start", "stopped")
+        swarm.mixed.eventually_pings("m1", "stopped", "db")
+        deploy_again(swarm, command)
+
+
+def test_three_working_managers_are_migrated_to_the_end(tmp_path: Path) -> None:
+    hosts, init = ("m1", "m2", "m3"), ("--autolock", "--snapshot-interval", "50")
+    with docker_swarm("mig", managers=hosts, daemons=hosts, init=init) as swarm:
+        docker, mixed = swarm["m1"].docker, swarm.mixed
+        docker("node", "update", "--label-add", "zone=east", "m3")
+        command = deploy(swarm, tmp_path, compose_on="m2")
+        swarm.service(
+            "job", "--mode", "replicated-job", "--replicas", "2", command=["echo", "done"]
         )
-        names = [name for _, name, _, _ in swarm.containers().values()]
-        return states.count("Complete") == 6 and sum("shop_web" in each for each in names) == 2
-
-    wait_until(settled, seconds=SECONDS, what="the jobs do not complete")
-    swarm.await_ready_to_migrate()
-
-
-def test_a_swarm_is_taken_over_without_a_restart_or_a_lost_packet(tmp_path: Path) -> None:
-    with docker_swarm(
-        "mig",
-        managers=("m1", "m2", "m3"),
-        workers=("w1",),
-        daemons=("m1", "m3", "w1"),
-        init=("--autolock", "--snapshot-interval", "50"),
-    ) as swarm:
-        deploy(swarm, tmp_path)
-        mixed = swarm.mixed
+        swarm.service("everywhere", "--mode", "global-job", command=["echo", "done"])
+        swarm.service("once", "--restart-condition", "none", command=["echo", "done"])
+        # These end up with a spec that is older than their service's, and are free to move.
+        pinned = {"store": "node.hostname==m2", "pair": "node.labels.zone==east"}
+        swarm.service("store", "--mount", "src=files,dst=/files", "--constraint", pinned["store"])
+        swarm.service(
+            "pair", "--replicas", "2", "--network", "shop_blue", "--constraint", pinned["pair"]
+        )
+        swarm.await_running(store=1, pair=2)
+        for name, constraint in pinned.items():
+            docker(
+                "service", "update", "-d", "--no-resolve-image", "--constraint-rm", constraint, name
+            )
+        mixed.idle("m2", "left", "shop_blue")
+        mixed.idle("m3", "right", "shop_blue")
+        jobs = ("job", "everywhere", "once")
+        wait_until(
+            lambda: (
+                docker("service", "ps", "--format", "{{.CurrentState}}", *jobs).count("Complete")
+                == 6
+            ),
+            seconds=SECONDS,
+            what="the jobs do not complete",
+        )
+        swarm.await_ready_to_migrate(shop_web=2, shop_db=1, shop_proxy=3, store=1, pair=2)
         assert any(path.suffix == ".snap" for path in swarm.digests("swarm"))
         report = json.loads(swarm.migrate("m1", "check", "--format", "json"))
-        assert (report["Ready"], report["Findings"]) == (True, [])
-        assert report["Counts"]["Services"] == 7
-        assert "managers are still Docker's" in swarm.migrate("w1", status=1)
+        assert (report["Ready"], report["Findings"], report["Counts"]["Services"]) == (True, [], 8)
+        assert "take the swarm over on m1" in swarm.migrate("m2", "check", status=2)
         assert "--unlock-key-file" in mixed.cluster.refused("m1", "migrate", "check", "--docker-dir", str(swarm["m1"].folder / "data/swarm"))  # fmt: skip
-        before, containers = identity(swarm["m1"].docker), swarm.containers()
+        before, containers = identity(docker), swarm.containers()
 
         mixed.eventually_pings("m2", "left", "right")
         with lossless_ping(swarm["m2"], "left", "right"):
             output = swarm.migrate("m1")
-            mixed.cluster.lab.await_ready("m1", 4)
-            assert identity(swarm.ours) == before
-        assert swarm.containers() == containers
         assert "on m2: swarm migrate" in output
         assert "on m1: swarm node promote m3" in output
+        proxy = [key for key, each in containers.items() if each[0] == "m1" and "proxy" in each[1]]
+        assert containers.keys() - swarm.containers().keys() == set(proxy)
         files = swarm.digests("swarm.before-overswarm")
-        assert "on w1: swarm migrate" in swarm.migrate("m1")
 
-        swarm.ours("service", "scale", "-d", "shop_web=4")
-        swarm.await_running(shop_web=4)
-        assert containers.items() <= swarm.containers().items()
-        swarm.ours("service", "update", "--no-resolve-image", "--env-add", "NEW=1", "shop_web")
-        swarm.await_running(shop_web=4)
-        for host, name in swarm.running("shop_web."):
-            shown = swarm[host].docker("exec", name, "sh", "-c", "cat /run/secrets/password /motd; echo $NEW")  # fmt: skip
-            assert shown == "hunter2welcome1\n"
+        refusal = swarm.migrate("m2", "--drain", status=1)
+        assert "store may start on another node, without its volume files" in refusal
+        for host in hosts[1:]:
+            swarm.migrate(host)
+            swarm.ours("node", "promote", host)
+        wait_until(
+            lambda: (
+                swarm.ours("node", "ls").count("Reachable") == 2 and identity(swarm.ours) == before
+            ),
+            seconds=SECONDS,
+            what=lambda: f"{identity(swarm.ours)} is not {before}",
+        )
+        assert "no steps remain" in swarm.migrate("m1")
+        assert swarm.ours("node", "ls", "--format", "{{.Availability}}") == "Active\n" * 3
+        assert without(swarm.containers(), "shop_proxy.") == without(containers, "shop_proxy.")
+        assert read(swarm, "shop_db.", "/data/rows") == ["precious\n"]
+        assert read(swarm, "shop_proxy.", "/cache/rows") == ["precious\n"] * 3
+        await_page(swarm, "m3", "right", "web", "db", "proxy", "pair", "tool")
+        deploy_again(swarm, command)
+        assert "swarm node demote m2 m3" in swarm.migrate(
+            "m1", "undo", "--yes", "--force", status=1
+        )
+        assert swarm.digests("swarm.before-overswarm") == files
 
-        assert [host for host, _ in swarm.running("pair.")] == ["w1", "w1"]
-        with steady_requests(swarm, "m2", "left", "http://pair:8080/") as pages:
-            swarm.migrate("w1")
-        assert set(pages) == {"hello from docker\n"}
+
+def test_a_drained_worker_keeps_its_services_reachable() -> None:
+    with docker_swarm("drain", managers=("m1",), workers=("w1",), daemons=("m1", "w1")) as swarm:
+        docker = swarm["m1"].docker
+        docker("network", "create", "-d", "overlay", "--attachable", "blue")
+        docker("node", "update", "--label-add", "zone=east", "w1")
+        pinned = "node.labels.zone==east"
+        swarm.service("pair", "--replicas", "2", "--network", "blue", "--constraint", pinned)
+        swarm.await_running(pair=2)
+        docker("service", "update", "-d", "--no-resolve-image", "--constraint-rm", pinned, "pair")
+        swarm.mixed.idle("m1", "left", "blue")
+        swarm.mixed.idle("w1", "guest", "blue", ("--network-alias", "visitor"))
+        swarm.await_ready_to_migrate(pair=2)
+        assert "managers are still Docker's" in swarm.migrate("w1", status=1)
+        assert "Docker is not restarted" in swarm.migrate("m1")
+
+        await_page(swarm, "m1", "left", "pair")
+        with steady_requests(swarm, "m1", "left", "http://pair:8080/") as pages:
+            swarm.migrate("w1", "--drain")
+        assert set(pages) == {PAGE}
         node = json.loads(swarm.ours("node", "inspect", "w1"))[0]
         assert node["Spec"] == {"Labels": {"zone": "east"}, "Role": "worker", "Availability": "active"}  # fmt: skip
-        assert node["ID"] in before["nodes"]
         assert "overswarm.version" in node["Description"]["Engine"]["Labels"]
-        swarm.await_running(shop_web=4, shop_agent=3, pair=2)
-        mixed.eventually_pings("m2", "left", "visitor")
-        assert "on w1:" not in swarm.migrate("m1")
+        swarm.mixed.eventually_pings("m1", "left", "visitor")
 
-        swarm.migrate("m3")
-        swarm.ours("node", "promote", "m3")
-        status = ("node", "inspect", "--format", "{{json .ManagerStatus}}", "m3")
-        wait_until(
-            lambda: '"reachable"' in swarm.ours(*status),
-            seconds=SECONDS,
-            what="m3 does not manage",
-        )
-        assert "swarm node demote m3" in swarm.migrate("m1", "undo", "--yes", "--force", status=1)
-
-        jobs = ("job.", "everywhere.", "once.")
-        now = swarm.containers()
-        assert {key for key, each in now.items() if each[1].startswith(jobs)} <= containers.keys()
-        assert swarm.digests("swarm.before-overswarm") == files
+        assert "restart docker" in swarm.migrate("w1", "undo", "--yes", status=3)
+        swarm["w1"].stop()
+        swarm["w1"].start()
+        swarm.migrate("w1", "undo")
+        swarm.mixed.eventually_pings("m1", "left", "visitor")
 
 
 @pytest.mark.distribution
 def test_the_swarm_goes_back_to_docker() -> None:
-    with docker_swarm("undo", managers=("m1", "m2"), init=("--autolock",)) as swarm:
+    with docker_swarm(
+        "undo", managers=("m1", "m2"), init=("--autolock", "--availability", "drain")
+    ) as swarm:
         docker = swarm["m1"].docker
-        docker("network", "create", "-d", "overlay", "blue")
+        docker("network", "create", "-d", "overlay", "--attachable", "blue")
         swarm.service("steady", "--network", "blue")
         swarm.service("grows", "--network", "blue")
         swarm.await_running(steady=1, grows=1)
         assert "nothing to undo" in swarm.migrate("m1", "undo", status=1)
 
-        # A task on the manager itself would restart, so that needs the user's consent.
         docker("node", "update", "--availability", "active", "m1")
-        swarm.service("local", "--network", "blue", "--constraint", "node.hostname==m1")
-        swarm.await_running(local=1)
-        assert "--drain" in swarm.migrate("m1", status=2)
-        assert docker("node", "inspect", "--format", "{{.Spec.Role}}", "m2") == "manager\n"
+        local = ("--constraint", "node.hostname==m1", "--restart-condition", "none")
+        swarm.service("local", "--network", "blue", *local)
+        swarm.mixed.idle(
+            "m1", "guest", "blue", ("--restart", "always", "--network-alias", "visitor")
+        )
+        swarm.await_ready_to_migrate(steady=1, grows=1, local=1)
         containers = {key: each for key, each in swarm.containers().items() if each[0] == "m2"}
 
-        # The daemon cannot start its manager, which interrupts the takeover after Docker's has stopped.
-        obstacle = swarm.mixed.cluster.lab.state.state_dir("m1") / "obstacle"
-        obstacle.touch()
-        assert "run 'swarm migrate' again" in swarm.migrate("m1", "--drain", status=1)
-        obstacle.unlink()
-        swarm.migrate("m1")
+        assert "These tasks are stopped" in swarm.migrate("m1", "--drain")
         swarm.await_running(local=1)
         files = swarm.digests("swarm.before-overswarm")
 
@@ -228,6 +331,7 @@ def test_the_swarm_goes_back_to_docker() -> None:
         assert "service grows was changed" in refusal
         assert "network later is new" in refusal
         assert "steady" not in refusal
+        assert "the tasks on this host are stopped now" in refusal
         assert "--yes" in refusal
 
         # After a day, the engines have two keys that Docker's files lack.
@@ -256,5 +360,6 @@ def test_the_swarm_goes_back_to_docker() -> None:
         swarm.await_running(steady=1, grows=1, local=1)
         assert containers.items() <= swarm.containers().items()
         swarm.mixed.eventually_pings(*swarm.running("local.")[0], "steady")
+        swarm.mixed.eventually_pings(*swarm.running("steady.")[0], "visitor")
         docker("service", "scale", "-d", "steady=2")
         swarm.await_running(steady=2)

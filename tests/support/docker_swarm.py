@@ -19,14 +19,71 @@ from support.mixed import Mixed, engine_lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 from swarmctl.lab.processes import wait_until
 from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.inventory import docker_tasks
 
 SECONDS = 120
 SERVER = ("httpd", "-f", "-p", "8080", "-h", "/www")
 
+STACK = f"""
+version: "3.8"
+x-task: &task
+  image: {IMAGE}
+  command: {json.dumps(SERVER)}
+  stop_grace_period: 1s
+  networks: [blue]
+services:
+  web:
+    <<: *task
+    secrets: [password]
+    configs: [motd]
+    healthcheck: {{test: [CMD, echo], interval: 5s}}
+    deploy: {{replicas: 2, endpoint_mode: dnsrr, update_config: {{parallelism: 0, monitor: 1s}}}}
+  db:
+    <<: *task
+    volumes: ["data:/data"]
+    ports: [{{target: 8080, published: 5432, mode: host}}]
+    deploy: {{endpoint_mode: dnsrr}}
+  proxy:
+    <<: *task
+    volumes: [{{type: bind, source: "SOCKET", target: /docker.sock}}, {{type: volume, target: /cache}}]
+    deploy:
+      mode: global
+      endpoint_mode: dnsrr
+      restart_policy: {{condition: none}}
+      placement: {{constraints: [node.role==manager]}}
+networks:
+  blue: {{attachable: true}}
+volumes:
+  data: {{}}
+secrets:
+  password: {{file: ./password}}
+configs:
+  motd: {{file: ./motd}}
+"""
+"""What people run: a database on a volume, and a proxy on the managers that holds the engine's ``SOCKET``."""
+
+COMPOSE = f"""
+services:
+  tool:
+    image: {IMAGE}
+    command: {json.dumps(SERVER)}
+    stop_grace_period: 1s
+    restart: always
+    networks: [default, shop_blue]
+networks:
+  shop_blue: {{external: true}}
+"""
+
+
+def stack_files(socket: str) -> dict[str, str]:
+    """Return the files of the stack and of a Compose project by name."""
+    stack = STACK.replace("SOCKET", socket)
+    return {"stack.yml": stack, "compose.yml": COMPOSE, "password": "hunter2", "motd": "welcome"}
+
 
 @dataclass(slots=True)
 class DockerSwarm:
-    """The first host is the manager that takes over; it is drained."""
+    """The first host is the manager that takes over."""
 
     mixed: Mixed
     unlock_key: str = ""
@@ -36,13 +93,16 @@ class DockerSwarm:
 
     def swarm(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
         return self.mixed.cluster.lab.run(
-            host, "swarm", *words, stdin=self.unlock_key, timeout=2 * SECONDS
+            host, "swarm", *words, stdin=self.unlock_key, timeout=4 * SECONDS
         )
 
     def migrate(self, host: str, *words: str, status: int = 0) -> str:
         """Run ``swarm migrate`` with the unlock key; return all that it has printed."""
+        if "check" not in words and "--timeout" not in words:
+            words += ("--timeout", str(SECONDS))  # so that it says what it is waiting for
         result = self.swarm(host, "migrate", *words, "--unlock-key-file", "-")
-        assert result.returncode == status, result.stdout + result.stderr
+        log = self.mixed.cluster.lab.state.log(host)
+        assert result.returncode == status, result.stdout + result.stderr + log.read_text()[-6000:]
         return result.stderr + result.stdout
 
     def ours(self, *words: str) -> str:
@@ -87,8 +147,14 @@ class DockerSwarm:
 
         wait_until(reached, seconds=SECONDS, what=lambda: f"running: {seen}")
 
-    def await_ready_to_migrate(self) -> None:
-        results = []
+    def await_ready_to_migrate(self, **counts: int) -> None:
+        """Wait until Docker's manager knows that these tasks run, and the check passes."""
+        docker, results = Docker(str(self["m1"].socket)), []
+        wait_until(
+            lambda: counts.items() <= docker_tasks(docker, "")[0].items(),
+            seconds=SECONDS,
+            what=lambda: f"running: {docker_tasks(docker, '')[0]}",
+        )
 
         def passes() -> bool:
             results.append(self.swarm("m1", "migrate", "check"))
@@ -125,9 +191,7 @@ def docker_swarm(
         engines = start_engines(lab, hosts, program=os.environ.get("SWARM_TEST_DOCKERD", "dockerd"))
         try:
             first = engines[hosts[0]]
-            first.docker(
-                "swarm", "init", "--advertise-addr", first.address, "--availability", "drain", *init
-            )
+            first.docker("swarm", "init", "--advertise-addr", first.address, *init)
             for host in hosts[1:]:
                 role = "manager" if host in managers else "worker"
                 token = first.docker("swarm", "join-token", "-q", role).strip()

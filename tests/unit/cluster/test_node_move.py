@@ -10,6 +10,7 @@ import pytest
 from manager.cluster.network_keys import with_first_keys, with_rotated_keys
 from manager.cluster.node_move import AVAILABILITY_LABEL, drain_step, resume, rewind_keys
 from manager.cluster.nodes import update_node
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import GOSSIP_KEYS
 from swarm.errors import InvalidArgumentError
 from swarm.model import (
@@ -71,6 +72,15 @@ def test_one_replica_moves_first_if_all_run_on_the_node(replicas):
 def test_force_does_not_wait(replicas):
     build(replicas, ACTIVE, "w1", "w1")
     assert step(replicas, force=True) == (["web"], DRAIN, [])
+
+
+def test_force_does_not_wait_for_a_start_first_replacement(replicas):
+    build(replicas, ACTIVE, "w1", "w2")
+    web = replicas.view.services.require("s")
+    update = specs_pb2.UpdateConfig(order=specs_pb2.UPDATE_ORDER_START_FIRST).SerializeToString()
+    replicas.transact(lambda tx: tx.update(replace(web, spec=replace(web.spec, update=update))))
+    assert step(replicas) == (["web"], DRAIN, [])
+    assert step(replicas, force=True) == (["web"], DRAIN, ["t1"])
 
 
 @pytest.mark.parametrize("availability", NodeAvailability)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from manager.dispatcher.sessions import (
     ABSENT_PERIODS,
+    MAX_HOLD,
     MAX_POSTPONED,
     MISSED_HEARTBEATS,
     ORPHAN_AFTER,
@@ -248,3 +249,14 @@ def test_a_node_is_down_exactly_when_its_last_heartbeat_is_too_old(
         elif node not in held:
             continue
         deadlines[node] = now + MISSED_HEARTBEATS * sessions.heartbeat(node, held[node], now)
+
+
+def test_a_held_node_may_be_silent_until_its_next_session_or_the_limit() -> None:
+    sessions = table()
+    for node in "ab":
+        beat(sessions, node, 0)
+        sessions.hold(node, 0)
+    assert sessions.expire(100 * SECOND) == []
+    beat(sessions, "a", 100)
+    assert sessions.expire(MAX_HOLD - 1) == [("a", Phase.DOWN)]
+    assert sessions.expire(MAX_HOLD) == [("b", Phase.DOWN)]

@@ -8,14 +8,15 @@ import pytest
 from support import docker_files as files
 from support.docker_files import network, secret, service, state_of, task
 
+from manager.cluster.node_move import never_replaced, running_counts, with_role
 from manager.migrate.convert import convert
 from manager.migrate.report import Code, describe
 from manager.scheduler.planner import plan_service
 from manager.store import Store
-from swarm.api.docker.swarmkit import objects_pb2, types_pb2
-from swarm.contract import PREDEFINED_LABEL
+from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
+from swarm.contract import AVAILABILITY_LABEL, FORMER_MANAGER_LABEL, PREDEFINED_LABEL
 from swarm.errors import WireError
-from swarm.model import NodeState, TaskState
+from swarm.model import NodeAvailability, NodeRole, NodeState, TaskState
 
 COMPLETE, SHUTDOWN = types_pb2.TASK_STATE_COMPLETE, types_pb2.TASK_STATE_SHUTDOWN
 
@@ -93,7 +94,7 @@ def test_a_task_that_our_scheduler_would_stop_is_an_error():
     assert findings(web, task(web, 1), task(web, 2)) == [(Code.UNSETTLED, "service", "web")]
 
 
-def test_tasks_on_this_host_are_reported_and_recorded_as_stopped():
+def test_tasks_and_attachments_on_this_host_keep_running():
     web = service("web")
     attachment = objects_pb2.Task(
         id="a",
@@ -104,11 +105,71 @@ def test_tasks_on_this_host_are_reported_and_recorded_as_stopped():
     )
     state = state_of(web, task(web, node_id="m1"), attachment)
     result = convert(state, time.time_ns())
-    assert describe(state, result.view, [])["Counts"]["RunningTasks"] == 1
-    (finding,) = result.findings
-    assert finding.code is Code.LOCAL_TASKS
-    assert finding.problem.endswith("web, containers attached to overlay networks")
-    assert [each.status.state for each in result.view.tasks.all()] == [TaskState.SHUTDOWN]
+    report = describe(state, result.view, result.findings)
+    assert report["Counts"]["RunningTasks"] == 1
+    assert [(each["Code"], each["Severity"]) for each in report["Findings"]] == [
+        ("local-tasks", "warning")
+    ]
+    assert [each.status.state for each in result.view.tasks.all()] == [TaskState.RUNNING] * 2
+
+
+@pytest.mark.parametrize(
+    ("state", "drained", "returns"),
+    [(SHUTDOWN, {"once-1"}, True), (SHUTDOWN, set(), False), (COMPLETE, {"once-1"}, False)],
+)
+def test_a_task_that_the_drain_has_stopped_returns_despite_its_restart_condition(
+    state, drained, returns
+):
+    once = service("once")
+    once.spec.task.restart.condition = specs_pb2.RESTART_CONDITION_NONE
+    stopped = task(once, node_id="m1", state=state, desired=SHUTDOWN)
+    view = convert(state_of(once, stopped), time.time_ns(), drained).view
+    assert (
+        bool(plan_service(view, view.services.require("once"), time.time_ns()).created) is returns
+    )
+
+
+def test_a_demoted_manager_is_resumed_and_keeps_the_tasks_of_managers():
+    proxy, demoted = service("proxy"), files.node("m2")
+    proxy.spec.task.placement.constraints.append("node.role==manager")
+    assert findings(demoted, proxy, task(proxy, node_id="m2")) == [
+        (Code.UNSETTLED, "service", "proxy")
+    ]
+    demoted.spec.availability = types_pb2.NODE_AVAILABILITY_PAUSE
+    demoted.spec.annotations.labels.update(
+        {AVAILABILITY_LABEL: "active", FORMER_MANAGER_LABEL: "true"}
+    )
+    node = restored(demoted, proxy, task(proxy, node_id="m2")).nodes.require("m2")
+    assert node.spec.availability is NodeAvailability.ACTIVE
+    assert with_role(node, NodeRole.MANAGER).spec.annotations.labels == {}
+
+
+@pytest.mark.parametrize(
+    ("mount", "constraint", "lost"),
+    [
+        ({"type": specs_pb2.MOUNT_TYPE_VOLUME, "source": "data"}, "", "its volume data"),
+        ({"source": "/srv/db"}, "", "its files in /srv/db"),
+        ({"type": specs_pb2.MOUNT_TYPE_VOLUME, "source": "data"}, "node.id==m1", ""),
+        ({"source": "/srv/db", "read_only": True}, "", ""),
+        ({"source": "/var/run/docker.sock"}, "", ""),
+    ],
+)
+def test_data_that_a_drain_would_leave_behind_is_named(mount, constraint, lost):
+    db = service("db")
+    db.spec.task.container.mounts.add(target="/data", **mount)
+    db.spec.task.placement.constraints.extend(filter(None, [constraint]))
+    state = state_of(db, task(db, node_id="m1"))
+    expected = [f"db may start on another node, without {lost}"] if lost else []
+    assert describe(state, convert(state, 0).view, [])["StrandedByDrain"] == expected
+
+
+def test_a_drain_is_known_to_end_a_service_without_restarts():
+    once, web = service("once"), service("web")
+    once.spec.task.restart.condition = specs_pb2.RESTART_CONDITION_NONE
+    view = restored(once, web, task(once), task(web))
+    assert [each.split()[0] for each in never_replaced(view, "w1")] == ["once"]
+    assert running_counts(view, "w1", ["web", "unknown"]) == {"web": 1}
+    assert running_counts(view, "m1", ["web"]) == {}
 
 
 def test_the_managers_own_validation_decides_what_is_unsupported():

@@ -1,0 +1,271 @@
+"""What runs before a migration or an undo, and what differs afterwards."""
+
+from __future__ import annotations
+
+import socket
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
+
+from swarm.model import Service, Task, TaskState
+from swarm.net.sockets import split_target
+from swarmctl.migrate.docker import Docker
+
+SERVICE_ID_LABEL: Final = "com.docker.swarm.service.id"
+TASK_LABEL: Final = "com.docker.swarm.task.id"
+PROBE_SECONDS: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Container:
+    """A running container.
+
+    Attributes:
+        task_id: empty for a standalone container.
+        networks: its addresses by the name of the network, except for the ingress network.
+        ports: the ports that it publishes on this host, such as ``8080->80/tcp``.
+        listens: where the fixed TCP ports among them can be reached; without a host, on any address.
+        volumes: names of volumes, and sources of other mounts.
+        has_socket: it has mounted the engine's socket.
+    """
+
+    id: str
+    name: str
+    task_id: str = ""
+    service_id: str = ""
+    started_at: str = ""
+    is_healthy: bool = True
+    is_temporary: bool = False
+    networks: Mapping[str, str] = field(default_factory=dict)
+    ports: tuple[str, ...] = ()
+    listens: tuple[str, ...] = ()
+    volumes: tuple[str, ...] = ()
+    named_volumes: tuple[str, ...] = ()
+    has_socket: bool = False
+
+    @property
+    def service(self) -> str:
+        """The name of a task's service, which cannot contain a dot."""
+        return self.name.partition(".")[0]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Inventory:
+    """One host and, as far as it may know, its swarm.
+
+    Attributes:
+        open_ports: published TCP ports of this host that accept connections.
+        running: the number of running tasks by the name of their service.
+        elsewhere: the names of the services of the tasks on other nodes, by task id.
+        plain_docker: what ``docker`` without options sees: ``manager``, ``worker`` or nothing.
+    """
+
+    containers: tuple[Container, ...] = ()
+    open_ports: tuple[str, ...] = ()
+    running: Mapping[str, int] = field(default_factory=dict)
+    elsewhere: Mapping[str, str] = field(default_factory=dict)
+    plain_docker: str = ""
+
+    @property
+    def tasks(self) -> list[Container]:
+        return [each for each in self.containers if each.task_id]
+
+
+class Promise(Enum):
+    """What a step does to the containers of this host."""
+
+    ADOPT = auto()
+    """They keep running, except for those with the engine's socket."""
+    DRAIN = auto()
+    """Tasks are replaced, and the others keep running."""
+    RESTART = auto()
+    """All of them restart."""
+
+
+class Difference(NamedTuple):
+    """Something that is not as it was; ``is_final`` if waiting cannot help."""
+
+    problem: str
+    repair: str
+    is_final: bool = False
+
+
+def read_containers(docker: Docker) -> tuple[Container, ...]:
+    """Describe the running containers."""
+    ingress = {each["Name"] for each in docker.call("GET", "/networks") if each.get("Ingress")}
+    return tuple(_container(each, docker, ingress) for each in docker.containers())
+
+
+def open_ports(targets: Iterable[str]) -> tuple[str, ...]:
+    """Return those of this host's ``address:port`` that accept a connection."""
+
+    def is_open(target: str) -> bool:
+        try:
+            socket.create_connection(split_target(target), PROBE_SECONDS).close()
+        except OSError:
+            return False
+        return True
+
+    wanted = sorted(set(targets))
+    with ThreadPoolExecutor(32) as pool:
+        return tuple(each for each, ok in zip(wanted, pool.map(is_open, wanted), strict=True) if ok)
+
+
+def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str, str]]:
+    """Return ``running`` and ``elsewhere`` of an inventory, from Docker's manager."""
+    names = {
+        each["ID"]: each["Spec"]["Name"]
+        for each in docker.call("GET", "/services")
+        if "JobStatus" not in each
+    }
+    running = [
+        (task["ID"], names[task["ServiceID"]], task["NodeID"])
+        for task in docker.call("GET", "/tasks")
+        if task.get("ServiceID") in names
+        and task["Status"]["State"] == task["DesiredState"] == "running"
+    ]
+    return _counted(running, node_id)
+
+
+def our_tasks(
+    services: Iterable[Service], tasks: Iterable[Task], node_id: str
+) -> tuple[dict[str, int], dict[str, str]]:
+    """The same from our manager's objects."""
+    names = {each.id: each.spec.annotations.name for each in services if each.job_status is None}
+    running = [
+        (task.id, names[task.service_id], task.node_id)
+        for task in tasks
+        if task.service_id in names and task.status.state is task.desired_state is TaskState.RUNNING
+    ]
+    return _counted(running, node_id)
+
+
+def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Difference]:
+    """Return what breaks a promise. Anything additional is no difference."""
+    found: list[Difference] = []
+    current = {each.task_id or each.id: each for each in now.containers}
+    for old in before.containers:
+        if not old.task_id or promise is Promise.ADOPT:
+            found += _compare(old, current.get(old.task_id or old.id), promise)
+    if promise is Promise.RESTART:
+        found += _stranded(before, now)
+    found += [
+        Difference(
+            f"service {name} runs {now.running.get(name, 0)} of its {count} tasks",
+            f"see 'docker service ps {name}' on a manager; 'docker service update --force {name}' starts them",
+        )
+        for name, count in sorted(before.running.items())
+        if now.running.get(name, 0) < count
+    ]
+    ended = {name for task_id, name in before.elsewhere.items() if task_id not in now.elsewhere}
+    found += [
+        Difference(
+            f"service {name} has lost a task on another node",
+            f"see 'docker service ps {name}' for the reason",
+            is_final=True,
+        )
+        for name in sorted(ended)
+    ]
+    found += [
+        Difference(f"port {target} does not accept connections", "see 'swarm doctor'")
+        for target in before.open_ports
+        if target not in now.open_ports
+    ]
+    if before.plain_docker and not now.plain_docker:
+        repair = "run 'swarm docker-socket on', and restart the daemon"
+        found.append(Difference("plain 'docker' does not see the swarm", repair))
+    return found
+
+
+def _compare(old: Container, new: Container | None, promise: Promise) -> Iterator[Difference]:
+    name = old.name
+    start = f"docker service ps {old.service}" if old.task_id else f"docker start {name}"
+    if new is None:
+        yield Difference(f"{name} does not run", start)
+        return
+    restarts = promise is Promise.RESTART or old.has_socket
+    if not restarts and (new.id, new.started_at) != (old.id, old.started_at):
+        yield Difference(f"{name} has restarted", f"see 'docker logs {name}'", is_final=True)
+    if old.task_id and old.has_socket and (new.id == old.id or not new.is_healthy):
+        yield Difference(f"{name} has no working replacement yet", start)
+    for network, addresses in sorted(old.networks.items()):
+        repair = start if old.task_id else f"docker network connect {network} {name}"
+        # Our copy of a network gets a suffix if its name is taken.
+        if network not in new.networks and addresses not in new.networks.values():
+            yield Difference(f"{name} is not connected to {network}", repair)
+        elif not restarts and addresses != new.networks.get(network, addresses):
+            yield Difference(
+                f"{name} has the address {new.networks[network]} on {network}, instead of {addresses}",
+                "update whatever uses the address instead of the name",
+                is_final=True,
+            )
+    if not old.task_id and not restarts and (lost := sorted(set(old.ports) - set(new.ports))):
+        yield Difference(f"{name} no longer publishes {', '.join(lost)}", f"docker restart {name}")
+    if lost := sorted(set(old.volumes) - set(new.volumes)):
+        yield Difference(f"{name} has lost {', '.join(lost)}", start, is_final=True)
+
+
+def _stranded(before: Inventory, now: Inventory) -> Iterator[Difference]:
+    in_use = {volume for task in now.tasks for volume in task.named_volumes}
+    used = {(task.service, volume) for task in before.tasks for volume in task.named_volumes}
+    for service, volume in sorted(used):
+        if service in before.running and volume not in in_use:
+            yield Difference(
+                f"service {service} no longer uses its volume {volume} on this host",
+                f"docker service update --constraint-add node.hostname==HOST {service}",
+            )
+
+
+def _counted(
+    running: list[tuple[str, str, str]], node_id: str
+) -> tuple[dict[str, int], dict[str, str]]:
+    counts = Counter(name for _, name, _ in running)
+    return dict(counts), {task_id: name for task_id, name, node in running if node != node_id}
+
+
+def _container(found: Mapping[str, Any], docker: Docker, ingress: set[str]) -> Container:
+    labels, settings = found["Config"]["Labels"] or {}, found["NetworkSettings"]
+    mounts = [each for each in found["Mounts"] if each["Type"] in {"volume", "bind"}]
+    sockets = [each for each in mounts if docker.is_own_socket(each["Source"])]
+    host_config = found["HostConfig"]
+    return Container(
+        id=found["Id"],
+        name=found["Name"].lstrip("/"),
+        task_id=labels.get(TASK_LABEL, ""),
+        service_id=labels.get(SERVICE_ID_LABEL, ""),
+        started_at=found["State"]["StartedAt"],
+        is_healthy=(found["State"].get("Health") or {}).get("Status", "healthy") == "healthy",
+        is_temporary=host_config["AutoRemove"],
+        networks={
+            name: " ".join(filter(None, (each["IPAddress"], each["GlobalIPv6Address"])))
+            for name, each in (settings["Networks"] or {}).items()
+            if each["EndpointID"] and name not in ingress
+        },
+        ports=tuple(
+            f"{binding['HostPort']}->{target}"
+            for target, bindings in (settings["Ports"] or {}).items()
+            for binding in bindings or ()
+        ),
+        listens=tuple(
+            f"{_probed_host(binding['HostIp'])}:{binding['HostPort']}"
+            for target, bindings in (host_config["PortBindings"] or {}).items()
+            for binding in bindings or ()
+            if target.endswith("/tcp") and binding["HostPort"].lstrip("0").isdecimal()
+        ),
+        volumes=tuple(each.get("Name") or each["Source"] for each in mounts if each not in sockets),
+        named_volumes=tuple(
+            each["Source"]
+            for each in host_config.get("Mounts") or ()
+            if each.get("Type") == "volume" and each.get("Source")
+        ),
+        has_socket=bool(sockets),
+    )
+
+
+def _probed_host(address: str) -> str:
+    if address in {"", "0.0.0.0", "::"}:  # nothing is bound
+        return ""
+    return f"[{address}]" if ":" in address else address

@@ -1,0 +1,51 @@
+"""Keeps ``docker`` without options working on a migrated host, with ``swarm docker-socket``."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from swarm.errors import HostError, SwarmError
+from swarmctl.migrate.docker import DEFAULT_SOCKET, MOVED_SOCKET, Docker
+
+
+def sees(docker: Docker) -> str:
+    """Return the role that plain ``docker`` sees; empty if it sees no swarm, or does not use this engine."""
+    if not docker.is_own_socket(DEFAULT_SOCKET):
+        return ""
+    try:
+        plain = Docker(DEFAULT_SOCKET)
+        swarm = plain.swarm()
+        if swarm["ControlAvailable"]:
+            plain.nodes()
+            return "manager"
+    except SwarmError:
+        return ""
+    return "worker" if swarm["LocalNodeState"] == "active" else ""
+
+
+def can_redirect(docker: Docker) -> bool:
+    """Return whether the socket is still the engine's, and systemd can restart our daemon to change that."""
+    if not docker.is_own_socket(DEFAULT_SOCKET) or Path(MOVED_SOCKET).exists():
+        return False
+    command = ["systemctl", "is-active", "--quiet", "swarm.service"]
+    has_systemd = Path("/run/systemd/system").is_dir()
+    return has_systemd and subprocess.run(command, check=False).returncode == 0
+
+
+def redirect(docker: Docker, *, on: bool) -> None:
+    """Give the socket to our daemon or back to the engine, unless that is done; ``docker`` stays with the engine."""
+    if Path(MOVED_SOCKET).exists() != on:
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "swarmctl.cli.main",
+            "docker-socket",
+            "on" if on else "off",
+        ]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise HostError(result.stderr.strip().removeprefix("Error: "))
+    docker.path = Path(MOVED_SOCKET if Path(MOVED_SOCKET).exists() else DEFAULT_SOCKET)

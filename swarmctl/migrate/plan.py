@@ -1,0 +1,105 @@
+"""Decides how a host leaves Docker's swarm mode, and says what that interrupts. Nothing here changes anything."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+from swarm.errors import HostError
+from swarmctl.migrate import inventory, leftovers, plain_docker
+from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.dockerd import Dockerd
+from swarmctl.migrate.inventory import Container, Inventory
+from swarmctl.migrate.journal import Plan
+
+OLDEST_ADOPTED: Final = (20, 10)
+KEEPS_TEMPORARY: Final = (24, 0, 9)
+"""Before this version, a restart with live-restore removes the containers of ``docker run --rm``."""
+
+
+def make_plan(docker: Docker, *, drain: bool) -> Plan:
+    """Plan for this host; with ``drain``, its tasks are replaced instead of adopted."""
+    containers = inventory.read_containers(docker)
+    before = Inventory(containers=containers, plain_docker=plain_docker.sees(docker))
+    plan = Plan(before=before, drains=drain, redirects_socket=plain_docker.can_redirect(docker))
+    if before.tasks and not drain:
+        try:
+            dockerd = Dockerd(docker)
+            plan.obstacles = (*_obstacles(docker, before), *dockerd.obstacles())
+            if not plan.obstacles:
+                plan.config, plan.dependents = dockerd.config(), tuple(dockerd.dependents())
+        except HostError as error:
+            plan.obstacles = (str(error),)
+    return plan
+
+
+def with_open_ports(plan: Plan, swarm: dict[str, Any]) -> Inventory:
+    """Return the plan's inventory with the ports that work now and are meant to stay; ``swarm`` is :meth:`Docker.swarm`."""
+    address = swarm["NodeAddr"]
+    kept = [each for each in plan.before.containers if plan.adopts or not each.task_id]
+    targets = [target for each in kept for target in each.listens]
+    targets += [f":{port}" for port in leftovers.mesh_ports()]
+    host = f"[{address}]" if ":" in address else address
+    targets = [host + each if each.startswith(":") else each for each in targets]
+    return replace(plan.before, open_ports=inventory.open_ports(targets))
+
+
+def announce(plan: Plan) -> Iterator[str]:
+    """Say what will be interrupted and changed on this host."""
+    tasks, containers = plan.before.tasks, plan.before.containers
+    if plan.config is not None:
+        yield (
+            "The containers on this host keep running. They are off their overlay networks for about"
+            " 5 s, and published ports are away for about 10 s; a busy host takes longer."
+            " Open connections may break."
+        )
+        yield (
+            f"dockerd is killed and started again, which ends 'docker exec' and 'docker logs -f'."
+            f" Meanwhile {plan.config.path} has live-restore; it is put back afterwards."
+        )
+        if names := _names(each for each in tasks if each.has_socket):
+            yield f"These tasks hold Docker's socket, and get a new container on this host: {names}."
+        if names := _names(each for each in containers if each.has_socket and not each.task_id):
+            yield f"These containers hold Docker's socket, and are restarted: {names}."
+        if plan.dependents:
+            yield f"systemd may restart these together with Docker: {', '.join(plan.dependents)}."
+    else:
+        if plan.obstacles:
+            yield f"The tasks on this host cannot keep running: {'; '.join(plan.obstacles)}."
+        if tasks:
+            yield (
+                f"These tasks are stopped, and replaced on any node that can run them: {_names(tasks)}."
+                " They lose volumes without a name."
+            )
+        yield (
+            "Standalone containers keep running. They are off their overlay networks, and this"
+            " host's published ports are away, for about 10 s. Docker is not restarted."
+        )
+    if plan.redirects_socket:
+        yield "'swarm docker-socket on' is run, so that plain 'docker' still sees the swarm."
+
+
+def _obstacles(docker: Docker, before: Inventory) -> Iterator[str]:
+    text = docker.call("GET", "/version")["Version"]
+    version = tuple(map(int, re.findall(r"\d+", text)[:3]))
+    if version < OLDEST_ADOPTED:
+        yield f"Docker {text} is older than {OLDEST_ADOPTED[0]}.{OLDEST_ADOPTED[1]}"
+    temporary = _names(each for each in before.containers if each.is_temporary)
+    if temporary and version < KEEPS_TEMPORARY:
+        yield f"a restart of Docker {text} would remove containers that run with --rm ({temporary})"
+    used = {name for task in before.tasks for name in task.networks}
+    for network in docker.call("GET", "/networks"):
+        if (
+            network["Name"] in used
+            and network["Scope"] == "swarm"
+            and network["Driver"] != "overlay"
+        ):
+            yield f"tasks use the {network['Driver']} network {network['Name']}"
+
+
+def _names(containers: Iterable[Container]) -> str:
+    """Name containers, and tasks by their service and slot."""
+    names = (each.name.rpartition(".")[0] if each.task_id else each.name for each in containers)
+    return ", ".join(sorted(names))

@@ -1,0 +1,52 @@
+"""The last step of a migration or an undo: waits until everything is as it was, or says what is not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from swarm.errors import DeadlineError, PreconditionError
+from swarmctl.migrate import inventory, plain_docker
+from swarmctl.migrate.host import Host
+from swarmctl.migrate.inventory import Difference, Inventory, Promise
+
+
+class DiffersError(PreconditionError):
+    """All steps have been taken, but the ``differences`` remain."""
+
+    def __init__(self, differences: list[Difference]) -> None:
+        super().__init__(
+            "not everything is as it was. Repair it and run this command again, or add --accept"
+            " to finish with these differences"
+        )
+        self.differences = differences
+
+
+def verify(
+    host: Host,
+    before: Inventory,
+    promise: Promise,
+    tasks: Callable[[], tuple[Mapping[str, int], Mapping[str, str]]],
+) -> None:
+    """Raise DiffersError unless the inventory matches in time; ``tasks`` returns its ``running`` and ``elsewhere``."""
+    host.progress.step("Comparing containers, services and ports with the inventory")
+    found: list[Difference] = []
+
+    def pending() -> str:
+        running, elsewhere = tasks()
+        now = Inventory(
+            containers=inventory.read_containers(host.docker),
+            open_ports=inventory.open_ports(before.open_ports),
+            running=running,
+            elsewhere=elsewhere,
+            plain_docker=plain_docker.sees(host.docker),
+        )
+        found[:] = inventory.differences(before, now, promise)
+        return next((f"this to change: {each.problem}" for each in found if not each.is_final), "")
+
+    try:
+        host.wait(pending)
+    except DeadlineError:
+        if not found:
+            raise
+    if found:
+        raise DiffersError(found)

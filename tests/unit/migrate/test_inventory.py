@@ -1,0 +1,122 @@
+"""What counts as a difference after a migration, and how Docker's configuration is put back."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from swarm.errors import HostError
+from swarmctl.migrate.check import immovable
+from swarmctl.migrate.dockerd import Config
+from swarmctl.migrate.inventory import Container, Inventory, Promise, differences
+from swarmctl.migrate.journal import Journal, Plan
+
+SOLO = Container(
+    id="1",
+    name="solo",
+    started_at="noon",
+    networks={"blue": "10.0.1.5"},
+    ports=("80->80/tcp",),
+    volumes=("files",),
+)
+DB = Container(id="2", name="db.1.t", task_id="t", volumes=("data",), named_volumes=("data",))
+BEFORE = Inventory(
+    containers=(SOLO, DB),
+    open_ports=("192.0.2.1:80",),
+    running={"db": 1, "web": 2},
+    elsewhere={"w": "web"},
+    plain_docker="manager",
+)
+
+
+def problems(promise: Promise = Promise.ADOPT, before: Inventory = BEFORE, **changes) -> list[str]:
+    return [each.problem for each in differences(before, replace(before, **changes), promise)]
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"started_at": "night"}, "solo has restarted"),
+        ({"networks": {}}, "solo is not connected to blue"),
+        (
+            {"networks": {"blue": "10.0.1.6"}},
+            "solo has the address 10.0.1.6 on blue, instead of 10.0.1.5",
+        ),
+        ({"ports": ()}, "solo no longer publishes 80->80/tcp"),
+        ({"volumes": ()}, "solo has lost files"),
+    ],
+)
+def test_each_change_of_a_container_is_a_difference(change, problem):
+    assert problems(containers=(replace(SOLO, **change), DB)) == [problem]
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"containers": (SOLO,)}, "db.1.t does not run"),
+        ({"open_ports": ()}, "port 192.0.2.1:80 does not accept connections"),
+        ({"running": {"db": 1, "web": 1}}, "service web runs 1 of its 2 tasks"),
+        ({"elsewhere": {"other": "web"}}, "service web has lost a task on another node"),
+        ({"plain_docker": ""}, "plain 'docker' does not see the swarm"),
+    ],
+)
+def test_each_loss_of_the_host_or_the_swarm_is_a_difference(change, problem):
+    assert problems(**change) == [problem]
+
+
+def test_what_was_announced_is_no_difference():
+    assert problems(Promise.DRAIN, containers=(SOLO,)) == []
+    restarted = replace(SOLO, started_at="night", networks={"blue": "10.0.1.6"})
+    assert problems(Promise.RESTART, containers=(restarted, replace(DB, id="3", task_id="u"))) == []
+    assert problems(Promise.RESTART, containers=(restarted,)) == [
+        "service db no longer uses its volume data on this host"
+    ]
+
+
+def test_a_task_with_the_socket_needs_a_healthy_replacement():
+    proxy = replace(DB, has_socket=True)
+    before = Inventory(containers=(proxy,))
+    for now in (proxy, replace(proxy, id="3", is_healthy=False)):
+        assert problems(before=before, containers=(now,)) == [
+            "db.1.t has no working replacement yet"
+        ]
+    assert problems(before=before, containers=(replace(proxy, id="3"),)) == []
+
+
+def test_the_plan_outlasts_an_interruption(tmp_path):
+    journal, plan = Journal(tmp_path), Plan(before=BEFORE, config=Config(path="/a", original=None))
+    assert journal.load_plan() == Plan()  # a migration that an earlier release began
+    journal.save_plan(plan)
+    assert journal.load_plan() == plan
+
+
+@pytest.mark.parametrize("original", [None, "", '{ "debug":true }\r\n', '{"live-restore": false}'])
+def test_dockers_configuration_is_put_back_exactly(tmp_path, original):
+    path = tmp_path / "daemon.json"
+    if original is not None:
+        path.write_bytes(original.encode())
+    config = Config(path=str(path), original=original)
+    config.set_live_restore(value=True)
+    assert json.loads(path.read_text()) == json.loads(original or "{}") | {"live-restore": True}
+    config.put_back()
+    assert (path.read_bytes().decode() if path.exists() else None) == original
+
+
+def test_later_changes_to_dockers_configuration_are_kept(tmp_path):
+    path = tmp_path / "daemon.json"
+    config = Config(path=str(path), original=None)
+    path.write_text('{"live-restore": true, "debug": true}')
+    config.set_live_restore(value=False)
+    config.put_back()
+    assert json.loads(path.read_text()) == {"live-restore": False, "debug": True}
+    path.write_text("{")
+    with pytest.raises(HostError, match="not a JSON object"):
+        config.set_live_restore(value=True)
+
+
+def test_a_mount_point_cannot_be_moved_aside(tmp_path):
+    assert "is a mount point" in immovable(Path("/proc"))
+    assert immovable(tmp_path) == ""
