@@ -1,7 +1,8 @@
 """Forwards queries to upstream DNS servers.
 
 If a server is slow, the next one is asked as well, and the first good reply is used. Servers that failed
-recently come last. Every query has its own socket, hence a random source port, and a random message id.
+recently come last. Every query has its own socket, hence a random source port, and a random message id. Only the sockets that
+lead to a container's engine are used again: they take a thread to open, and their packets never leave the container.
 """
 
 from __future__ import annotations
@@ -10,12 +11,13 @@ import asyncio
 import socket
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from ipaddress import ip_address
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from dns.rcode import FORMERR, NOTIMP, REFUSED, SERVFAIL, Rcode
 
@@ -36,6 +38,8 @@ PENALTY: Final = 30.0
 """Seconds for which a server that failed is asked last."""
 MAX_REMEMBERED: Final = 1024
 """Maximum number of failed servers that are remembered."""
+MAX_IDLE: Final = 24
+"""Maximum number of unused sockets that are kept for a container's engine."""
 
 _TRY_NEXT: Final = {SERVFAIL, REFUSED, NOTIMP, FORMERR}
 
@@ -75,6 +79,10 @@ def parse_upstreams(texts: Iterable[str], netns: str) -> tuple[Upstream, ...]:
     return tuple(replace(u, netns=netns) if u.host == redirect.ADDRESS else u for u in parsed)
 
 
+Idle = dict[Upstream, list[socket.socket]]
+"""A container's unused UDP sockets. Its server closes them, because they keep its namespace alive."""
+
+
 class Forwarder:
     """Forwards the queries of all containers.
 
@@ -94,30 +102,22 @@ class Forwarder:
         """Whether further queries have to be refused."""
         return self._active >= MAX_QUERIES
 
-    async def ask(self, query: Query, upstreams: tuple[Upstream, ...], *, tcp: bool) -> bytes:
+    async def ask(
+        self, query: Query, upstreams: tuple[Upstream, ...], *, tcp: bool, idle: Idle | None = None
+    ) -> bytes:
         """Return the first good reply of these servers, which are in order of preference.
 
         Raises:
             UnavailableError: no server answered in time, or all of them failed.
         """
-        waiting = self.order(upstreams)
-        running: set[asyncio.Task[bytes | None]] = set()
+        waiting, attempt = self.order(upstreams), partial(self._attempt, query, tcp=tcp, idle=idle)
         self._active += 1
         try:
-            async with asyncio.timeout(DEADLINE), asyncio.TaskGroup() as group:
-                while waiting or running:
-                    if waiting:
-                        attempt = self._attempt(query, waiting.pop(0), tcp=tcp)
-                        running.add(group.create_task(attempt))
-                    done, running = await asyncio.wait(
-                        running,
-                        timeout=HEDGE if waiting else None,
-                        return_when=asyncio.FIRST_COMPLETED,
-                    )
-                    for reply in filter(None, (task.result() for task in done)):
-                        for task in running:
-                            task.cancel()
-                        return reply
+            async with asyncio.timeout(DEADLINE):
+                if reply := await (
+                    attempt(*waiting) if len(waiting) == 1 else _hedged(attempt, waiting)
+                ):
+                    return reply
         except TimeoutError:
             for upstream in upstreams[:MAX_UPSTREAMS]:
                 self._penalize(upstream)
@@ -133,9 +133,11 @@ class Forwarder:
             key=lambda upstream: self._failed.get(upstream, now) > now,
         )
 
-    async def _attempt(self, query: Query, upstream: Upstream, *, tcp: bool) -> bytes | None:
+    async def _attempt(
+        self, query: Query, upstream: Upstream, *, tcp: bool, idle: Idle | None
+    ) -> bytes | None:
         """Return a server's reply, or None if another server should be asked."""
-        exchange = _ask_tcp if tcp else _ask_udp
+        exchange = _ask_tcp if tcp else partial(_ask_udp, idle=idle if upstream.netns else None)
         try:
             reply, code = await exchange(query, upstream, self._rng.randbytes(2))
         except (OSError, EOFError, WireError):
@@ -153,14 +155,51 @@ class Forwarder:
             self._failed.popitem(last=False)
 
 
-async def _ask_udp(query: Query, upstream: Upstream, identity: bytes) -> tuple[bytes, Rcode]:
-    loop = asyncio.get_running_loop()
-    with await _connect(upstream, socket.SOCK_DGRAM) as sock:
-        await loop.sock_sendall(sock, identity + query.data[2:])
-        while True:
-            data = await loop.sock_recv(sock, MAX_MESSAGE)
-            with suppress(WireError):  # forged or late: the right reply may still arrive
-                return _check_reply(data, query, identity)
+async def _hedged(
+    attempt: Callable[[Upstream], Coroutine[Any, Any, bytes | None]], waiting: list[Upstream]
+) -> bytes | None:
+    running: set[asyncio.Task[bytes | None]] = set()
+    async with asyncio.TaskGroup() as group:
+        while waiting or running:
+            if waiting:
+                running.add(group.create_task(attempt(waiting.pop(0))))
+            done, running = await asyncio.wait(
+                running, timeout=HEDGE if waiting else None, return_when=asyncio.FIRST_COMPLETED
+            )
+            for reply in filter(None, (task.result() for task in done)):
+                for task in running:
+                    task.cancel()
+                return reply
+    return None
+
+
+async def _ask_udp(
+    query: Query, upstream: Upstream, identity: bytes, *, idle: Idle | None
+) -> tuple[bytes, Rcode]:
+    kept = [] if idle is None else idle.setdefault(upstream, [])
+    while True:
+        is_reused = bool(kept)
+        sock = kept.pop() if is_reused else await _connect(upstream, socket.SOCK_DGRAM)
+        try:
+            reply = await _exchange(sock, query, identity)
+        except BaseException as error:
+            sock.close()
+            if is_reused and isinstance(error, OSError):  # a restarted engine has another port
+                continue
+            raise
+        if idle is not None and len(kept) < MAX_IDLE:
+            kept.append(sock)
+        else:
+            sock.close()
+        return reply
+
+
+async def _exchange(sock: socket.socket, query: Query, identity: bytes) -> tuple[bytes, Rcode]:
+    sock.send(identity + query.data[2:])  # its buffer is empty
+    while True:
+        data = await asyncio.get_running_loop().sock_recv(sock, MAX_MESSAGE)
+        with suppress(WireError):  # forged or late: the right reply may still arrive
+            return _check_reply(data, query, identity)
 
 
 async def _ask_tcp(query: Query, upstream: Upstream, identity: bytes) -> tuple[bytes, Rcode]:
@@ -185,7 +224,10 @@ async def _connect(upstream: Upstream, kind: socket.SocketKind) -> socket.socket
         sock = socket.socket(socket.AF_INET6 if ":" in upstream.host else socket.AF_INET, kind)
     try:
         sock.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(sock, (upstream.host, upstream.port))
+        if kind == socket.SOCK_DGRAM:
+            sock.connect((upstream.host, upstream.port))
+        else:
+            await asyncio.get_running_loop().sock_connect(sock, (upstream.host, upstream.port))
     except BaseException:
         sock.close()
         raise
