@@ -68,7 +68,7 @@ def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[keeper.Parked
     from agent.dns.server import Server
     from agent.networks.saved_names import saved_names
 
-    names, rng = saved_names(run_dir), random.SystemRandom()
+    (names, gate, interfaces), rng = saved_names(run_dir), random.SystemRandom()
     forwarder = Forwarder(rng=rng)
     return lambda parked: Server(
         names=names,
@@ -77,6 +77,9 @@ def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[keeper.Parked
         forwarder=forwarder,
         rng=rng,
         group=group,
+        admit=functools.partial(gate.admit, interfaces[parked.key])
+        if parked.key in interfaces
+        else None,
     )
 
 

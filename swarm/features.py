@@ -29,6 +29,8 @@ class Feature(StrEnum):
     POLICY = "policy"
     MULTICAST_FLOWS = "multicast-flows"
     """Flows include the multicast and broadcast packets that a rule allows."""
+    OUTBOUND_NAMES = "outbound-names"
+    """Outbound rules may have host names."""
     EXEC = "exec"
     DEVICES = "devices"
 

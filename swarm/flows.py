@@ -31,6 +31,7 @@ class FlowKey:
     protocol: str = ""
     port: int = 0
     verdict: str = ""
+    server_names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ label                          of                           value
 ``overswarm.policy``           a network                    ``open``, ``audit`` or ``enforce``
 ``overswarm.allow``            a service or container       ``5432 from api, stack:tools; icmp from any``
 ``overswarm.allow.TARGET``     a network                    the same, for a container name or a prefix
-``overswarm.outbound``         a service or container       ``443 to any; all to 10.1.0.0/16``, or ``none``
+``overswarm.outbound``         a service or container       ``443 to *.example.org; all to 10.1.0.0/16``, or ``none``
 =============================  ===========================  =========================================
 
 ``str()`` of a rule, or of a part of one, gives text that parses to the same value.
@@ -34,7 +34,9 @@ STACK_LABEL: Final = "com.docker.stack.namespace"
 MAX_RULES: Final = 64
 """Rules in one label."""
 MAX_ITEMS: Final = 64
-"""Ports, clients or prefixes in one rule."""
+"""Ports, clients or destinations in one rule."""
+MAX_NAMES: Final = 64
+"""Different host names in one label; each needs sets of its own in the kernel."""
 MAX_TEXT: Final = 8192
 """Characters of one label's value."""
 MAX_CONTAINER_TEXT: Final = 400
@@ -44,6 +46,8 @@ PORT_PROTOCOLS: Final = ("tcp", "udp", "sctp")
 ANY_ADDRESS: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0"))
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][-_.a-zA-Z0-9]{0,252}", re.ASCII)
+_HOST_LABEL: Final = r"(?!-)[-_a-z0-9]{1,63}(?<!-)"
+_HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}$)(?:{_HOST_LABEL}\.)+(?=[a-z]){_HOST_LABEL}")
 _PORTS: Final = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?", re.ASCII)
 _RULE_LIKE: Final = re.compile(r"^(?:none|audit|enforce)$|\s(?:from|to)\s", re.IGNORECASE)
 _T = TypeVar("_T")
@@ -173,19 +177,48 @@ class Rule:
 
 @dataclass(frozen=True, slots=True)
 class OutboundRule:
-    """Allows a container to connect to some ports outside its overlay networks."""
+    """Allows a container to connect to some ports outside its overlay networks.
+
+    Attributes:
+        names: host names in lower case; ``*.example.org`` stands for all names below that one.
+    """
 
     ports: tuple[Ports, ...]
     prefixes: tuple[IPNetwork, ...]
+    names: tuple[str, ...] = ()
 
-    def allows(self, address: IPAddress, protocol: str, port: int) -> bool:
-        return any(ports.matches(protocol, port) for ports in self.ports) and any(
-            address in prefix for prefix in self.prefixes
+    def allows(
+        self, address: IPAddress, protocol: str, port: int, names: Iterable[str] = ()
+    ) -> bool:
+        """Return whether it allows a connection to an address, which the container has been given for ``names``."""
+        return any(ports.matches(protocol, port) for ports in self.ports) and (
+            any(address in prefix for prefix in self.prefixes)
+            or any(matches_name(pattern, name) for name in names for pattern in self.names)
         )
 
     def __str__(self) -> str:
-        prefixes = "any" if self.prefixes == ANY_ADDRESS else _joined(self.prefixes)
-        return f"{_joined(self.ports)} to {prefixes}"
+        prefixes = ("any",) if self.prefixes == ANY_ADDRESS else self.prefixes
+        return f"{_joined(self.ports)} to {_joined((*self.names, *prefixes))}"
+
+
+def is_host_name(name: str) -> bool:
+    """Return whether a name in lower case is one that outbound rules can allow."""
+    return bool(_HOST_NAME.fullmatch(name))
+
+
+def matches_name(pattern: str, name: str) -> bool:
+    """Return whether one of the :attr:`OutboundRule.names` stands for a host name."""
+    return name.endswith(pattern[1:]) if pattern.startswith("*") else name == pattern
+
+
+def can_be_named(address: IPAddress) -> bool:
+    """Return whether a host name can allow an address. Its owner must not be able to choose a cloud's metadata service."""
+    local = (address.is_loopback, address.is_link_local, address.is_unspecified)
+    return not (any(local) or address.is_multicast or getattr(address, "ipv4_mapped", None))
+
+
+def names_in(rules: Iterable[OutboundRule]) -> frozenset[str]:
+    return frozenset(name for rule in rules for name in rule.names)
 
 
 def label_digest(key: str, value: str) -> bytes:
@@ -212,11 +245,17 @@ def parse_allow(text: str, label: str = ALLOW) -> tuple[Rule, ...]:
 
 def parse_outbound(text: str) -> tuple[OutboundRule, ...]:
     """Parse the value of the outbound label; raise InvalidArgumentError if it is invalid."""
-    rules = _parse(text, OUTBOUND, "to", "443 to 203.0.113.0/24", _destination)
-    return tuple(
-        OutboundRule(ports, tuple(dict.fromkeys(prefix for group in groups for prefix in group)))
-        for ports, groups in rules
-    )
+    rules = []
+    for ports, items in _parse(text, OUTBOUND, "to", "443 to 203.0.113.0/24", _destination):
+        prefixes = (prefix for item in items if not isinstance(item, str) for prefix in item)
+        names = (item for item in items if isinstance(item, str))
+        rules.append(OutboundRule(ports, tuple(dict.fromkeys(prefixes)), tuple(names)))
+    if len(names_in(rules)) > MAX_NAMES:
+        raise InvalidArgumentError(
+            f"label {OUTBOUND} has more than {MAX_NAMES} host names: use wildcards such as"
+            " *.example.org"
+        )
+    return tuple(rules)
 
 
 def mode_of(labels: Mapping[str, str]) -> Mode:
@@ -353,8 +392,16 @@ def _client(text: str) -> Client:
     )
 
 
-def _destination(text: str) -> tuple[IPNetwork, ...]:
-    return ANY_ADDRESS if text == "any" else (_prefix(text),)
+def _destination(text: str) -> tuple[IPNetwork, ...] | str:
+    if text == "any" or _is_address(text):
+        return ANY_ADDRESS if text == "any" else (_prefix(text),)
+    name = text.lower().removesuffix(".")
+    if text.isascii() and is_host_name(f"x{name[1:]}" if name.startswith("*.") else name):
+        return name
+    raise InvalidArgumentError(
+        f"{text!r:.60} is not a destination: write a full host name such as api.example.com or"
+        " *.example.org, a prefix or any, separated by commas"
+    )
 
 
 def _is_address(text: str) -> bool:

@@ -8,10 +8,12 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from ipaddress import ip_address
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import dns.exception
 import dns.flags
@@ -35,6 +37,8 @@ MAX_UDP: Final = 4096
 """Maximum size of a UDP reply to any client, in bytes."""
 MAX_ADDITIONAL: Final = 3
 """Maximum number of additional records in a query (EDNS, TSIG or SIG(0), and one to spare)."""
+MAX_ANSWERS: Final = 128
+"""Maximum number of records that :func:`parse_answer_untrusted` reads."""
 
 HEADER_SIZE: Final = 12
 
@@ -42,8 +46,10 @@ _HEADER: Final = struct.Struct(">HHHHHH")  # id, flags, and the four counts
 _OPCODE: Final = 0x7800
 _COPIED_FLAGS: Final = _OPCODE | dns.flags.RD | dns.flags.CD
 _RECORD: Final = struct.Struct(">HHHIH")  # owner, type, class, TTL, length of the data that follows
+_FIELDS: Final = struct.Struct(">HHiH")  # the same without the owner; a huge TTL counts as none
 _OWNER_IS_QUESTION: Final = 0xC000 | _HEADER.size  # a compressed name: see the question
 _SRV: Final = struct.Struct(">HHH")  # priority, weight, port; the target follows
+_ADDRESS_SIZES: Final = {dns.rdatatype.A: 4, dns.rdatatype.AAAA: 16}
 _MAX_POINTER: Final = 0x3FFF
 _OPT_SIZE: Final = 11  # of an EDNS record without options
 _PARSER_ERRORS: Final = (dns.exception.DNSException, ValueError, struct.error, IndexError)
@@ -79,6 +85,14 @@ class Query:
     @property
     def question(self) -> dns.rrset.RRset:
         return self.message.question[0]
+
+
+class Answer(NamedTuple):
+    """What a reply says about the name in its question: the targets of CNAME records and the addresses, with their TTLs."""
+
+    name: str
+    aliases: tuple[tuple[str, int], ...] = ()
+    addresses: tuple[tuple[IPAddress, int], ...] = ()
 
 
 def parse_query_untrusted(data: bytes) -> Query:
@@ -236,6 +250,34 @@ def parse_reply_untrusted(data: bytes, query: Query) -> dns.rcode.Rcode:
     if not query.message.is_response(reply):
         raise WireError("reply to another query")
     return reply.rcode()
+
+
+def parse_answer_untrusted(data: bytes, query: Query) -> Answer:
+    """Follow the CNAME records in a server's reply. Records of unrelated names do not count, nor does anything after damage."""
+    targets: dict[dns.name.Name, tuple[dns.name.Name, int]] = {}
+    addresses: list[tuple[dns.name.Name, IPAddress, int]] = []
+    name = dns.name.root
+    with suppress(*_PARSER_ERRORS):
+        _, flags, questions, count, _, _ = _HEADER.unpack_from(data)
+        name, size = dns.name.from_wire(data, HEADER_SIZE)
+        end = HEADER_SIZE + size + 4
+        for _ in range(min(count, MAX_ANSWERS) if questions == 1 and not flags & 0xF else 0):
+            owner, size = dns.name.from_wire(data, end)
+            kind, rdclass, ttl, length = _FIELDS.unpack_from(data, end + size)
+            start = end + size + _FIELDS.size
+            if (end := start + length) > len(data) or rdclass != dns.rdataclass.IN:
+                continue
+            if kind == dns.rdatatype.CNAME:
+                targets[owner] = dns.name.from_wire(data, start)[0], ttl
+            elif _ADDRESS_SIZES.get(kind) == length:
+                addresses.append((owner, ip_address(data[start:end]), ttl))
+    aliases, longest = [], 0x7FFFFFFF
+    while name in targets:
+        name, ttl = targets.pop(name)
+        longest = min(longest, ttl)
+        aliases.append((name.to_text(omit_final_dot=True).lower(), longest))
+    own = ((address, min(ttl, longest)) for owner, address, ttl in addresses if owner == name)
+    return Answer(query.name, tuple(aliases), tuple(own))
 
 
 def _repeats_question(data: bytes, query: Query) -> bool:

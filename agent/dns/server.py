@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -18,8 +18,8 @@ import dns.rdatatype
 import dns.reversename
 
 from agent.dns import messages
-from agent.dns.forwarder import Forwarder, Upstream
-from agent.dns.messages import MAX_MESSAGE, Query
+from agent.dns.forwarder import Forwarder, Idle, Upstream
+from agent.dns.messages import MAX_MESSAGE, Answer, Query
 from agent.dns.names import TASKS_PREFIX, NameTable, is_slot
 from agent.dns.prepared import PreparedReplies
 from swarm.errors import UnavailableError
@@ -41,12 +41,15 @@ LABEL_SECONDS: Final = 1.0
 its own upstreams for all other names, and Docker 20.10 stays silent if they fail."""
 
 Reply = Callable[[bytes], object]
+Admit = Callable[[Answer], Awaitable[bool]]
+"""Lets a container connect to the addresses in an answer, as far as its rules allow; False if that has failed."""
 
 
 class Server:
     """Answers the queries of one container.
 
-    The ids of its networks are in its order of preference. ``group`` owns the tasks of this server.
+    The ids of its networks are in its order of preference. ``group`` owns the tasks of this server. A forwarded
+    reply waits for ``admit``.
     """
 
     def __init__(
@@ -58,7 +61,9 @@ class Server:
         forwarder: Forwarder,
         rng: Random,
         group: asyncio.TaskGroup,
+        admit: Admit | None = None,
     ) -> None:
+        self.admit = admit
         self._networks = networks
         self._upstreams = upstreams
         self._names = names
@@ -72,7 +77,12 @@ class Server:
         self._connections: set[asyncio.Task[None]] = set()
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
+        self._idle: Idle = {}
         self._closed = False
+
+    @property
+    def _has_engine(self) -> bool:
+        return any(upstream.netns for upstream in self._upstreams)
 
     def configure(self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...]) -> None:
         self._networks, self._upstreams = networks, upstreams
@@ -100,6 +110,9 @@ class Server:
             self._tcp.close()
         for task in self._connections | self._forwarded:
             task.cancel()
+        for kept in self._idle.values():
+            while kept:
+                kept.pop().close()
 
     def _receive(self, udp: socket.socket) -> None:
         work = 0
@@ -178,7 +191,7 @@ class Server:
             self._networks,
             self._rng,
             MAX_MESSAGE if tcp else query.udp_limit,
-            forward_labels=any(upstream.netns for upstream in self._upstreams),
+            forward_labels=self._has_engine,
             prepare=partial(self._prepared.put, query, tcp=tcp),
         )
         if local is None:
@@ -201,12 +214,15 @@ class Server:
         is_label = _is_label(query)
         try:
             async with asyncio.timeout(LABEL_SECONDS if is_label else None):
-                found = await self._forwarder.ask(query, self._upstreams, tcp=tcp)
+                found = await self._forwarder.ask(query, self._upstreams, tcp=tcp, idle=self._idle)
         except (UnavailableError, TimeoutError):
             code = dns.rcode.NXDOMAIN if is_label else dns.rcode.SERVFAIL
             reply(messages.reply_code(query, code, limit))
-        else:
-            reply(messages.truncate(found, query, limit))
+            return
+        admit = None if self._has_engine else self.admit  # the container could forge such a reply
+        if admit and not await admit(messages.parse_answer_untrusted(found, query)):
+            found = messages.reply_code(query, dns.rcode.SERVFAIL, limit)
+        reply(messages.truncate(found, query, limit))
 
 
 def _send(udp: socket.socket, client: tuple[str, int], message: bytes) -> None:

@@ -24,7 +24,7 @@ from swarm.errors import PreconditionError, SwarmError
 if TYPE_CHECKING:
     from agent.dataplane import Dataplane
     from agent.dns.forwarder import Forwarder
-    from agent.dns.server import Server
+    from agent.dns.server import Admit, Server
 
 PARK_DELAY: Final = 0.2
 """Seconds in which changes are collected for the keeper, so that no attach waits for it."""
@@ -120,6 +120,7 @@ class DnsService:
         networks: tuple[str, ...],
         upstreams: tuple[str, ...] = (),
         replaces: tuple[str, ...] = (),
+        admit: Admit | None = None,
     ) -> None:
         """Start the DNS server of a container, or change its networks and upstreams.
 
@@ -132,6 +133,7 @@ class DnsService:
                 server of the container's engine, which also knows names of a single label.
             replaces: IPv4 addresses of other name servers that the container may ask; it gets this one's
                 answers from them, too. Used when the server starts.
+            admit: for a container with outbound rules.
 
         Raises:
             PreconditionError: :meth:`run` is not running.
@@ -152,6 +154,7 @@ class DnsService:
             served = self._served.get(key)
             if served is not None and served.parked.netns == netns_path:
                 served.server.configure(networks, parsed)
+                served.server.admit = admit
                 served.parked = served.parked._replace(networks=networks, upstreams=upstreams)
                 self._keep(served)
                 return
@@ -167,6 +170,7 @@ class DnsService:
                     forwarder=self._forwarder,
                     rng=self._rng,
                     group=self._require_group(),
+                    admit=admit,
                 )
                 await server.listen(udp, tcp)
             except BaseException:

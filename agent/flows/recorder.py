@@ -39,6 +39,9 @@ SAVE_INTERVAL: Final = 60.0
 MAX_READING_SHARE: Final = 0.05
 """Of the time. Readings occupy the data plane's worker, and take long during a port scan."""
 
+MAX_NAMES: Final = 8
+"""Host names of a server outside. With more, a flow has only the address."""
+
 _HOST: Final = ""
 """The network id of outbound connections."""
 
@@ -166,7 +169,7 @@ class FlowRecorder:
         self._state.names |= self._recorded()
         for element, count in sorted(new.items(), key=lambda item: item[1].last):
             seen = round(count.last * 1e9)
-            key = self._key(network_id, verdict, element)
+            key = self._key(network_id, verdict, element, count.last)
             ledger.add(
                 FlowFacts(key=key, connections=count.connections, first_seen=seen, last_seen=seen)
             )
@@ -175,7 +178,8 @@ class FlowRecorder:
         self.totals[network_id, verdict] += lost + sum(each.connections for each in new.values())
         self._unsaved = True
 
-    def _key(self, network_id: str, verdict: str, element: Element) -> FlowKey:
+    def _key(self, network_id: str, verdict: str, element: Element, last: float) -> FlowKey:
+        names: list[str] = []
         if network_id:
             client = self._owner(network_id, element.client)
             server = self._owner(network_id, element.server)
@@ -185,6 +189,8 @@ class FlowRecorder:
                 _named(identity) or (UNKNOWN, element.client),
                 (OUTSIDE, element.server),
             )
+            address, age = ipaddress.ip_address(element.server), time.time() - last
+            names = self._networks.policy.gate.names(element.client, address, age=age)
         return FlowKey(
             network_id=network_id,
             client_kind=client[0],
@@ -194,6 +200,7 @@ class FlowRecorder:
             protocol=protocol_name(element),
             port=element.port,
             verdict=verdict,
+            server_names=tuple(names) if len(names) <= MAX_NAMES else (),
         )
 
     def _owner(self, network_id: str, address: str) -> tuple[str, str]:

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple, TypeVar
 import structlog
 
 from agent.networks.attachment import Attachment
+from agent.policy.gate import LOOKUPS
 from swarm.api import codec
 from swarm.errors import HostError, SwarmError
 from swarm.files import from_json, private_directory, read_json, replace_file, write_json
@@ -50,6 +51,7 @@ class NetworkFiles:
         self._networks = run_dir / "networks"
         self._memory = run_dir / "memory"
         self.policies = run_dir / "policies"
+        self.lookups = run_dir / LOOKUPS
         self.service_names = run_dir / "service-names"
 
     def prepare(self) -> None:
@@ -60,6 +62,7 @@ class NetworkFiles:
         for path in (self._attachments, self._networks, self._memory):
             shutil.rmtree(path, ignore_errors=True)
         self.policies.unlink(missing_ok=True)
+        self.lookups.unlink(missing_ok=True)
         self.service_names.unlink(missing_ok=True)
 
     def save_attachment(self, attachment: Attachment) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -28,6 +29,7 @@ from agent.networks.leases import Leases
 from agent.networks.local import LocalNetworks
 from agent.networks.network import LocalNetwork
 from agent.networks.operations import Operations
+from agent.networks.records import limited_interface
 from agent.policy import HOST
 from agent.session.service import Session
 from agent.watched import Changes
@@ -630,12 +632,14 @@ class Networks:
         networks = tuple(attachment.network_id for attachment in attachments)
         has_route = any(each.default_route or each.foreign for each in attachments)
         upstreams = (attachments[0].upstreams or name_servers()) if has_route else ()
+        interface = limited_interface(attachments)
         await self._dns.serve(
             container_id,
             attachments[0].netns,
             networks=networks,
             upstreams=upstreams,
             replaces=_replaced_servers(attachments[0].foreign, attachments[0].engine),
+            admit=functools.partial(self.policy.gate.admit, interface) if interface else None,
         )
 
     def _save(self, attachment: Attachment) -> None:

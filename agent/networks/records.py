@@ -63,6 +63,12 @@ def member_of(attachment: Attachment) -> Member:
     )
 
 
+def limited_interface(attachments: Iterable[Attachment]) -> str:
+    """Return the outbound interface of the container with these endpoints, if it may have outbound rules."""
+    limited = (each for each in attachments if policy.OUTBOUND in (each.labels or ()))
+    return next((outbound_name(each.endpoint_id) for each in limited if each.default_route), "")
+
+
 def owner_of(attachment: Attachment) -> Owner:
     """Return what network policies know about an endpoint.
 

@@ -1,23 +1,40 @@
-"""The names that the last agent knew, for :mod:`agent.dns_standby`."""
+"""The names and the outbound rules that the last agent knew, for :mod:`agent.dns_standby`."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping
 from ipaddress import IPv4Address
 from pathlib import Path
+from typing import NamedTuple
 
 from agent.dns import records
 from agent.dns.names import NameTable
 from agent.networks import service_names
 from agent.networks.files import NetworkFiles
 from agent.networks.network import LocalNetwork
+from agent.networks.records import limited_interface
+from agent.policy.directory import Description, Directory
+from agent.policy.gate import NameGate
+from agent.policy.policies import Limited, limited_containers
 from swarm.errors import SwarmError
+from swarm.policy import Mode
 
 
-def saved_names(run_dir: Path) -> NameTable:
+class Saved(NamedTuple):
+    """``interfaces`` has the outbound interfaces of containers with outbound rules, by container id."""
+
+    names: NameTable
+    gate: NameGate
+    interfaces: Mapping[str, str]
+
+
+def saved_names(run_dir: Path) -> Saved:
     """Read them from the run directory. Nothing is changed there, because the next agent may be starting."""
     files, names = NetworkFiles(run_dir, tidy=False), NameTable()
-    attachments = files.attachments()
+    attachments, directory = files.attachments(), Directory(files.policies)
+    directory.load()
+    limited: Limited = {}
     for network in files.networks():
         with contextlib.suppress(SwarmError):
             cache = files.gossip_cache(network.id)
@@ -26,8 +43,16 @@ def saved_names(run_dir: Path) -> NameTable:
             records.follow(names, local.endpoints)
             for attachment in attachments:
                 if attachment.network_id == network.id:
+                    local.put(attachment)
                     local.announce(attachment)
             local.restore_entries()
+            description = directory.networks.get(network.id) or Description(mode=Mode.OPEN)
+            limited |= limited_containers(description, local.endpoints)
     for service in service_names.saved(files.service_names):
         service_names.put(names, service)
-    return names
+    gate = NameGate(files.lookups)
+    gate.set_rules({interface: rules for interface, (_, rules) in limited.items()})
+    interfaces = {
+        each.container_id: name for each in attachments if (name := limited_interface([each]))
+    }
+    return Saved(names, gate, interfaces)

@@ -31,7 +31,7 @@ class Table:
         name: family and name.
         owner: the part of the agent under whose name repairs are logged and counted.
         sets: the type of each set and map whose elements the agent writes.
-        logs: the definition of each set whose elements the kernel writes. They survive every change.
+        logs: the definition of each set whose elements the kernel writes, or expires. They survive every change.
         counters: the named counters, which survive too.
         user_chain: a chain for the user's own rules. In a table that has one, other additions stay as well.
     """
@@ -78,7 +78,8 @@ def change_commands(old: Table | None, new: Table, before: Elements, after: Elem
         commands += (f"add rule {table} {name} {rule}" for rule in new.chains[name].rules)
     commands += _element_commands(table, before, after)
     commands += (f"delete chain {table} {name}" for name in gone)
-    commands += (f"delete set {table} {name}" for name in old.sets if name not in new.sets)
+    unwanted = {**old.sets, **old.logs}.keys() - {*new.sets, *new.logs}
+    commands += (f"delete set {table} {name}" for name in sorted(unwanted))
     return commands
 
 

@@ -13,6 +13,7 @@ from one of our routers, and silently drops what it refuses, so that the client 
 - ``network``: turns one network's description and members into a table. Pure.
 - ``rules``, ``ingress``, ``outbound``: the nftables rules of a router, of the ingress network's router and of the host;
   ``matches``: what they share. Pure.
+- ``gate``: allows the addresses in DNS answers, for outbound rules with host names; ``resolved``: what it remembers.
 - ``explain``: finds the rule for a connection. Pure.
 """
 

@@ -40,10 +40,19 @@ def explain_network(
 
 
 def explain_outbound(
-    client: Identity, rules: Sequence[OutboundRule], address: IPAddress, port: int
+    client: Identity,
+    rules: Sequence[OutboundRule],
+    address: IPAddress,
+    port: int,
+    names: Sequence[str] = (),
 ) -> PolicyFacts:
-    """Return what a container's outbound rules say about a TCP connection, or about a ping if the port is 0."""
-    allowing = (rule for rule in rules if rule.allows(address, "tcp" if port else "icmp", port))
+    """Return what a container's outbound rules say about a TCP connection, or about a ping if the port is 0.
+
+    ``names`` are those for which it has been given the address.
+    """
+    allowing = (
+        rule for rule in rules if rule.allows(address, "tcp" if port else "icmp", port, names)
+    )
     return PolicyFacts(
         mode=Mode.ENFORCE,
         outbound=True,
@@ -51,7 +60,7 @@ def explain_outbound(
         is_service=bool(client.service),
         rules=tuple(map(str, rules)),
         rule=str(next(allowing, "")),
-        ping=any(rule.allows(address, "icmp", 0) for rule in rules),
+        ping=any(rule.allows(address, "icmp", 0, names) for rule in rules),
     )
 
 

@@ -3,11 +3,16 @@
 It recognises a container by the host's end of its outbound interface, which the container cannot forge. Requests are judged
 before the translation of published ports and replies after it, so the rules also cover those ports and the host itself.
 Every packet is judged, which ends a connection together with its rule; the host's connection marks belong to others.
+
+A host name in a rule has two sets of interfaces and addresses. :mod:`agent.policy.gate` fills the *resolved* set from DNS
+answers, and new connections need an element in it. Their packets fill the *used* set, which is enough for a connection that
+exists. So a connection outlives its TTL, but not its rule.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import itertools
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from agent.nft import Elements, Table
@@ -24,7 +29,12 @@ from agent.policy.matches import (
     record_rules,
 )
 from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQUEST
-from swarm.policy import OutboundRule
+from swarm.policy import OutboundRule, names_in
+
+MAX_USED: Final = 65535
+"""Elements of a used set. A connection that finds it full ends with its TTL."""
+USED_TIMEOUT: Final = "5d"
+"""As long as the kernel tracks an idle TCP connection."""
 
 _NEIGHBOURS: Final = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } ip6 hoplimit 255"
 
@@ -66,14 +76,48 @@ def table(limited: Mapping[str, tuple[OutboundRule, ...]]) -> tuple[Table, Eleme
                     for ports in port_matches(rule.ports, way.port)
                     for prefixes in prefix_matches(rule.prefixes, way.server)
                 ),
+                *(
+                    line
+                    for rule in rules
+                    for line in _name_rules(rule, way.port, way.server, allow)
+                ),
                 refuse,
+            )
+    logs = {f"{name}{v}": flow_set("ifname", v) for name in (ALLOWED, REFUSED) for v in IP}
+    for pattern in sorted(names_in(rule for rules in limited.values() for rule in rules)):
+        for version in IP:
+            key = f"ifname . ipv{version}_addr"
+            logs[resolved_set(pattern, version)] = f"{key}; flags timeout"
+            logs[used_set(pattern, version)] = (
+                f"{key}; flags dynamic,timeout; timeout {USED_TIMEOUT}; size {MAX_USED}"
             )
     layout = Table(
         name=OUTBOUND_TABLE,
         owner="policy",
         chains=hooked(chains, prerouting=-110, postrouting=110),
         sets={"limited": "ifname", **{way.name: "ifname : verdict" for way in DIRECTIONS}},
-        logs={f"{name}{v}": flow_set("ifname", v) for name in (ALLOWED, REFUSED) for v in IP},
+        logs=logs,
         counters=(ALLOWED, REFUSED, UNRECORDED),
     )
     return layout, by_set(elements)
+
+
+def resolved_set(pattern: str, version: int) -> str:
+    return f"resolved{version}-{digest([pattern])}"
+
+
+def used_set(pattern: str, version: int) -> str:
+    return f"used{version}-{digest([pattern])}"
+
+
+def _name_rules(rule: OutboundRule, port: str, server: str, allow: str) -> Iterator[str]:
+    """Yield what allows the names of a rule in one direction; ``port`` and ``server`` are the fields of the server."""
+    for pattern, ports, version in itertools.product(
+        rule.names, port_matches(rule.ports, port), IP
+    ):
+        key = f"{'iifname' if server == 'daddr' else 'oifname'} . {IP[version]} {server}"
+        resolved, used = (f"@{name(pattern, version)}" for name in (resolved_set, used_set))
+        update = f"update {used} {{ {key} }}"
+        yield f"{ports} ct status & confirmed != 0 {key} {used} {update} {allow}"
+        yield f"{ports} {key} {resolved} {update} {allow}"
+        yield f"{ports} {key} {resolved} {allow}"  # the used set is full

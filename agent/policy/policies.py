@@ -21,6 +21,7 @@ from agent.nft.keeper import Keeper
 from agent.policy import ingress, outbound, rules
 from agent.policy.directory import Description, Directory, lenient
 from agent.policy.explain import explain_ingress, explain_network, explain_outbound
+from agent.policy.gate import LOOKUPS, NameGate
 from agent.policy.matches import by_set
 from agent.policy.network import Change, NetworkTable, resolve
 from agent.session.service import Session
@@ -39,6 +40,9 @@ RETRY: Final = 0.5
 """Seconds until a change that has failed is repeated."""
 DESCRIPTION_TIMEOUT: Final = 10.0
 """Seconds that a new container waits for the rules that protect or limit it."""
+
+Limited = dict[str, tuple[Identity, tuple[OutboundRule, ...]]]
+"""Containers and their outbound rules, by the name of their outbound interface."""
 
 log = structlog.get_logger(component="policy")
 
@@ -76,17 +80,22 @@ class Policies:
     Args:
         session: the session with a manager.
         dataplane: runs the changes in its worker.
-        path: cache of the last policies received.
+        path: cache of the last policies received. The gate's journal is beside it.
+
+    Attributes:
+        gate: gets the DNS answers for containers with outbound rules.
     """
 
     def __init__(self, session: Session, dataplane: Dataplane, path: Path) -> None:
+        self.gate = NameGate(path.with_name(LOOKUPS))
+        self._repairs: int | None = None  # of our tables, when the gate was last brought up to date
         self._session = session
         self._dataplane = dataplane
         self._directory = Directory(path)
         self._directory.load()
         self._networks: dict[str, _Network] = {}
         self._host = _Scope(name=rules.OUTBOUND_TABLE, unknown=True)
-        self._limited: dict[str, tuple[Identity, tuple[OutboundRule, ...]]] = {}
+        self._limited: Limited = {}
         self._restored = asyncio.Event()
         self._following = False
         self._described = Changes()
@@ -133,8 +142,9 @@ class Policies:
 
     def explain_outbound(self, interface: str, address: IPAddress, port: int) -> PolicyFacts | None:
         """Return what outbound rules say about a connection; None if the container has none."""
-        limited = self._limited.get(interface)
-        return None if limited is None else explain_outbound(*limited, address, port)
+        if (limited := self._limited.get(interface)) is None:
+            return None
+        return explain_outbound(*limited, address, port, self.gate.names(interface, address))
 
     def before_change(self, callback: Callable[[str], Awaitable[None]]) -> None:
         """Await a function before an address or interface loses its owner, or a table is removed.
@@ -246,12 +256,16 @@ class Policies:
 
     async def run(self) -> None:
         """Follow the managers until cancelled; the tables stay."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow())
-            while True:
-                await self._wake.take()
-                if not all([await self.try_apply(each) for each in (*self._networks, HOST)]):
-                    await asyncio.sleep(RETRY)
+        self._dataplane.watch(
+            lambda place: self._wake.set() if place == HOST and self._limited else None
+        )
+        with contextlib.closing(self.gate):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._follow())
+                while True:
+                    await self._wake.take()
+                    if not all([await self.try_apply(each) for each in (*self._networks, HOST)]):
+                        await asyncio.sleep(RETRY)
 
     async def _follow(self) -> None:
         async def read(channel: grpc.aio.Channel) -> None:
@@ -338,14 +352,20 @@ class Policies:
         return self._directory.networks.get(network_id) or Description(mode=Mode.OPEN)
 
     async def _apply_host(self) -> None:
-        limited = {}
+        limited: Limited = {}
         for network_id, network in self._networks.items():
-            description = self._description(network_id)
-            for member in network.endpoints.local.values():
-                if member.outbound and (allowed := _outbound(description, member)) is not None:
-                    limited[member.outbound[0]] = (_identity(description, member), allowed)
-        if limited == self._limited and not self._host.unknown:
-            return
+            limited |= limited_containers(self._description(network_id), network.endpoints)
+        is_changed = limited != self._limited or self._host.unknown
+        if is_changed:
+            await self._write_host(limited)
+        repairs = self._dataplane.table_repairs["policy"] if limited else None
+        if is_changed or repairs != self._repairs:
+            repaired, self._repairs = repairs != self._repairs, None
+            allowed = {name: each[1] for name, each in limited.items()}
+            await self.gate.configure(allowed, repaired=repaired)
+            self._repairs = repairs
+
+    async def _write_host(self, limited: Limited) -> None:
         if not limited:
             await self._remove(HOST, self._host)
             self._limited = {}
@@ -384,6 +404,15 @@ class Policies:
     async def _announce(self, network_id: str) -> None:
         for callback in self._callbacks:
             await callback(network_id)
+
+
+def limited_containers(description: Description, endpoints: EndpointTable) -> Limited:
+    """Return this node's containers on a network that have outbound rules."""
+    return {
+        member.outbound[0]: (_identity(description, member), allowed)
+        for member in endpoints.local.values()
+        if member.outbound and (allowed := _outbound(description, member)) is not None
+    }
 
 
 def _outbound(description: Description, member: Member) -> tuple[OutboundRule, ...] | None:

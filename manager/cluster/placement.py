@@ -18,7 +18,7 @@ from manager.cluster.endpoints import needs_ingress
 from manager.cluster.fixed_addresses import slot_addresses
 from manager.cluster.network_spec import check_platform, is_encrypted
 from manager.cluster.nodes import has_overlay_driver, runs_own_agent
-from manager.cluster.policy import is_limited, why_unfit
+from manager.cluster.policy import why_unfit
 from manager.cluster.requirements import unsupported
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import check_networks, service_networks
@@ -311,7 +311,7 @@ class Placer:
         node, service = self._tx.nodes.require(node_id), template.service
         networks = (network for network, _ in template.attachments)
         if reason := unsupported(node.description, service.spec) or why_unfit(
-            node.description, networks, limited=is_limited(service.spec)
+            node.description, networks, service.spec
         ):
             raise _refused(
                 RefusalReason.NODE_LACKS_DRIVER,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
@@ -12,7 +13,15 @@ from manager.store import Transaction, holds_addresses, name_of
 from swarm import policy
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
-from swarm.model import Network, NetworkSpec, Node, NodeDescription, ServiceSpec, Task
+from swarm.model import (
+    Network,
+    NetworkSpec,
+    Node,
+    NodeDescription,
+    ServiceSpec,
+    Task,
+    TaskState,
+)
 from swarm.policy import Mode
 from swarm.specs import container_of
 
@@ -24,6 +33,20 @@ def requirements(spec: ServiceSpec | NetworkSpec) -> Iterator[tuple[Feature, str
         yield Feature.POLICY, f"label {policy.MODE}"
     if policy.OUTBOUND in labels:
         yield Feature.POLICY, f"label {policy.OUTBOUND}"
+    if _names_hosts(labels):
+        yield Feature.OUTBOUND_NAMES, f"a host name in label {policy.OUTBOUND}"
+
+
+def _names_hosts(labels: Mapping[str, str]) -> bool:
+    return policy.OUTBOUND in labels and _has_names(labels[policy.OUTBOUND])
+
+
+@functools.lru_cache(maxsize=256)  # the scheduler asks for every node
+def _has_names(text: str) -> bool:
+    try:
+        return bool(policy.names_in(policy.parse_outbound(text)))
+    except InvalidArgumentError:
+        return False
 
 
 def check_service_policy(spec: ServiceSpec, networks: Iterable[Network]) -> None:
@@ -55,18 +78,44 @@ def escapes_limits(spec: ServiceSpec, task: Task) -> bool:
 
 
 def why_unfit(
-    description: NodeDescription | None, networks: Iterable[Network], *, limited: bool = False
+    description: NodeDescription | None,
+    networks: Iterable[Network],
+    spec: ServiceSpec | None = None,
 ) -> str:
-    """Return why a node cannot have a container on these networks, or one with outbound rules; empty if it can."""
+    """Return why a node cannot have a container on these networks, or with a service's outbound rules; empty if it can."""
     settings = [
         f"the policy of network {network.spec.annotations.name}"
         for network in networks
         if policy.mode_of(network.spec.annotations.labels) is Mode.ENFORCE
     ]
-    if limited:
+    if spec is not None and is_limited(spec):
         settings.append("outbound rules")
-    reason = lacks(description, Feature.POLICY) if settings else None
-    return f"{reason}, which cannot enforce {settings[0]}" if reason else ""
+    if settings and (reason := lacks(description, Feature.POLICY)):
+        return f"{reason}, which cannot enforce {settings[0]}"
+    needs_names = spec is not None and _names_hosts(spec.annotations.labels)
+    reason = lacks(description, Feature.OUTBOUND_NAMES) if needs_names else None
+    return f"{reason}, which cannot enforce outbound rules with host names" if reason else ""
+
+
+def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
+    """Check that a service's first rule with a host name can take effect in the tasks that it does not replace."""
+    service = (
+        tx.services.find(spec.annotations.name) if _names_hosts(spec.annotations.labels) else None
+    )
+    if service is None or _names_hosts(service.spec.annotations.labels):
+        return
+    used = {
+        task.node_id
+        for task in tx.tasks.by_service(service.id)
+        if task.desired_state <= TaskState.RUNNING
+        and holds_addresses(task)
+        and not escapes_limits(spec, task)
+    }
+    if nodes := _lacking(tx, used, Feature.OUTBOUND_NAMES):
+        raise PreconditionError(
+            f"service {spec.annotations.name} has tasks on nodes that cannot enforce outbound rules"
+            f" with host names ({nodes}): upgrade these nodes, or move the tasks first"
+        )
 
 
 def check_node_policy(network: Network, node: Node) -> None:
@@ -116,15 +165,19 @@ def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str
 
 def _check_nodes_in_use(tx: Transaction, network: Network) -> None:
     used = {task.node_id for task in tx.tasks.by_network(network.id) if holds_addresses(task)}
-    reasons = sorted(
-        f"{name_of(node) or node.id} {reason}"
-        for node in filter(None, map(tx.nodes.get, used))
-        if (reason := lacks(node.description, Feature.POLICY))
-    )
-    if reasons:
-        more = f", and {len(reasons) - MAX_NAMED} more" if len(reasons) > MAX_NAMED else ""
+    if nodes := _lacking(tx, used, Feature.POLICY):
         raise PreconditionError(
             f"network {network.spec.annotations.name} has containers on nodes that cannot enforce a"
-            f" policy ({', '.join(reasons[:MAX_NAMED])}{more}): move them to nodes with the current"
-            " Overswarm first"
+            f" policy ({nodes}): move them to nodes with the current Overswarm first"
         )
+
+
+def _lacking(tx: Transaction, node_ids: Iterable[str], feature: Feature) -> str:
+    """Name some of these nodes that lack a feature, with the reason; empty if all have it."""
+    reasons = sorted(
+        f"{name_of(node) or node.id} {reason}"
+        for node in filter(None, map(tx.nodes.get, node_ids))
+        if (reason := lacks(node.description, feature))
+    )
+    more = f", and {len(reasons) - MAX_NAMED} more" if len(reasons) > MAX_NAMED else ""
+    return ", ".join(reasons[:MAX_NAMED]) + more

@@ -32,7 +32,7 @@ _OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] 
 )
 
 
-_PER_TASK: Final = frozenset({Feature.SCHEDULING, Feature.POLICY})
+_PER_TASK: Final = frozenset({Feature.SCHEDULING, Feature.POLICY, Feature.OUTBOUND_NAMES})
 """Features that only managers must have. Other nodes stay, and get no containers that need them."""
 
 
@@ -40,6 +40,8 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
     """Check that all nodes can honour a spec that is about to be stored. Raises as :func:`require_features`."""
     if needed := _requirements(spec):
         require_features(tx.nodes.all(), spec)
+        if isinstance(spec, ServiceSpec):
+            policy.check_running_tasks(tx, spec)
         tx.use_features(scheduling=any(feature is Feature.SCHEDULING for feature, _ in needed))
 
 

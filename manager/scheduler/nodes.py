@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 from manager.cluster.devices import why_not_offered
 from manager.cluster.nodes import can_run, engine_of
-from manager.cluster.policy import is_limited, why_unfit
+from manager.cluster.policy import why_unfit
 from manager.cluster.service_spec import service_networks
 from manager.cluster.tasks import is_current, runtime_of, status_time
 from manager.scheduler.capacity import Capacity, host_ports
@@ -274,8 +274,7 @@ class NodeChooser:
             if runtime_of(spec) != "container":
                 return _NO_RUNTIME
             return _ENGINE_DOWN if has_engine_outage(node) else _NO_ENGINE
-        limited = is_limited(self._service.spec)
-        if reason := why_unfit(node.description, self._networks, limited=limited):
+        if reason := why_unfit(node.description, self._networks, self._service.spec):
             return _UNSUPPORTED + reason
         if reason := why_not_offered(node.description, self._service.spec.annotations.labels):
             return _UNSUPPORTED + reason

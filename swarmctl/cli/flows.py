@@ -84,7 +84,7 @@ def flows(
     network_ids = [_network_id(observed, network)] if network else None
     observed = observed.only(network_ids, first)
     warned = _warn(observed, set())
-    rows = _rows(observed.flows, observed.names, filters)
+    rows = _rows(observed.flows, observed.names, filters, form)
     if not observed.flows and (hint := _why_nothing(observed, network_ids)):
         click.echo(hint, err=True)
     if not follow:
@@ -101,7 +101,7 @@ def flows(
             warned.add(str(error))
             continue
         warned = _warn(observed.only(since=first), warned)
-        _print_events(_rows(observed.new, observed.names, filters), form)
+        _print_events(_rows(observed.new, observed.names, filters, form), form)
 
 
 @click.group(cls=Group, lazy={"check": "swarmctl.cli.policy_check:check"})
@@ -267,17 +267,25 @@ def _warn(observed: Observed, warned: set[str]) -> set[str]:
 
 
 def _rows(
-    found: Iterable[FlowFacts], names: Mapping[str, str], filters: Mapping[str, list[str]]
+    found: Iterable[FlowFacts],
+    names: Mapping[str, str],
+    filters: Mapping[str, list[str]],
+    form: str,
 ) -> list[Row]:
-    rows = (_row(flow, names[flow.key.network_id]) for flow in found)
-    return [row for row in rows if _passes(row, filters)]
+    """The table has one row for all addresses of a host name; other formats have the addresses, too."""
+    from swarmctl.flows.collect import by_name
+
+    found = [each for each in found if _passes(_row(each, names[each.key.network_id]), filters)]
+    shown = by_name(found, names) if form in {"", "table"} else found
+    return [_row(flow, names[flow.key.network_id]) for flow in shown]
 
 
 def _passes(row: Row, filters: Mapping[str, list[str]]) -> bool:
+    servers = {row["Server"], row["To"], *row["ServerNames"]}
     tests = {
         "client": lambda text: text in {row["Client"], row["From"]},
-        "server": lambda text: text in {row["Server"], row["To"]},
-        "name": lambda text: text in {row["Client"], row["From"], row["Server"], row["To"]},
+        "server": lambda text: text in servers,
+        "name": lambda text: text in {row["Client"], row["From"], *servers},
         "port": lambda text: text in {str(row["Port"]), row["Ports"]},
         "verdict": lambda text: text == row["Verdict"],
     }
@@ -285,7 +293,7 @@ def _passes(row: Row, filters: Mapping[str, list[str]]) -> bool:
 
 
 def _row(flow: FlowFacts, network: str) -> Row:
-    from swarmctl.flows.collect import port_text
+    from swarmctl.flows.collect import port_text, server_text
 
     key = flow.key
     return {
@@ -295,6 +303,7 @@ def _row(flow: FlowFacts, network: str) -> Row:
         "ClientKind": key.client_kind,
         "Server": key.server,
         "ServerKind": key.server_kind,
+        "ServerNames": list(key.server_names),
         "Protocol": key.protocol,
         "Port": key.port,
         "Verdict": key.verdict,
@@ -302,7 +311,7 @@ def _row(flow: FlowFacts, network: str) -> Row:
         "FirstSeen": rfc3339(flow.first_seen // 10**9 * 10**9),
         "LastSeen": rfc3339(flow.last_seen // 10**9 * 10**9),
         "From": _selector(key.client_kind, key.client),
-        "To": _selector(key.server_kind, key.server),
+        "To": _selector(key.server_kind, server_text(key)),
         "Ports": port_text(key),
         "Age": f"{since(flow.last_seen)} ago",
     }

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_address
+
+from swarm.errors import InvalidArgumentError
 from swarm.facts import ConnectionFacts, PolicyFacts
-from swarm.policy import Mode
+from swarm.policy import Mode, can_be_named, is_host_name, names_in, parse_outbound
 from swarmctl.diagnose.check import Check, failed, passed, warning
 
 
@@ -24,17 +27,24 @@ def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
     return warning("policy", f"only audited by network {network}: {text}", fix, "policy")
 
 
-def judge_outbound(facts: PolicyFacts, address: str, port: int) -> Check:
-    """Return what a container's outbound rules do with a connection to a TCP port, or with a ping."""
+def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") -> Check:
+    """Return what a container's outbound rules do with a connection to a TCP port, or with a ping.
+
+    ``name`` is the one that the container has just looked up to get the address.
+    """
     if facts.rule:
         return passed("policy", f"allowed by this outbound rule of {facts.client}: {facts.rule}")
-    rule = f"{port or 'icmp'} to {address}"
+    name = name.lower().removesuffix(".")
+    by_name = is_host_name(name) and can_be_named(ip_address(address))
+    rule = f"{port or 'icmp'} to {name if by_name else address}"
     fix = (
         f"swarm service update --outbound-add '{rule}' {facts.client}"
         if facts.is_service
         else f"start the container with '{rule}' in its label overswarm.outbound"
     )
     text = f"refused: no outbound rule of {facts.client} allows {rule} ({_listed(facts)})"
+    if not by_name and any(map(_has_names, facts.rules)):
+        text += "; a host name allows only remote addresses from DNS answers that have not expired"
     return failed("policy", text, fix if port else f"name a port with --port, or: {fix}", "policy")
 
 
@@ -51,6 +61,13 @@ def judge_ingress(facts: PolicyFacts, address: str, tried: ConnectionFacts | Non
         " the published ports of tasks that are on no enforcing network"
     )
     return failed("ingress", text, fix, "no-answer")
+
+
+def _has_names(rule: str) -> bool:
+    try:
+        return bool(names_in(parse_outbound(rule)))
+    except InvalidArgumentError:
+        return False
 
 
 def _listed(facts: PolicyFacts) -> str:

@@ -187,7 +187,7 @@ def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
         yield judge_ingress(policy, address, None if policy.outbound else attempt())
         return
     if policy is not None and policy.outbound:
-        yield judge_outbound(policy, address, port)
+        yield judge_outbound(policy, address, port, names.target)
         if not policy.rule:
             return
     yield judge_outside(names, attempt())

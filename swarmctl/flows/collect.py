@@ -159,6 +159,17 @@ def port_text(key: FlowKey) -> str:
     return f"{key.port}/{key.protocol}" if key.port else key.protocol
 
 
+def server_text(key: FlowKey) -> str:
+    """Return the host names of a server outside if the client has looked it up; otherwise the server as it is."""
+    return ", ".join(key.server_names) or key.server
+
+
+def by_name(flows: Iterable[FlowFacts], names: Mapping[str, str]) -> tuple[FlowFacts, ...]:
+    """Return one flow for all addresses of a host name; ``names`` are those of the networks."""
+    named = (replace(each, key=replace(each.key, server=server_text(each.key))) for each in flows)
+    return _summed(named, names)
+
+
 def _summed(flows: Iterable[FlowFacts], names: Mapping[str, str]) -> tuple[FlowFacts, ...]:
     """Return one flow for each key, sorted, without those of unknown networks."""
     sums: dict[FlowKey, FlowFacts] = {}

@@ -10,7 +10,7 @@ import contextlib
 import ipaddress
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 from swarm.errors import InvalidArgumentError
@@ -30,16 +30,19 @@ from swarm.policy import (
     Ports,
     Rule,
     format_rules,
+    is_host_name,
+    matches_name,
     mode_of,
+    names_in,
     parse_allow,
     parse_outbound,
     parse_target,
     targets_of,
 )
-from swarmctl.flows.collect import Observed, port_text
+from swarmctl.flows.collect import Observed, port_text, server_text
 from swarmctl.text import printable
 
-_Peer = TypeVar("_Peer", Client, IPNetwork)
+_Peer = TypeVar("_Peer", Client, IPNetwork, str)
 _Rule = TypeVar("_Rule", Rule, OutboundRule)
 
 _ALL: Final = Ports("all")
@@ -183,10 +186,7 @@ class _Writer:
         if incoming or ALLOW in present:
             texts[ALLOW] = self._allow(name, present.get(ALLOW, "none"), incoming, stack)
         if OUTBOUND in present:
-            groups = self._grouped(outgoing, _destination)
-            rules = [OutboundRule(ports, prefixes) for ports, prefixes in groups]
-            kept = _parsed(present[OUTBOUND], parse_outbound) if self._result.keeps_rules else ()
-            texts[OUTBOUND] = self._checked(name, (*kept, *rules), parse_outbound)
+            texts[OUTBOUND] = self._outbound(name, present[OUTBOUND], outgoing)
         if labels := {label: text for label, text in texts.items() if text}:
             replaces = {
                 key: present[key] for key in labels if present.get(key, labels[key]) != labels[key]
@@ -206,6 +206,24 @@ class _Writer:
         old = _parsed(present, parse_allow)
         kept = old if self._result.keeps_rules else _by_label(old, incoming)
         return self._checked(server, (*kept, *rules), parse_allow)
+
+    def _outbound(self, client: str, present: str, outgoing: list[FlowKey]) -> str:
+        """Name the hosts that were looked up, because their addresses change. A wildcard in use stays."""
+        old = _parsed(present, parse_outbound)
+        wildcards = sorted(name for name in names_in(old) if name.startswith("*"))
+        named = [
+            replace(key, server=next((w for w in wildcards if matches_name(w, name)), name))
+            for key in outgoing
+            if _is_named(key)
+            for name in key.server_names
+        ]
+        bare = [key for key in outgoing if not _is_named(key)]
+        rules = [
+            *(OutboundRule(ports, (), names) for ports, names in self._grouped(named, _host)),
+            *(OutboundRule(*group) for group in self._grouped(bare, _destination)),
+        ]
+        kept = old if self._result.keeps_rules else _by_name(old, bare)
+        return self._checked(client, (*kept, *rules), parse_outbound)
 
     def _checked(
         self, owner: str, rules: Iterable[_Rule], parse: Callable[[str], tuple[_Rule, ...]]
@@ -295,6 +313,29 @@ def _by_label(rules: Iterable[Rule], incoming: Iterable[FlowKey]) -> Iterator[Ru
             yield Rule(ports, clients)
 
 
+def _by_name(rules: Sequence[OutboundRule], bare: Iterable[FlowKey]) -> Iterator[OutboundRule]:
+    """Yield the rules with names that may have allowed a flow whose name was not recorded."""
+    used = set()
+    for key in bare:
+        address = _destination(key).network_address
+        if key.verdict == ALLOWED and not any(
+            rule.allows(address, key.protocol, key.port) for rule in rules
+        ):
+            used.add((key.protocol, key.port))
+    for rule in rules:
+        ports = tuple(each for each in rule.ports if any(each.matches(*pair) for pair in used))
+        if ports and rule.names:
+            yield OutboundRule(ports, (), rule.names)
+
+
+def _is_named(key: FlowKey) -> bool:
+    return bool(key.server_names) and all(map(is_host_name, key.server_names))
+
+
+def _host(key: FlowKey) -> str:
+    return key.server
+
+
 def _network_ids(service: Service, networks: Iterable[Network]) -> Collection[str]:
     targets = {each.target for each in service.spec.task.networks or service.spec.networks}
     return {each.id for each in networks if {each.id, each.spec.annotations.name} & targets}
@@ -305,7 +346,7 @@ def _without_verdict(key: FlowKey) -> tuple[str, ...]:
 
 
 def _describe(key: FlowKey) -> str:
-    return printable(f"{key.client} -> {key.server} {port_text(key)}")
+    return printable(f"{key.client} -> {server_text(key)} {port_text(key)}")
 
 
 def _ports(key: FlowKey) -> Ports:

@@ -11,7 +11,7 @@ from swarm.errors import InvalidArgumentError
 from swarm.flows import ALLOWED, AUDITED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowFacts, FlowKey
 from swarm.model import Service
 from swarm.policy import ALLOW, STACK_LABEL, parse_allow, service_identity
-from swarmctl.flows.collect import Observed, port_text
+from swarmctl.flows.collect import Observed, port_text, server_text
 from swarmctl.ui.state import Json
 
 RECENT: Final = 3600.0
@@ -58,7 +58,7 @@ def describe_flows(
         exist = client not in parties and (server not in parties or server == OUTSIDE)
         is_recent = flow.last_seen / 1e9 > now - RECENT
         if key.verdict in _SEVERITY and (is_recent or (exist and key.verdict != REFUSED)):
-            histories[client, server, key.network_id, key.server, port_text(key)].append(flow)
+            histories[client, server, key.network_id, server_text(key), port_text(key)].append(flow)
     found = _without_scans(
         _present(client, server, flows, services)
         for (client, server, *_), flows in histories.items()
@@ -93,7 +93,7 @@ def _present(
         "verdict": verdict,
         "count": sum(each.connections for each in counted),
         "last": latest.last_seen // 10**9,
-    } | ({"address": key.server} if key.server_kind == OUTSIDE else {})
+    } | ({"address": server_text(key)} if key.server_kind == OUTSIDE else {})
 
 
 def _without_scans(flows: Iterable[Json]) -> list[Json]:

@@ -17,7 +17,9 @@ def test_rules_allow_and_refuse(nodes, tmp_path):
     places = {"api": (nodes.one, 2), "db": (nodes.two, 3)}
     api, db = (nodes.box(n, f"10.0.1.{i}/24", f"fd00:1::{i}/64") for n, i in places.values())
     rules = {"db": parse_allow("7777, icmp from container:api, 10.8.0.0/24")}
-    host_table = outbound.table({"gw0": parse_outbound("443, 1-99/udp to 10.1.0.0/16, fd00::/8")})
+    host_table = outbound.table(
+        {"gw0": parse_outbound("443, 1-99/udp to 10.1.0.0/16, fd00::/8, *.a.org")}
+    )
     file = tmp_path / "rules"
     for node in (nodes.one, nodes.two):
         members = {

@@ -313,6 +313,7 @@ class FakeDns:
         networks: tuple[str, ...],
         upstreams: tuple[str, ...] = (),
         replaces: tuple[str, ...] = (),
+        admit: object = None,
     ) -> None:
         await asyncio.sleep(0)
         if key not in self.served:

@@ -162,8 +162,7 @@ class Monitor:
     """
 
     def __init__(self) -> None:
-        with contextlib.suppress(OSError):  # otherwise our own changes cause needless checks
-            Path("/proc/thread-self/comm").write_text(THREAD_NAME, encoding="ascii")
+        claim_thread()
         self.containers = ContainerMonitor()
         self.sysctls = SysctlMonitor(self._inside)
         self._host = own_netns()
@@ -257,6 +256,12 @@ class Monitor:
                     _decode(subscription, data, notes)
             self.sysctls.announced |= notes.sysctls
         return found
+
+
+def claim_thread() -> None:
+    """Mark the calling thread's nftables transactions as our own, which need no check."""
+    with contextlib.suppress(OSError):
+        Path("/proc/thread-self/comm").write_text(THREAD_NAME, encoding="ascii")
 
 
 def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> None:

@@ -291,6 +291,7 @@ class Upstream(asyncio.DatagramProtocol):
     def __init__(self) -> None:
         self.silent = False
         self.asked: list[str] = []
+        self.clients: set[tuple[str, int]] = set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport: asyncio.DatagramTransport = transport  # type: ignore[assignment]
@@ -298,6 +299,7 @@ class Upstream(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         query = dns.message.from_wire(data)
         self.asked.append(query.question[0].name.to_text())
+        self.clients.add(addr)
         if self.silent:
             return
         response = dns.message.make_response(query)
@@ -336,6 +338,7 @@ async def test_unknown_names_are_for_the_engines_own_server(netns: str) -> None:
         with Nftables() as nft:
             nft.run(
                 "add table ip nat\n"
+                "flush table ip nat\n"
                 "add chain ip nat output { type nat hook output priority -100; }\n"
                 "add rule ip nat output ip daddr 127.0.0.11 udp dport 53 "
                 f"dnat to 127.0.0.11:{sock.getsockname()[1]}"
@@ -350,9 +353,18 @@ async def test_unknown_names_are_for_the_engines_own_server(netns: str) -> None:
             assert texts(await ask(netns, "db")) == ["10.0.1.9"]
             assert texts(await ask(netns, "example.org")) == ["192.0.2.80"]
             assert (await ask(netns, "theirs")).answer
+            assert len(engine.clients) == 1  # the socket is used again
+            restarted, before = await inside(netns, engine_socket), transport
+            transport, _ = await loop.create_datagram_endpoint(lambda: engine, sock=restarted)
+            before.abort()
+            assert (await ask(netns, "again")).answer
             engine.silent = True
             assert (await ask(netns, "nosuch")).rcode() == dns.rcode.NXDOMAIN
-            assert engine.asked == ["example.org.", "theirs.", "nosuch."]
+            assert engine.asked == ["example.org.", "theirs.", "again.", "nosuch."]
+            engine.silent = False
+            assert (await ask(netns, "last")).answer
+        sockets = await inside(netns, Path("/proc/thread-self/net/udp").read_text)
+        assert len(sockets.splitlines()) == 2  # a heading, and the engine's
     finally:
         transport.abort()
 

@@ -103,6 +103,14 @@ def policy_call(name, *args):
     return found(*args) if callable(found) else found
 
 
+def policy_admit(interface, answer):
+    return _in_loop(_state["policies"].gate.admit(interface, answer))
+
+
+def set_constants(module, **values):
+    vars(importlib.import_module(module)).update(values)
+
+
 def policy_check():
     """Compare the tables with the kernel now; return how often they have differed so far."""
 

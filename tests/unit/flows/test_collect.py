@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from support.flows import flow, network, service
 
 from swarm.facts import Facts
 from swarm.flows import RecordingFacts
 from swarmctl.diagnose.nodes import Answer
-from swarmctl.flows.collect import Collector, Observed
+from swarmctl.flows.collect import Collector, Observed, by_name
 from swarmctl.ui.graph import RECENT, describe_flows
 from swarmctl.ui.history import History
 from swarmctl.ui.problems import ONGOING, find_problems
@@ -144,3 +146,10 @@ def test_a_port_scan_is_one_arrow():
         ("80/tcp", 1),
         ("300 ports", 300),
     ]
+
+
+def test_the_addresses_of_a_host_name_add_up():
+    flows = [flow(f"api outside=192.0.2.{number} 443/tcp allowed", number) for number in (1, 2, 4)]
+    flows[:2] = (replace(f, key=replace(f.key, server_names=("a.org", "b.org"))) for f in flows[:2])
+    summed = [(each.key.server, each.connections) for each in by_name(flows, {"": ""})]
+    assert summed == [("192.0.2.4", 4), ("a.org, b.org", 3)]

@@ -291,3 +291,28 @@ def test_long_lists_are_split_and_too_many_rules_are_reported():
     suggestion = suggested(SHOP, *flows)
     assert rules(suggestion) == {}
     assert "shop_db needs wider rules" in suggestion.gaps[0]
+
+
+def outside(address, port, *names):
+    found = flow(f"api outside={address} {port}/tcp allowed")
+    return replace(found, key=replace(found.key, server_names=names))
+
+
+def test_hosts_that_were_looked_up_are_suggested_by_name():
+    suggestion = suggested(
+        [service("api", {OUTBOUND: "all to any; 443 to *.example.org, *.unused.org"})],
+        outside("192.0.2.1", 443, "api.example.com"),
+        outside("192.0.2.2", 443, "api.example.com", "www.example.com"),
+        outside("192.0.2.3", 443, "a.example.org"),
+        outside("192.0.2.4", 25),
+        outside("192.0.2.5", 25, "x; all to any"),
+    )
+    assert rules(suggestion, OUTBOUND)["api"] == (
+        "443 to *.example.org, api.example.com, www.example.com; 25 to 192.0.2.4/32, 192.0.2.5/32"
+    )
+
+
+def test_a_rule_with_names_stays_if_it_has_allowed_a_flow_without_any():
+    services = [service("api", {OUTBOUND: "80, 443 to *.example.org"})]
+    suggestion = suggested(services, outside("192.0.2.1", 443))
+    assert rules(suggestion, OUTBOUND)["api"] == "443 to *.example.org; 443 to 192.0.2.1/32"

@@ -114,7 +114,7 @@ def test_invalid_rules(text, message):
         parse_allow(text)
 
 
-@pytest.mark.parametrize("text", ["443 to example.org", "443 from any", "443 to fe80::1%x"])
+@pytest.mark.parametrize("text", ["443 to example", "443 from any", "443 to fe80::1%x"])
 def test_invalid_outbound_rules(text):
     with pytest.raises(InvalidArgumentError, match="invalid rule"):
         parse_outbound(text)

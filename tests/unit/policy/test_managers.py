@@ -9,7 +9,7 @@ from support.managers.scheduling.world import running_world
 from manager.cluster.networks import create_network
 from manager.cluster.placement import place_tasks
 from manager.cluster.policy import check_service_policy, set_policy
-from manager.cluster.services import remove_service
+from manager.cluster.services import remove_service, update_service
 from manager.cluster.tasks import attach_container
 from manager.rpc.policies import PolicyFeed
 from swarm.api.docker.swarmkit import specs_pb2
@@ -173,3 +173,36 @@ def test_a_node_is_sent_what_changes_on_its_own_networks(world):
     world.write(lambda tx: remove_service(tx, "web"))
     world.run(0.001)
     assert sent().removed_service_ids == ["web"]
+
+
+def without_names(world, node_id):
+    """Make a node one of the release before rules with host names."""
+    labels = {AGENT_VERSION_LABEL: "0.2.0", FEATURES_LABEL: "policy"}
+    engine = EngineDescription(labels=labels, plugins=PLUGINS)
+    world.edit_node(
+        node_id, lambda n: replace(n, description=replace(n.description, engine=engine))
+    )
+
+
+def test_host_names_need_a_node_that_knows_them(world):
+    without_names(world, "n2")
+    labels = {OUTBOUND: "443 to api.example.com"}
+    deploy(world, on_net(world.spec("web", replicas=3), **labels))
+    assert load(world) == {"n1": 3}
+    world.set_label("n1", "no")
+    deploy(world, on_net(world.spec("old", constraints=["node.labels.ok==yes"]), **labels))
+    reason = "runs Overswarm 0.2.0, which cannot enforce outbound rules with host names"
+    assert reason in reasons(world, "old")[0]
+    placement = TaskPlacement(service_id="web", node_id="n2", slot=9)
+    (refusal,) = write(world, lambda tx: place_tasks(tx, [placement], ["t"]))
+    assert reason in refusal.message
+
+
+def test_the_first_host_name_is_refused_while_tasks_run_on_such_a_node(world):
+    without_names(world, "n2")
+    spec = world.spec("web", replicas=2)
+    deploy(world, on_net(spec, **{OUTBOUND: "443 to any"}))
+    assert load(world) == {"n1": 1, "n2": 1}
+    named = on_net(spec, **{OUTBOUND: "443 to api.example.com"})
+    error = write(world, lambda tx: update_service(tx, tx.services.require("web"), named))
+    assert "with host names (n2 runs Overswarm 0.2.0): upgrade these nodes" in str(error)

@@ -1,0 +1,254 @@
+"""Outbound rules by name: allows the addresses in a DNS answer before the container gets it.
+
+The addresses are elements of the sets that :mod:`agent.policy.outbound` describes. The kernel expires them and no agent
+replaces them, so they hold across restarts, and :mod:`agent.dns_standby` can add more meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from agent.dataplane.watch.monitor import claim_thread
+from agent.policy.matches import IP
+from agent.policy.outbound import resolved_set, used_set
+from agent.policy.resolved import Journal, Lookup, Resolved
+from agent.policy.rules import OUTBOUND_TABLE
+from swarm.errors import HostError
+from swarm.ip import IPAddress
+from swarm.linux.nftables import Nftables, NftablesError
+from swarm.policy import OutboundRule, can_be_named, is_host_name, names_in
+
+if TYPE_CHECKING:
+    from agent.dns.messages import Answer
+
+LOOKUPS: Final = "lookups"
+"""The name of the journal in the run directory."""
+
+MIN_TTL: Final = 30
+"""Seconds for which an answer counts at least. Java keeps every answer this long."""
+MAX_TTL: Final = 7 * 86400
+GRACE: Final = 5
+"""Seconds that are added, so that a name which is looked up all the time is written only this often."""
+RULES_TIMEOUT: Final = 2.0
+"""Seconds that an answer waits for a restarted agent to know the rules."""
+
+_SPARE_LINES: Final = 1024
+
+log = structlog.get_logger(component="policy")
+
+
+@dataclass(slots=True)
+class _Container:
+    """A container with outbound rules.
+
+    Attributes:
+        written: the addresses whose elements have been written after ``since``, and are up to date.
+        evicted: those whose elements may have to be deleted.
+        lock: keeps it from queueing more than one change, so that it cannot delay other containers.
+    """
+
+    resolved: Resolved = field(default_factory=Resolved)
+    written: set[IPAddress] = field(default_factory=set)
+    evicted: set[IPAddress] = field(default_factory=set)
+    since: float = 0.0
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class NameGate:
+    """The lookups of this node's containers with outbound rules, by the name of their outbound interface.
+
+    It has a thread of its own, so that no answer waits for the data plane's worker.
+
+    Args:
+        path: of the journal.
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(self, path: Path, clock: Callable[[], float] = time.monotonic) -> None:
+        self._journal = Journal(path)
+        self._clock = clock
+        self._containers: dict[str, _Container] = {}
+        self._configured = asyncio.Event()
+        self._thread = ThreadPoolExecutor(1, "names", initializer=claim_thread)
+        self._nft: Nftables | None = None
+        self._error = ""
+
+    def close(self) -> None:
+        if self._nft is not None:
+            self._thread.submit(self._nft.close)
+            self._nft = None
+
+    def set_rules(self, limited: Mapping[str, Sequence[OutboundRule]]) -> list[str]:
+        """Note the rules that the kernel has now; return the interfaces whose names have changed."""
+        self._containers = {key: self._containers.get(key) or _Container() for key in limited}
+        changed = []
+        for interface, rules in limited.items():
+            container = self._containers[interface]
+            if (patterns := names_in(rules)) != container.resolved.patterns:
+                container.resolved.set_patterns(patterns)
+                container.written.clear()
+                changed.append(interface)
+        self._catch_up()
+        self._configured.set()
+        return changed
+
+    async def configure(
+        self, limited: Mapping[str, Sequence[OutboundRule]], *, repaired: bool = False
+    ) -> None:
+        """Like :meth:`set_rules`, and allow what containers have looked up before they had these rules.
+
+        With ``repaired``, the kernel may have lost all addresses. Raises HostError.
+        """
+        gone = {
+            interface: container.resolved.patterns
+            for interface, container in self._containers.items()
+            if interface not in limited and container.resolved.patterns
+        }
+        changed = self.set_rules(limited)
+        for interface in limited if repaired else changed:
+            container = self._containers[interface]
+            async with container.lock:
+                addresses = list(container.resolved.by_address)
+                await self._write(interface, container, addresses)
+                used = [
+                    f"add {_element(used_set, pattern, interface, address)} }}"
+                    for address in addresses
+                    for pattern, until in container.resolved.deadlines(address).items()
+                    if until
+                ]
+                with contextlib.suppress(NftablesError):  # a set is full
+                    await self._run(used)
+        if gone and limited:
+            await self._in_thread(lambda nft: _forget(nft, gone))
+
+    async def admit(self, interface: str, answer: Answer) -> bool:
+        """Allow the addresses of an answer as far as rules have its name; return False if the kernel has refused."""
+        if not self._configured.is_set():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._configured.wait(), RULES_TIMEOUT)
+        if (container := self._containers.get(interface)) is None:
+            return True
+        if not (addresses := self._remember(interface, container, answer)):
+            return True
+        async with container.lock:
+            if self._clock() > container.since + GRACE:  # another program may have deleted them
+                container.written, container.since = set(), self._clock()
+            try:
+                await self._write(interface, container, addresses - container.written)
+            except HostError as error:
+                if self._error != str(error):
+                    log.warning("policy.name.failed", name=answer.name, reason=str(error))
+                self._error = str(error)
+                return False
+        self._error = ""
+        return True
+
+    def names(self, interface: str, address: IPAddress, *, age: float = 0.0) -> list[str]:
+        """Return the names for which a container had this address, ``age`` seconds ago."""
+        self._catch_up()
+        container = self._containers.get(interface)
+        return container.resolved.names(address, self._clock() - age) if container else []
+
+    def _remember(self, interface: str, container: _Container, answer: Answer) -> set[IPAddress]:
+        """Return the addresses whose elements depend on an answer."""
+        resolved, now = container.resolved, self._clock()
+        own = [answer.name] if is_host_name(answer.name) else []
+        affected, outdated, new = set(), set(), []
+        for name in (*own, *resolved.aliases(answer.name, now)):
+            is_allowed = resolved.allows(name)
+            for target, ttl in answer.aliases if is_allowed else ():
+                resolved.put_alias(target, name, _expiry(now, ttl) + GRACE)
+            for address, ttl in answer.addresses:
+                if not can_be_named(address):
+                    continue
+                if (until := resolved.until(name, address)) < _expiry(now, ttl):
+                    until = _expiry(now, ttl) + GRACE
+                    new.append(Lookup(interface, name, address, until))
+                    outdated.add(address)
+                if (evicted := resolved.put(name, address, until)) is not None:
+                    affected.add(evicted)
+                    outdated.add(evicted)
+                    container.evicted.add(evicted)
+                if is_allowed:
+                    affected.add(address)
+        container.written -= outdated
+        if new:
+            self._save(new)
+        return affected
+
+    def _save(self, lookups: list[Lookup]) -> None:
+        self._journal.append(lookups)
+        known = {key: each.resolved for key, each in self._containers.items()}
+        if self._journal.lines > 2 * sum(map(len, known.values())) + _SPARE_LINES:
+            self._catch_up()
+            self._journal.replace([Lookup(key, *each) for key in known for each in known[key]])
+
+    def _catch_up(self) -> None:
+        for interface, name, address, until in self._journal.read() if self._containers else ():
+            if interface in self._containers:
+                self._containers[interface].resolved.put(name, address, until)
+
+    async def _write(
+        self, interface: str, container: _Container, addresses: Iterable[IPAddress]
+    ) -> None:
+        """Give elements their timeouts. On older kernels, adding one that exists does not change it."""
+        commands: list[str] = []
+        now, written = self._clock(), {}
+        for address in addresses:
+            written[address] = container.resolved.deadlines(address)
+            for pattern, until in written[address].items():
+                element = _element(resolved_set, pattern, interface, address)
+                if until > now:
+                    add = f"add {element} timeout {math.ceil(until - now)}s }}"
+                    commands += (add, f"delete {element} }}", add)
+                elif address in container.evicted:
+                    commands += (f"add {element} timeout {GRACE}s }}", f"delete {element} }}")
+            container.evicted.discard(address)
+        await self._run(commands)
+        deadlines = container.resolved.deadlines  # they may have changed meanwhile
+        container.written.update(each for each in written if written[each] == deadlines(each))
+
+    async def _run(self, commands: Sequence[str]) -> None:
+        if commands:
+            await self._in_thread(lambda nft: nft.run("\n".join(commands)))
+
+    async def _in_thread(self, step: Callable[[Nftables], None]) -> None:
+        nft = self._nft = self._nft or Nftables()
+        await asyncio.get_running_loop().run_in_executor(self._thread, step, nft)
+
+
+def _expiry(now: float, ttl: int) -> int:
+    return math.ceil(now) + min(max(ttl, MIN_TTL), MAX_TTL)
+
+
+def _element(
+    name: Callable[[str, int], str], pattern: str, interface: str, address: IPAddress
+) -> str:
+    """Return a command about an element without its verb and its closing brace."""
+    return f'element {OUTBOUND_TABLE} {name(pattern, address.version)} {{ "{interface}" . {address}'
+
+
+def _forget(nft: Nftables, gone: Mapping[str, frozenset[str]]) -> None:
+    """Delete the addresses that containers have used, which would otherwise take up room for days."""
+    for pattern in frozenset().union(*gone.values()):
+        for name in (used_set(pattern, version) for version in IP):
+            with contextlib.suppress(NftablesError):  # no rule has the name any more
+                listed = nft.query(f"list set {OUTBOUND_TABLE} {name}")[0]["set"]
+                keys = (each["elem"]["val"]["concat"] for each in listed.get("elem", ()))
+                commands = [
+                    f'delete element {OUTBOUND_TABLE} {name} {{ "{interface}" . {address} }}'
+                    for interface, address in keys
+                    if interface in gone
+                ]
+                if commands:
+                    nft.run("\n".join(commands))

@@ -1,0 +1,162 @@
+"""The addresses that containers with outbound rules have been given for host names, and the file that keeps them.
+
+Times are those of the monotonic clock, which the agent, its successors and :mod:`agent.dns_standby` share.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import OrderedDict
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from swarm.errors import HostError
+from swarm.files import replace_file
+from swarm.ip import IPAddress
+from swarm.policy import matches_name
+
+MAX_ALLOWED: Final = 4096
+"""Pairs of a name and an address that one container's rules allow. The pair that was looked up longest ago makes room."""
+MAX_OTHERS: Final = 1024
+"""The same for names that no rule has, which are remembered for flows and for rules that are added later."""
+MAX_ALIASES: Final = 256
+"""Targets of CNAME records that one container may look up in place of the names in its rules."""
+
+
+class Lookup(NamedTuple):
+    interface: str
+    name: str
+    address: IPAddress
+    until: float
+
+
+class Resolved:
+    """The lookups of one container. Expired ones stay, because their connections may still be open.
+
+    Attributes:
+        patterns: the names in its rules.
+    """
+
+    def __init__(self) -> None:
+        self.patterns: frozenset[str] = frozenset()
+        self.by_address: dict[IPAddress, dict[str, float]] = {}
+        self._allowed: OrderedDict[tuple[str, IPAddress], None] = OrderedDict()
+        self._others: OrderedDict[tuple[str, IPAddress], None] = OrderedDict()
+        self._aliases: OrderedDict[tuple[str, str], float] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._allowed) + len(self._others)
+
+    def __iter__(self) -> Iterator[tuple[str, IPAddress, float]]:
+        for name, address in (*self._others, *self._allowed):
+            yield name, address, self.by_address[address][name]
+
+    def set_patterns(self, patterns: frozenset[str]) -> None:
+        self.patterns, lookups = patterns, list(self)
+        self._allowed.clear()
+        self._others.clear()
+        for lookup in lookups:
+            self.put(*lookup)
+
+    def allows(self, name: str) -> bool:
+        return any(matches_name(pattern, name) for pattern in self.patterns)
+
+    def until(self, name: str, address: IPAddress) -> float:
+        return self.by_address.get(address, {}).get(name, 0.0)
+
+    def put(self, name: str, address: IPAddress, until: float) -> IPAddress | None:
+        """Remember a lookup; return the address of an allowed one that had to make room."""
+        names = self.by_address.setdefault(address, {})
+        names[name] = max(until, names.get(name, until))
+        is_allowed = self.allows(name)
+        order, limit = (self._allowed, MAX_ALLOWED) if is_allowed else (self._others, MAX_OTHERS)
+        order[name, address] = None
+        order.move_to_end((name, address))
+        if len(order) <= limit:
+            return None
+        (name, address), _ = order.popitem(last=False)
+        del self.by_address[address][name]
+        if not self.by_address[address]:
+            del self.by_address[address]
+        return address if is_allowed else None
+
+    def names(self, address: IPAddress, when: float) -> list[str]:
+        """Return the names whose answers with this address had not expired at a time."""
+        found = self.by_address.get(address, {})
+        return sorted(name for name, until in found.items() if until > when)
+
+    def deadlines(self, address: IPAddress) -> dict[str, float]:
+        """Return until when each pattern allows an address; 0 if it never has."""
+        found = self.by_address.get(address, {}).items()
+        return {
+            pattern: max((until for name, until in found if matches_name(pattern, name)), default=0)
+            for pattern in self.patterns
+        }
+
+    def put_alias(self, target: str, name: str, until: float) -> None:
+        self._aliases[target, name] = until
+        self._aliases.move_to_end((target, name))
+        if len(self._aliases) > MAX_ALIASES:
+            self._aliases.popitem(last=False)
+
+    def aliases(self, target: str, now: float) -> list[str]:
+        """Return the allowed names whose CNAME records have led to this one."""
+        found = self._aliases.items()
+        return [name for (each, name), until in found if each == target and until > now]
+
+
+class Journal:
+    """Lookups, one in a line. The standby process and the next agent may both append.
+
+    It is not what lets packets pass, so errors are ignored: flows then show addresses until the next lookup.
+
+    Attributes:
+        lines: how many it has, as far as this process knows.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._offset = self.lines = 0
+
+    def read(self) -> list[Lookup]:
+        """Return the lookups that this process has not seen."""
+        try:
+            if (size := self._path.stat().st_size) == self._offset:
+                return []
+            with self._path.open("rb") as file:
+                start = file.seek(self._offset if self._offset < size else 0)
+                data = file.read()
+        except OSError:
+            return []
+        self._offset, found = start + data.rfind(b"\n") + 1, []
+        for line in data.split(b"\n")[:-1]:
+            with contextlib.suppress(ValueError):
+                interface, name, address, until = line.decode("ascii").split()
+                found.append(Lookup(interface, name, ip_address(address), int(until)))
+        self.lines += len(found)
+        return found
+
+    def append(self, lookups: Collection[Lookup]) -> None:
+        data = _encode(lookups)
+        self.lines += len(lookups)
+        with contextlib.suppress(OSError), open(self._path, "ab", 0, opener=_private) as file:
+            file.write(data)
+            if file.tell() == self._offset + len(data):
+                self._offset += len(data)
+
+    def replace(self, lookups: Collection[Lookup]) -> None:
+        data, self.lines = _encode(lookups), len(lookups)
+        with contextlib.suppress(HostError):
+            replace_file(self._path, data)
+            self._offset = len(data)
+
+
+def _encode(lookups: Iterable[Lookup]) -> bytes:
+    return "".join(f"{a} {b} {c} {int(until)}\n" for a, b, c, until in lookups).encode()
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
