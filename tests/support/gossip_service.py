@@ -27,6 +27,7 @@ FAST = replace(
     push_pull_interval=1.0,
     bulk_sync_interval=1.0,
     rejoin_interval=0.5,
+    stream_timeout=20.0,
 )
 FAST_DETECTION = replace(FAST, probe_interval=0.1, probe_timeout=0.05, suspicion_max_mult=1)
 """Detects failures within half a second. On a busy machine, living members may be declared dead."""

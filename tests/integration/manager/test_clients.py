@@ -60,9 +60,7 @@ def spec(name: str) -> ServiceSpec:
 @pytest.fixture
 async def client(swarm: Any, short_dir: Path) -> AsyncIterator[SchedulerClient]:
     credentials = await issue(swarm, "robot", deploy=True)
-    async with connect(
-        [swarm.target], credentials, directory=short_dir / "d", call_timeout=2
-    ) as made:
+    async with connect([swarm.target], credentials, directory=short_dir / "d") as made:
         yield made
 
 

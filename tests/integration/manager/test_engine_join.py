@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections.abc import Callable
 from typing import Any
 
 import pytest
+from support.waiting import until
 
+from manager.clock import Clock
 from manager.cluster.network_keys import rotate_network_keys
 from manager.cluster.nodes import remove_node
 from manager.dispatcher.assignments import ADDRESS_DELAY
@@ -56,14 +59,23 @@ async def test_the_first_session_message_is_complete(swarm: Any) -> None:
 
 
 async def test_attach_run_detach_with_the_node_before_the_task(
-    swarm: Any, lb: Callable[..., Any]
+    stopped_swarm: Any, lb: Callable[..., Any]
 ) -> None:
     """The engine gets the address 150 ms before the task that needs it."""
+    swarm, frozen = stopped_swarm, list[int]()
+    swarm.clock = Clock(monotonic=lambda: frozen[0] if frozen else time.monotonic_ns())
+    await swarm.start()
     network = await swarm.network("web")
     assert network.driver_state.options["com.docker.network.driver.overlay.vxlanid_list"] == "4097"
     engine = await swarm.worker()
     session = await engine.register()
+    frozen.append(time.monotonic_ns())
     task_id = await engine.attach("web")
+    await session.session.until(lambda j: "web" in lb(j.messages[-1].node))
+    frozen[0] += ADDRESS_DELAY - 1
+    with pytest.raises(TimeoutError):
+        await until(session.known, seconds=2 * ADDRESS_DELAY / 1e9)
+    frozen.clear()
     await session.assignments.until(lambda _: task_id in session.known())
     task = session.known()[task_id]
     assert task.node_id == engine.node_id
@@ -76,13 +88,6 @@ async def test_attach_run_detach_with_the_node_before_the_task(
     assert attachment.network.ipam.HasField("driver")
     assert list(attachment.addresses) == ["10.0.1.2/24"]
 
-    announced = next(
-        when
-        for message, when in zip(session.session.messages, session.session.times, strict=True)
-        if "web" in lb(message.node)
-    )
-    assigned = session.assignments.times[-1]
-    assert assigned - announced >= ADDRESS_DELAY / 1e9 - 0.01
     assert lb(session.session.messages[-1].node)["web"] == ["10.0.1.3/24"]
 
     for state in (256, 320, 384, 448, 512):
@@ -99,14 +104,15 @@ async def test_attach_run_detach_with_the_node_before_the_task(
     await engine.report(session.id, task_id, 576)
 
 
-async def test_our_own_agent_gets_its_task_without_delay(swarm: Any) -> None:
+async def test_our_own_agent_gets_its_task_without_delay(
+    swarm: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("manager.dispatcher.dispatcher.ADDRESS_DELAY", 3600 * 10**9)
     await swarm.network("web")
     engine = await swarm.worker(ours=True)
     session = await engine.register()
-    before = asyncio.get_running_loop().time()
     task_id = await engine.attach("web")
     await session.assignments.until(lambda _: task_id in session.known())
-    assert session.assignments.times[-1] - before < ADDRESS_DELAY / 1e9
 
 
 async def test_attach_before_detach_keeps_the_node_address(

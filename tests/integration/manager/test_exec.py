@@ -163,8 +163,8 @@ async def test_only_its_node_can_accept_a_command_and_only_in_time(
     swarm: Any, node: Any, code_of: Any, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(broker, "CONNECT_TIMEOUT", 0)
-    other = await swarm.worker("w2")
     listening = ExecStub(node.conn).Listen(exec_pb2.ListenExecRequest())
+    other = await swarm.worker("w2")
     call = await run(swarm.local, "echo")
     accept = [exec_pb2.ServeExecRequest(id=(await listening.read()).id)]
     assert (await code_of(ExecStub(other.connect()).Serve(iter(accept)).read()))[0] == "NOT_FOUND"

@@ -288,7 +288,7 @@ async def test_what_cannot_be_placed_says_why(stopped_swarm: Any, nodes: list[No
         )
     )
     await until(lambda: len(slots(swarm)) == 2 and not reasons())
-    assert sum(running(swarm).values()) == 2
+    await until(lambda: sum(running(swarm).values()) == 2)
 
 
 async def test_services_and_clusters_with_another_scheduler_are_left_alone(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from support.waiting import until
 
 from manager.raft import RaftLockedError
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc, control_pb2
@@ -63,11 +64,13 @@ async def test_switching_on_rotating_and_switching_off(swarm: Any) -> None:
     await set_autolock(swarm, True, rotate=True)
     second = await unlock_key(swarm)
     assert second not in {first, b""}
+    await until(lambda: swarm.manager.unlock_key == second)
     await swarm.stop()
     await swarm.start(unlock_key=second)
     assert KeyStore(swarm.state_dir / "certificates").load(second) is not None
     await set_autolock(swarm, False)
     assert await unlock_key(swarm) == b""
+    await until(lambda: swarm.manager.unlock_key is None)
     await swarm.stop()
     await swarm.start()
 

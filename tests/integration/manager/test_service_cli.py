@@ -30,6 +30,14 @@ Cli = Callable[..., Awaitable[str]]
 
 
 @pytest.fixture
+async def swarm(stopped_swarm: Any) -> Any:
+    """Its nodes stay ready without heartbeats, however long the commands take to start."""
+    stopped_swarm.settings["heartbeat_ns"] = 120 * 10**9
+    await stopped_swarm.start()
+    return stopped_swarm
+
+
+@pytest.fixture
 async def api(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
     """Docker's API beside the manager's socket. There is no daemon, so nobody else can say that this is a manager."""
 

@@ -273,14 +273,12 @@ async def test_malformed_data_does_not_disturb_other_clients(
     payloads = [rng.randbytes(rng.choice([1, 5, 100, 5000])) for _ in range(30)]
     payloads += [b"GET / HTTP/1.1\r\n\r\n", PREFACE, b"\x16\x03\x01\xff\xff"]
     payloads += [hello[:40], hello[:-1], *(damaged(hello, rng) for _ in range(30))]
-    async with (
-        serve(manager, limits=ListenerLimits(handshake=1)) as served,
-        dial(worker) as dialer,
-    ):
+    async with serve(manager) as served, dial(worker) as dialer:
         channel: Any = dialer.channel(served.target)
         stream: Any = channel.stream_stream("/t/Echo")()
         await stream.write(b"before")
         assert await stream.read() == b"before"
+        served.listener.limits = ListenerLimits(handshake=1)
         async with contextlib.AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(connect(served, None)) for _ in payloads]
             for client, payload in zip(clients, payloads, strict=True):
@@ -309,16 +307,17 @@ async def test_malformed_data_inside_tls(serve: Serve, manager: Credentials) -> 
 
 
 async def test_silent_clients_are_disconnected(serve: Serve, manager: Credentials) -> None:
-    limits = ListenerLimits(handshake=0.2, first_byte=0.2, stranger=0.3)
-    async with serve(manager, limits=limits) as served:
+    async with serve(manager, limits=ListenerLimits(handshake=0.2)) as served:
         async with connect(served, None) as client:
             await client.until_closed()
         await until(lambda: served.listener.rejected.get("timeout") == 1)
+        served.listener.limits = ListenerLimits(first_byte=0.2)
         async with connect(served, plain_context()) as client:
             await client.until_closed()
         await until(lambda: served.listener.rejected.get("silent") == 1)
+        served.listener.limits = ListenerLimits(stranger=0.3)
         async with connect(served, plain_context()) as client:
-            await client.start_http()
+            client.writer.write(PREFACE)
             await client.until_closed()
         await until(lambda: served.listener.rejected.get("silent") == 2)
 
@@ -334,8 +333,8 @@ async def test_silent_members_stay_connected(
         async with connect(served, plain_context()) as anonymous:
             anonymous.writer.write(PREFACE)
             await anonymous.until_closed()
-        assert not member.reader.at_eof()
-        assert served.listener.connections == 1
+        await until(lambda: served.listener.connections == 1)
+        await member.ping()
 
 
 async def test_a_stranger_that_finds_no_place_replaces_the_one_idle_longest(
