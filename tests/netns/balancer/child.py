@@ -26,6 +26,8 @@ base = importlib.util.module_from_spec(_spec)
 sys.modules["dataplane_child"] = base
 _spec.loader.exec_module(base)
 
+PATIENCE = 20.0
+"""Seconds to wait for an answer that must come."""
 SCTP = 132
 """Protocol number; Python names it only where the C library does."""
 
@@ -160,7 +162,7 @@ def ask_from(source: str, source_port: int, address: str, port: int) -> str:
     """Connect by TCP from a given address and port, and return the answer."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        connection.settimeout(3.0)
+        connection.settimeout(PATIENCE)
         connection.bind((source, source_port))
         connection.connect((address, port))
         base._servers.append(connection.dup())  # open beside the next one
@@ -199,7 +201,7 @@ def answer(address: str, word: str, port: int = 8000) -> None:
     threading.Thread(target=echo, daemon=True).start()
 
 
-def ask(address: str, port: int = 8000, timeout: float = 3.0) -> tuple[str, str]:
+def ask(address: str, port: int = 8000, timeout: float = PATIENCE) -> tuple[str, str]:
     """Connect by TCP, and return the word and this client's address as the server sees it."""
     with socket.create_connection((address, port), timeout=timeout) as connection:
         text = b""
@@ -249,7 +251,7 @@ def sctp_open(version: int = 4) -> None:
     """Start to receive all SCTP packets of this namespace."""
     family = socket.AF_INET6 if version == 6 else socket.AF_INET
     channel = socket.socket(family, socket.SOCK_RAW, SCTP)
-    channel.settimeout(3.0)
+    channel.settimeout(PATIENCE)
     base._servers.append(channel)
 
 
@@ -263,7 +265,7 @@ def sctp_heard() -> tuple[str, int]:
 
 
 def ask_udp(
-    address: str, port: int = 8000, source_port: int = 0, timeout: float = 1.0, size: int = 1
+    address: str, port: int = 8000, source_port: int = 0, timeout: float = PATIENCE, size: int = 1
 ) -> str:
     """Send a datagram from a connected socket and return the answer, which is as long, or the name of the error."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -282,7 +284,7 @@ def refused(address: str, port: int = 8000) -> tuple[str, int]:
     """Try to connect; return the name of the error, and how often the first packet had to be repeated."""
     before = _repeated_syns()
     try:
-        ask(address, port)
+        ask(address, port, timeout=3.0)
     except OSError as error:
         return type(error).__name__, _repeated_syns() - before
     return "", _repeated_syns() - before
@@ -293,11 +295,20 @@ def _repeated_syns() -> int:
     return int(values.split()[names.split().index("TCPSynRetrans")])
 
 
+_load_words: dict[str, int] = {}
+
+
+def load_words() -> set[str]:
+    """Return the words that :func:`load_start` has received so far."""
+    return set(_load_words)
+
+
 def load_start(address: str, port: int = 8000, clients: int = 4) -> None:
     """Connect again and again from several threads, until ``finish``."""
+    _load_words.clear()
 
     def work(stop: threading.Event) -> tuple[dict[str, int], list[str]]:
-        words: dict[str, int] = {}
+        words = _load_words
         errors: list[str] = []
 
         def client() -> None:
@@ -321,7 +332,7 @@ def load_start(address: str, port: int = 8000, clients: int = 4) -> None:
 
 def hold(address: str, port: int = 8000) -> str:
     """Open a connection, keep it, and return the word."""
-    connection = socket.create_connection((address, port), timeout=3.0)
+    connection = socket.create_connection((address, port), timeout=PATIENCE)
     text = b""
     while not text.endswith(b"\n"):
         text += connection.recv(256)

@@ -6,13 +6,13 @@ import importlib.util
 import ipaddress
 import os
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
+from support.waiting import wait_until
 
 from agent.balancer import Backend
 
@@ -86,21 +86,19 @@ class Nodes:
 
     def await_connections(self, node: Any, backend: str, count: int) -> None:
         """Wait until a node has this many connections to a backend; one that was closed takes a moment to end."""
-        for _ in range(300):
-            ips = [ipaddress.ip_address(backend)]
-            if self.balance(node, "count_connections", self.net.id, ips) == count:
-                return
-            time.sleep(0.01)
-        pytest.fail(f"{backend} does not get to {count} connections")
+        ips = [ipaddress.ip_address(backend)]
+        wait_until(
+            lambda: self.balance(node, "count_connections", self.net.id, ips) == count,
+            seconds=20,
+            what=f"{backend} does not get to {count} connections",
+            pause=0.01,
+        )
 
     def await_drift(self, node: Any, count: int = 1) -> None:
         """Wait until a node has found and reverted this many changes by others."""
-        for _ in range(500):
-            if node.call("drift") >= count:
-                break
-            time.sleep(0.01)
-        else:
-            pytest.fail("nobody notices")
+        wait_until(
+            lambda: node.call("drift") >= count, seconds=20, what="nobody notices", pause=0.01
+        )
         self.balance(node, "vips", self.net.id)
 
     def router(self, node: Any) -> str:

@@ -100,7 +100,7 @@ def test_a_udp_flow_that_began_before_the_port_reaches_it_with_replies_of_any_si
     for entry, source in entries.items():
         assert client.call("ask_udp", entry, 30080, 5555) == f"task {source}"
         for size in (1440, 4000):  # the first attempts may only discover the path's MTU
-            answers = (client.call("ask_udp", entry, 30080, size=size) for _ in range(4))
+            answers = (client.call("ask_udp", entry, 30080, timeout=3, size=size) for _ in range(4))
             assert f"task {source}" in answers, size
     client.call("answer", "203.0.113.9", "outside", 53)
     assert box.call("ask_udp", "203.0.113.9", 53) == "outside 203.0.113.1", (

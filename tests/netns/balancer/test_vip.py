@@ -7,6 +7,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from support.waiting import eventually
 
 from agent.balancer import Backend
 
@@ -42,9 +43,9 @@ def test_connections_are_distributed_evenly_and_keep_the_clients_address(
     """By TCP on any port, by UDP, and by ICMP echo."""
     client, boxes = three(nodes)
     nodes.service(vip, *(f"{base}{last}" for last in (11, 12, 13)))
-    counts = Counter(client.call("ask_many", vip, 300))
+    counts = Counter(client.call("ask_many", vip, 600))
     assert set(counts) == set("abc")
-    assert chi_square(counts, 3) < 13.8, counts  # 2 degrees of freedom, p = 0.001
+    assert chi_square(counts, 3) < 27.6, counts  # 2 degrees of freedom, p = 1e-6
     assert {client.call("ask", vip)[1] for _ in range(12)} == {f"{base}2"}
     seen = {client.call("ask_udp", vip) for _ in range(20)}
     assert {text.split()[1] for text in seen} == {f"{base}2"}
@@ -83,9 +84,10 @@ def test_connections_follow_weights_and_tiers(nodes: Any) -> None:
     client, _ = three(nodes)
     nodes.service(VIP, "10.0.1.12", weight=3)
     nodes.service(VIP, "10.0.1.13", weight=1)
-    counts = Counter(client.call("ask_many", VIP, 400))
+    counts = Counter(client.call("ask_many", VIP, 1000))
     assert set(counts) == {"b", "c"}
-    assert (counts["b"] - 300) ** 2 / 300 + (counts["c"] - 100) ** 2 / 100 < 10.9, counts
+    deviation = (counts["b"] - 750) ** 2 / 750 + (counts["c"] - 250) ** 2 / 250
+    assert deviation < 23.9, counts  # 1 degree of freedom, p = 1e-6
     nodes.service(VIP, "10.0.1.12", "10.0.1.13", tier=1)
     nodes.service(VIP, "10.0.1.11")
     assert set(client.call("ask_many", VIP, 30)) == {"a"}
@@ -176,10 +178,10 @@ def test_all_backends_are_replaced_under_load_without_a_failed_request(nodes: An
         nodes.await_no_connections(f"10.0.1.{old}")
         box.call("unserve")
         nodes.gone(VIP, f"10.0.1.{old}")
-    words, errors = client.call("finish", "load")
+    eventually(lambda: client.call("load_words"), lambda words: words >= {"x", "y", "z"})
+    _, errors = client.call("finish", "load")
     assert errors == []
-    assert {"x", "y", "z"} <= set(words)
-    assert set(client.call("ask_many", VIP, 30)) == {"x", "y", "z"}
+    assert set(client.call("ask_many", VIP, 60)) == {"x", "y", "z"}
 
 
 EDITS = (

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import ipaddress
 import subprocess
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.waiting import eventually
 
 from agent.dataplane import RemoteEndpoint, WantedState
 from swarm.errors import (
@@ -75,10 +75,7 @@ def test_reconcile_removes_and_attaches(world: Any, network: Any) -> None:
     router = one.settings.run_dir / "netns" / red.id[:12]
     links = len(_links(router))
     ended.kill()
-    for _ in range(500):  # the kernel destroys its namespace later
-        if len(_links(router)) < links:
-            break
-        time.sleep(0.01)
+    eventually(lambda: len(_links(router)) < links, True)  # the kernel destroys its namespace later
     one.start()
     report = one.plane("reconcile", WantedState(networks=(red,), endpoints=(old, gone, new)))
     assert report.adopted == (old.id,)

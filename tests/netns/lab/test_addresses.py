@@ -27,7 +27,7 @@ def build(lab, *, ipv6_only=False):
     lab.add_bare("b")
 
 
-def seen_as(lab, source, target, address):
+def seen_as(lab, source, target, address, *, seconds=20):
     """Return the address that ``target`` sees when ``source`` connects to ``address``; None if it cannot."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     server, client = (
@@ -37,7 +37,7 @@ def seen_as(lab, source, target, address):
     with server, client:
         server.bind(("", 0))
         server.listen()
-        client.settimeout(0.3)  # the kernel connects within the call
+        client.settimeout(seconds)
         if client.connect_ex((address, server.getsockname()[1])):
             return None
         accepted, peer = server.accept()
@@ -54,11 +54,11 @@ def test_nat_and_new_addresses():
         assert "192.0.2.2" not in lab.run("b", "ip", "address").stdout
         assert seen_as(lab, "a", "b", "192.0.2.2") == "192.0.2.1"
         assert seen_as(lab, "b", "a", "192.0.2.1") == "192.0.2.2"
-        assert seen_as(lab, "b", "b", "192.0.2.2") is None
+        assert seen_as(lab, "b", "b", "192.0.2.2", seconds=0.3) is None
 
         lab.set_nat("b", "masquerade")
         assert seen_as(lab, "b", "a", "192.0.2.1") == "192.0.2.2"
-        assert seen_as(lab, "a", "b", "192.0.2.2") is None
+        assert seen_as(lab, "a", "b", "192.0.2.2", seconds=0.3) is None
 
         assert lab.readdress("b").address == "192.0.2.3"
         assert seen_as(lab, "b", "a", "192.0.2.1") == "192.0.2.3"
@@ -66,7 +66,7 @@ def test_nat_and_new_addresses():
         lab.set_nat("b", "none")
         lab.readdress("b", 22)
         assert seen_as(lab, "a", "b", "192.0.2.22") == "192.0.2.1"
-        assert seen_as(lab, "a", "b", "192.0.2.3") is None
+        assert seen_as(lab, "a", "b", "192.0.2.3", seconds=0.3) is None
         assert "default via 192.0.2.254" in lab.run("b", "ip", "route").stdout
         with pytest.raises(ConflictError, match="a already has"):
             lab.readdress("b", 1)

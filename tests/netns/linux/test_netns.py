@@ -21,8 +21,8 @@ def here() -> int:
     return Path("/proc/thread-self/ns/net").stat().st_ino
 
 
-def descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
+def descriptors() -> set[Path]:
+    return set(Path("/proc/self/fd").iterdir())
 
 
 def test_thread_enters_and_comes_back(netns: str) -> None:
@@ -77,7 +77,7 @@ def test_no_descriptor_is_leaked(netns: str, tmp_path: Path) -> None:
                 pass
         except (NotFoundError, InvalidArgumentError):
             continue
-    assert descriptors() == before
+    assert descriptors() <= before  # threads of earlier tests may close theirs meanwhile
 
 
 @pytest.mark.parametrize("path", ["/proc/0/ns/net", "/run/netns/nosuchnamespace"])

@@ -402,7 +402,8 @@ async def test_terminal_echoes_resizes_and_interrupts(
     async with await runtime.attach(spec.id) as session:
         await runtime.start(spec.id)
         await session.resize(33, 101)
-        await session.write_stdin(b"tty; stty size; echo $TERM; echo e'n'd\n")
+        resized = b"until stty size | grep -q ^33; do sleep 0.01; done; "  # it takes another way
+        await session.write_stdin(resized + b"tty; stty size; echo $TERM; echo e'n'd\n")
         text = await expect(session, b"\r\nend\r\n")
         assert b"echo e'n'd\r\n" in text, "input is echoed"
         assert b"/dev/pts/" in text
@@ -529,8 +530,13 @@ async def test_exec_on_a_terminal_hangs_up_when_its_caller_leaves(
 async def test_logs_keep_both_streams_and_outlive_the_command(
     runtime: Runtime, make_spec: MakeSpec
 ) -> None:
-    spec = make_spec("sh", "-c", "echo one; sleep 0.05; echo two >&2")
-    await started(runtime, spec)
+    spec = make_spec("sh", "-c", "echo one; read line; echo two >&2", stdin_open=True)
+    await runtime.create(spec)
+    async with await runtime.attach(spec.id) as session:
+        await runtime.start(spec.id)
+        await expect(session, b"one")
+        await session.write_stdin(b"\n")
+        await collect(session)
     await runtime.wait(spec.id)
     entries = [entry async for entry in runtime.logs(spec.id)]
     assert [(e.stream, e.data) for e in entries] == [("stdout", b"one\n"), ("stderr", b"two\n")]
