@@ -153,10 +153,11 @@ struct {
 } resets SEC(".maps");
 
 /* TCP connections whose last packet on the ordinary path had data. The answer may have taken the fast path, but not if
- * more data follows after a whole period: every period begins with ordinary packets in both directions. */
+ * that data is repeated after a whole period: every period begins with ordinary packets in both directions. */
 struct waiting {
 	__u64 since;
-	bool inbound;
+	__be32 sequence;
+	__u32 inbound;
 };
 
 struct {
@@ -172,6 +173,7 @@ struct packet {
 	union address remote;
 	__u32 size;    /* of the IP packet; of each segment if it is still to be segmented */
 	__u32 payload; /* bytes */
+	__be32 sequence;
 	__u8 ttl, ecn;
 	bool control; /* begins or ends a connection */
 	bool reset;   /* aborts a connection that had been established */
@@ -292,6 +294,7 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 	packet->remote = inbound ? source : destination;
 	packet->ends.local_port = inbound ? l4.udp.dest : l4.udp.source;
 	packet->ends.remote_port = inbound ? l4.udp.source : l4.udp.dest;
+	packet->sequence = l4.words[1];
 	packet->payload = length - headers;
 	packet->size = skb->gso_size ? headers + skb->gso_size : length;
 	return true;

@@ -61,10 +61,13 @@ static __always_inline void track(const struct packet *packet, bool inbound, __u
 		return;
 	found = bpf_map_lookup_elem(&waiting, &key);
 	first.since = data ? bpf_ktime_get_coarse_ns() : 0;
+	first.sequence = packet->sequence;
 	first.inbound = inbound;
 	if (found && found->inbound == inbound && !packet->control) {
 		why = UNANSWERED;
-		if (data && first.since > found->since + LIFETIME)
+		if (data && first.sequence != found->sequence)
+			*found = first;
+		else if (data && first.since > found->since + LIFETIME)
 			bpf_map_update_elem(&resets, &key, &why, BPF_ANY);
 		return;
 	}
