@@ -241,11 +241,25 @@ def _follow(
     first: tuple[Check, ...] = ()
     for start, target in [pair for pair in names.pairs if pair[0] == source][:MAX_TASKS]:
         progress(f"Testing the path from {start.node} to {target.node}")
-        hops = tuple(judge_path(_collect(nodes, start, target, port)))
+        one, other = (_with_version_first(each, names.target) for each in (start, target))
+        hops = tuple(judge_path(_collect(nodes, one, other, port)))
         first = first or hops
         if first_failure(hops) is not None:
             return hops
     return first
+
+
+def _with_version_first(located: Located, target: str) -> Located:
+    """Put the IPv6 addresses first if the target is one: routes and rules differ between the versions."""
+    if ":" not in target:
+        return located
+
+    def ordered(addresses: Iterable[str]) -> tuple[str, ...]:
+        return tuple(sorted(addresses, key=lambda each: ":" not in each))
+
+    old = located.endpoint
+    new = replace(old, addresses=ordered(old.addresses), virtual_ips=ordered(old.virtual_ips))
+    return replace(located, endpoint=new)
 
 
 def _collect(nodes: Nodes, source: Located, target: Located, port: int) -> Path:
