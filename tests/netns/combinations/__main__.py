@@ -1,0 +1,210 @@
+"""Compares packets, ``swarm trace`` and ``swarm flows`` with a model, in random clusters: ``make combinations``.
+
+Twenty consecutive seeds share a cluster, because building one costs most. Each seed draws its own policy, protocols and trace.
+
+- ``model``: the clusters and policies, and what must happen in them. Add a feature here first.
+- ``hosts`` builds a cluster, and ``traffic`` sends the packets.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import gc
+import itertools
+import json
+import random
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+from netns.combinations import model
+from netns.combinations.hosts import Site, serialize_nftables
+from netns.combinations.model import PROBES, TRACED, Cluster, Flow, Model, Policy
+from netns.combinations.traffic import Result, Traffic
+
+from agent.dataplane.kernel import path_probe
+from agent.diagnostics import connections
+from swarm.log import configure
+from swarmctl.diagnose.trace import trace
+from swarmctl.flows.collect import Collector
+
+SEEDS_PER_CLUSTER = 20
+PATIENCE = 20.0
+"""Seconds to wait for what must happen."""
+
+
+class Comparison:
+    """One running cluster. ``seen`` counts the kinds of things that were compared."""
+
+    def __init__(self, site: Site, traffic: Traffic, seen: Counter[str]) -> None:
+        self._site, self._traffic, self._seen = site, traffic, seen
+        self._cluster, self._collector = site.cluster, Collector()
+
+    def wait_until_connected(self) -> Iterator[str]:
+        """Wait until routes, virtual addresses and published ports have spread, without a policy."""
+        open_, deadline = Model(self._cluster, Policy()), time.monotonic() + PATIENCE
+        for client in (*self._cluster.boxes, None):
+            paths = [path for path in open_.paths(client, "udp", 80) if path.receivers]
+            while paths:
+                results = [Result(path, 8) for path in paths]
+                self._traffic.attempt(results, 0.2)
+                paths = [result.path for result in results if not result.is_complete]
+                if paths and time.monotonic() > deadline:
+                    yield from (
+                        f"without a policy: {each}" for each in results if not each.is_right
+                    )
+                    return
+                time.sleep(0.2 if paths else 0)
+        self._collector.poll(self._site)
+
+    def differences(self, rng: random.Random) -> Iterator[str]:
+        """Change the policy, try every path, and yield where the product and the model differ."""
+        expected = Model(self._cluster, Policy.draw(rng, self._cluster))
+        self._site.enforce(expected.policy)
+        results: list[Result] = []
+        for client in (*self._cluster.boxes, None):
+            if batch := self._choose(rng, expected, client):
+                self._traffic.attempt(batch, PATIENCE)
+                results += batch
+        yield from self._names(rng, expected)
+        optional = set().union(*(result.path.possible for result in results))
+        for path, target in self._choose_trace(rng, expected):
+            yield from self._trace(path, target)
+            self._traffic.hang_up()
+            for probe in (("tcp", TRACED), ("icmp", 0)):
+                optional.update(*(each.flows for each in expected.paths(path.client, *probe)))
+        wrong = [f"packets: {result}" for result in results if not result.is_right]
+        yield from wrong
+        flows = set().union(*(result.path.flows for result in results))
+        yield from self._flows(flows, optional, 0 if wrong else PATIENCE)
+        self._seen.update(f"{each.path.kind}: {_outcome(each.path)}" for each in results)
+
+    def _choose(
+        self, rng: random.Random, expected: Model, client: model.Box | None
+    ) -> list[Result]:
+        """Return one protocol and port for each destination."""
+        found: dict[object, list[model.Path]] = {}
+        for probe in PROBES:
+            for path in expected.paths(client, *probe):
+                published = path.port if path.kind.endswith(" port") else 0
+                found.setdefault((path.address, path.net, published), []).append(path)
+        results = []
+        for path in map(rng.choice, found.values()):
+            size = 8
+            if path.net and path.net.number and path.kind != "multicast":
+                mtu = min(path.net.mtu or 1500, self._cluster.mtu) - 50
+                size = rng.choice((8, mtu - (48 if ":" in path.address else 28), 3000))
+            results.append(Result(path, size))
+        return results
+
+    def _names(self, rng: random.Random, expected: Model) -> Iterator[str]:
+        for box in self._cluster.boxes:
+            name, answers = rng.choice(list(expected.names(box).items()))
+            found = self._traffic.resolve(box.name, name, PATIENCE)
+            self._seen[f"name: {'answered' if found else 'unknown'}"] += 1
+            if found not in answers:
+                yield f"names: {box.name} resolves {name} to {found}, expected one of {answers}"
+
+    def _choose_trace(
+        self, rng: random.Random, expected: Model
+    ) -> Iterator[tuple[model.Path, str]]:
+        """Yield a path on which a trace need not wait for a timeout, if there is one, with the target's address or name."""
+        kinds: dict[str, list[model.Path]] = {}
+        for box in self._cluster.boxes:
+            for path in expected.paths(box, "tcp", TRACED):
+                if (path.receivers or path.refused) and path.receivers != {box.name}:
+                    kinds.setdefault(path.kind, []).append(path)
+        if kinds:
+            path = rng.choice(kinds[rng.choice(sorted(kinds))])
+            names = expected.names(path.client).items()
+            name = next((name for name, answers in names if answers == [{path.address}]), "")
+            yield path, name if name.startswith("app") and rng.random() < 0.5 else path.address
+
+    def _trace(self, path: model.Path, target: str) -> Iterator[str]:
+        failure = trace(self._site, path.client.name, target, path.port).failure
+        self._seen[f"trace: {'fails' if failure else 'passes'}"] += 1
+        causes = {"ingress": {"policy", "ingress"}, "other network": {"policy", "network"}}
+        if path.receivers and failure:
+            yield f"trace: {path} works, but the trace to {target} says: {failure.text}"
+        elif path.refused and not (failure and failure.name in causes.get(path.kind, {"policy"})):
+            yield f"trace: {path} is refused, but the trace to {target} says: {failure}"
+
+    def _flows(self, flows: set[Flow], optional: set[Flow], seconds: float) -> Iterator[str]:
+        found, deadline = set(), time.monotonic() + seconds
+        while True:
+            observed = self._collector.poll(self._site)
+            yield from (f"flows: {gap.text}" for gap in observed.gaps)
+            found |= {
+                Flow(
+                    observed.names[k.network_id], k.client, k.server, k.protocol, k.port, k.verdict
+                )
+                for k in (flow.key for flow in observed.new)
+                if not k.client.startswith(("fe80:", "::"))  # a container's kernel joins groups
+            }
+            if flows <= found or time.monotonic() >= deadline:
+                break
+            time.sleep(0.2)
+        yield from (f"flows: missing {flow}" for flow in sorted(flows - found))
+        yield from (f"flows: unexpected {flow}" for flow in sorted(found - flows - optional))
+        self._seen.update(f"flow: {flow.verdict}" for flow in flows)
+
+
+def _outcome(path: model.Path) -> str:
+    return "passes" if path.receivers else "refused" if path.refused else "dropped"
+
+
+def compare(number: int, seeds: list[int], seen: Counter[str]) -> tuple[int, list[str]] | None:
+    """Build a cluster and try some seeds in it; return the first that fails, with the differences."""
+    cluster = Cluster(random.Random(f"cluster {number}"))
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="combinations")))
+        site = Site(cluster, directory, stack)
+        traffic = stack.enter_context(contextlib.closing(Traffic(site.netns)))
+        comparison = Comparison(site, traffic, seen)
+        if found := list(comparison.wait_until_connected()):
+            return seeds[0], [*found, *map(repr, cluster.apps)]
+        for seed in seeds:
+            if found := list(comparison.differences(random.Random(seed))):
+                policy = Policy.draw(random.Random(seed), cluster)
+                return seed, [*found, *map(repr, (*cluster.apps, cluster.fast_path, policy))]
+            seen["seeds"] += 1
+        vteps = [host.vtep for host in site.hosts]
+        for host in site.hosts:
+            cached = host.plane._worker.kernel.fast_received_bytes(vteps)
+            seen["bytes on the fast path"] += sum(cached.values())
+    return None
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--seeds", type=int, default=100)
+    parser.add_argument("--first", type=int, default=0)
+    parser.add_argument("--step", type=int, default=1, help="above 1, fewer seeds share a cluster")
+    options = parser.parse_args()
+    configure(level="error")
+    serialize_nftables()
+    # Every packet of a trace is answered here, however busy the machine is.
+    connections.TIMEOUT = path_probe.FIRST_TIMEOUT = PATIENCE
+    path_probe.MIN_TIMEOUT = 1.0
+    gc.freeze()
+    seeds = range(options.first, options.first + options.seeds * options.step, options.step)
+    seen, status = Counter[str](), 0
+    for number, group in itertools.groupby(seeds, lambda seed: seed // SEEDS_PER_CLUSTER):
+        if failed := compare(number, list(group), seen):
+            repeat = f"to repeat: make combinations SEEDS=1 FIRST={failed[0]}"
+            print(f"seed {failed[0]}:", *failed[1], repeat, sep="\n  ", file=sys.stderr, flush=True)
+            status = 1
+        if options.seeds > 100:
+            print(
+                f"{seen['seeds']} of {options.seeds} seeds have passed", file=sys.stderr, flush=True
+            )
+    print(json.dumps(dict(sorted(seen.items())), indent=2))
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,28 @@
+"""Random clusters behave as the model says. ``make combinations`` tries more seeds."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+PASSING = ("container", "virtual", "ingress", "ingress port", "host port", "outside", "gateway")
+EXPECTED = {
+    *(f"{kind}: {outcome}" for kind in PASSING for outcome in ("passes", "refused")),
+    *("multicast: passes", "other network: dropped", "name: answered", "name: unknown"),
+    *("flow: allowed", "flow: audited", "flow: refused", "trace: passes", "trace: fails"),
+    "bytes on the fast path",
+}
+
+
+@pytest.mark.timeout(600)
+def test_packets_traces_and_flows_agree_with_the_model():
+    command = [sys.executable, "-m", "netns.combinations", "--seeds", "40", "--step", "3"]
+    done = subprocess.run(
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert {kind for kind, count in json.loads(done.stdout).items() if count} >= EXPECTED
