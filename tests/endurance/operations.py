@@ -95,6 +95,13 @@ def update(choice: Choice) -> Operation:
     )
 
 
+def rebalance(choice: Choice) -> Operation:
+    name = choice.rng.choice(
+        sorted(choice.now.services.keys() - {"everywhere"} - choice.now.sticky)
+    )
+    return Operation([Command(("swarm", "service", "rebalance", name))], [name])
+
+
 def roll_back(choice: Choice) -> Operation | None:
     def essence(spec: Json) -> object:
         return environment_of(spec), spec["Mode"], spec["Labels"]
@@ -240,6 +247,7 @@ OPERATIONS: dict[str, tuple[Callable[[Choice], Operation | None], int]] = {
     "remove-stack": (remove_stack, 1),
     "scale": (scale, 2),
     "update": (update, 2),
+    "rebalance": (rebalance, 2),
     "roll-back": (roll_back, 1),
     "remove-container": (remove_container, 1),
     "run-container": (run_container, 3),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterator
+from datetime import UTC, datetime
 
 from endurance.snapshot import Snapshot, environment_of
 from endurance.testbed import Testbed
@@ -33,7 +34,8 @@ def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
     for name, service in now.services.items():
         mode, running = service["Spec"]["Mode"], now.running(name)
         wanted = mode["Replicated"]["Replicas"] if "Replicated" in mode else len(now.active)
-        if len(running) != wanted:
+        waiting = _waiting_for_data(now, name)
+        if len(running) != wanted - waiting:
             others = [
                 f"{task} is {task.state} {task.error}".strip()
                 for task in now.tasks
@@ -43,11 +45,39 @@ def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
         if len({task.slot for task in running}) < len(running):
             yield f"{name} uses a slot twice: {', '.join(map(str, running))}"
         update = (service.get("UpdateStatus") or {}).get("State", "completed")
-        if not update.endswith("completed"):
+        if not update.endswith("completed") and not waiting:
             yield f"the update of {name} is in the state {update}"
         for container in now.backends(name):
-            if lacking := set(environment_of(service["Spec"])) - set(container.environment):
+            lacking = set(environment_of(service["Spec"])) - set(container.environment)
+            if lacking and not waiting:
                 yield f"{container} lacks {lacking} of its service, whose update is {update}"
+
+
+def _waiting_for_data(now: Snapshot, service: str) -> int:
+    """Count the sticky slots that wait for a host that cannot run tasks. They also hold up an update."""
+    reasons = tuple(f"waiting for node {host}," for host in now.nodes if host not in now.active)
+    return sum(
+        task.service == service and task.state == "pending" and task.error.startswith(reasons)
+        for task in now.tasks
+    )
+
+
+def homes(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    hosts = defaultdict(set)
+    for task in now.tasks:
+        if task.host and task.service in now.sticky:
+            hosts[task.service, task.slot].add(task.host)
+    for (service, slot), places in hosts.items():
+        if len(places) > 1:
+            yield f"the sticky slot {service}.{slot} has had tasks on {sorted(places)}"
+
+
+def jobs(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    for name, job in now.jobs.items():
+        status = job["JobStatus"]
+        is_overdue = datetime.fromisoformat(status["NextExecution"]) < datetime.now(UTC)
+        if is_overdue or status.get("LastResult") != "completed":
+            yield f"the scheduled job {name} has the status {status}"
 
 
 def tasks(bed: Testbed, now: Snapshot) -> Iterator[str]:
@@ -120,4 +150,4 @@ def untouched_tasks(before: Snapshot, after: Snapshot, touched: set[str]) -> Ite
                 yield f"nothing has touched {task}, but it is {state}"
 
 
-CHECKS = (nodes, services, tasks, containers, addresses)
+CHECKS = (nodes, services, homes, jobs, tasks, containers, addresses)

@@ -104,17 +104,24 @@ class Snapshot:
 
         self.swarm: Json = ask("/swarm")
         self.nodes = {each["Description"]["Hostname"]: each for each in ask("/nodes")}
-        self.services = _by_name(ask("/services"))
+        services = _by_name(ask("/services"))
+        self.services = {name: each for name, each in services.items() if "JobStatus" not in each}
+        self.jobs = {name: each for name, each in services.items() if "JobStatus" in each}
+        """Their tasks and containers come and go at any time, and are left out."""
+        job_ids = {each["ID"] for each in self.jobs.values()}
         self.secrets = _by_name(ask("/secrets"))
         self.networks = {
             each["Name"]: each for each in ask("/networks") if each["Driver"] == "overlay"
         }
         names = {each["ID"]: name for name, each in (self.nodes | self.services).items()}
-        self.tasks = [_task(each, names) for each in ask("/tasks")]
+        self.tasks = [
+            _task(each, names) for each in ask("/tasks") if each["ServiceID"] not in job_ids
+        ]
         self.containers = [
             Container.read(bed, host, each["Id"])
             for host in self.hosts
             for each in bed.ask_engine(host, "/containers/json?all=1")
+            if (each["Labels"] or {}).get("com.docker.swarm.service.id") not in job_ids
         ]
 
     @property
@@ -125,6 +132,11 @@ class Snapshot:
     def active(self) -> list[str]:
         """The hosts that can run tasks."""
         return [host for host in self.hosts if self.nodes[host]["Spec"]["Availability"] == "active"]
+
+    @property
+    def sticky(self) -> set[str]:
+        labels = {name: each["Spec"]["Labels"] for name, each in self.services.items()}
+        return {name for name in labels if labels[name].get("overswarm.sticky") == "true"}
 
     def running(self, service: str = "") -> list[Task]:
         """Return the tasks that are shown as running. As in Docker, those on a Down node keep their last state."""

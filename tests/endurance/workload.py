@@ -2,6 +2,7 @@
 
 Every container runs the same server, which sends its host name and then echoes. Each host has one standalone container,
 its *probe*. The service ``everywhere`` is global and is never changed, so there are connections that must survive.
+The job ``tick`` runs on a schedule. In each stack, ``db`` is sticky, and every deployment changes its secret.
 """
 
 from __future__ import annotations
@@ -102,14 +103,15 @@ def deploy(stack: str, version: int, rng: Random, directory: Path) -> Command:
     if rng.random() < 0.3:
         test = ["CMD", "cat", "/run/secrets/key"]
         db["healthcheck"] = {"test": test, "interval": "5s", "timeout": "60s", "retries": 10}
-    key = directory / "key"
-    key.write_text("an example\n")
+    db["deploy"]["labels"]["overswarm.sticky"] = "true"
+    key = directory / f"{stack}-{version}.key"
+    key.write_text(str(version))
     back = {"ipam": {"config": [{"subnet": SUBNETS[f"{stack}_back"]}]}}
     content = {
         "version": "3.8",
         "services": {"web": web, "db": db},
         "networks": {"front": {"external": True}, "back": back},
-        "secrets": {"key": {"file": str(key)}},
+        "secrets": {"key": {"file": str(key), "labels": {"overswarm.updatable": "true"}}},
     }
     path = directory / f"{stack}-{version}.yml"
     path.write_text(json.dumps(content, indent=1))
@@ -145,6 +147,11 @@ def missing(now: Snapshot) -> Iterator[Command]:
                 "--rollback-monitor=1s", "--rollback-failure-action=continue",
                 IMAGE, *SERVER,
             )  # fmt: skip
+    if "tick" not in now.jobs:
+        yield docker(
+            "service", "create", "-d", "--no-resolve-image", "--name=tick", "--mode=replicated-job",
+            "--label=overswarm.schedule=*/30 * * * * *", "--restart-delay=1s", IMAGE, "echo",
+        )  # fmt: skip
     for host in HOSTS:
         name = probe(host)
         container = now.container(name)
@@ -172,7 +179,11 @@ def removals(now: Snapshot) -> Iterator[Command]:
         if not container.task:
             yield docker("rm", "-f", container.id, host=container.host)
     networks = now.networks.keys() - {"ingress"}
-    for kind, names in (("service", now.services), ("secret", now.secrets), ("network", networks)):
+    for kind, names in (
+        ("service", now.services | now.jobs),
+        ("secret", now.secrets),
+        ("network", networks),
+    ):
         if names:
             yield docker(kind, "rm", *sorted(names))
     for host in HOSTS:
