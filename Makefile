@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution record check soak endure bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution test-migration-kernel record check soak endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -20,6 +20,7 @@ help:
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
 	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (40 minutes)"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
+	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
@@ -89,6 +90,10 @@ test-all: test-tools
 
 test-distribution: test-tools
 	$(PYTEST) -m distribution --costs 10 $(ARGS)
+
+test-migration-kernel: $(STAMP) $(PROGRAMS)
+	@bash deploy/packages.sh engine test kernel
+	$(BIN)/pytest tests/kernel/half_migrated.py $(ARGS)
 
 record: $(STAMP)
 	@bash deploy/packages.sh engine test

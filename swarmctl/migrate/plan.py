@@ -51,9 +51,8 @@ def announce(plan: Plan) -> Iterator[str]:
     tasks, containers = plan.before.tasks, plan.before.containers
     if plan.config is not None:
         yield (
-            "The containers on this host keep running. They are off their overlay networks for about"
-            " 5 s, and published ports are away for about 10 s; a busy host takes longer."
-            " Open connections may break."
+            "The containers on this host keep running. Their overlay networks and published ports"
+            " are away for about 10 s, or longer on an overloaded host. Open connections may break."
         )
         yield (
             f"dockerd is killed and started again, which ends 'docker exec' and 'docker logs -f'."

@@ -1,34 +1,133 @@
-"""Conversion of a Docker swarm with 1,000 services and 10,000 tasks.
+"""Migration from Docker: the interruption on a swarm of one host, and the conversion of 10,000 tasks.
 
-The files are generated, at the worst moment: a snapshot with all objects, and a log of 9,999 entries after it, just before
+The host has four tasks and a standalone container. Clients try every 20 ms.
+
+For the conversion, the files are generated, at the worst moment: a snapshot with all objects, and a log of 9,999 entries after it, just before
 Docker would write the next snapshot. ``SERVICES`` in the environment changes the size.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import zlib
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from pathlib import Path
 
 from support import docker_files as files
+from support.docker_swarm import docker_swarm
 
 from bench.table import Row, progress
 from manager.store import Store
 from swarm.api.overswarm.v1 import backup_pb2
+from swarm.linux.netns import in_netns
 
 SERVICES = int(os.environ.get("SERVICES", "1000"))
 REPLICAS = 10
 NODES = 100
 NETWORKS = 50
+ATTEMPT_SECONDS = 0.2
+MAX_SECONDS = 180
 
 
 def run() -> list[Row]:
     """Measure."""
+    return [*_interruption(), *_conversion()]
+
+
+def _interruption() -> list[Row]:
+    progress("starting a Docker swarm")
+    with docker_swarm("bmig", managers=("m1",)) as swarm:
+        engine, lab = swarm["m1"], swarm.mixed.cluster.lab
+        engine.docker("network", "create", "-d", "overlay", "--attachable", "blue")
+        swarm.service("web", "--network", "blue", "--replicas", "2")
+        swarm.service("db", "--network", "blue", "-p", "mode=host,published=5432,target=8080")
+        swarm.service("mesh", "--network", "blue", "--endpoint-mode", "vip", "-p", "8000:8080")
+        swarm.mixed.idle("m1", "client", "blue")
+        swarm.await_ready_to_migrate(web=2, db=1, mesh=1)
+        client, host = engine.process_directory("client") / "ns/net", lab.state.netns("m1")
+        probes = (
+            (client, lambda: _fetch(_resolve("db"), 8080)),
+            (host, lambda: _fetch(engine.address, 5432)),
+            (host, lambda: _fetch(engine.address, 8000)),
+        )
+        stop = threading.Event()
+        progress("migrating")
+        with ThreadPoolExecutor() as pool:
+            watchers = [pool.submit(_successes, *each, stop) for each in probes]
+            try:
+                command, environment = lab.argv("m1", ["swarm", "migrate"])
+                with subprocess.Popen(
+                    command,
+                    env=environment,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.PIPE,
+                    text=True,
+                ) as process:
+                    lines = [(time.monotonic(), line) for line in process.stderr]
+                assert process.returncode == 0, lines
+            finally:
+                stop.set()
+    # Without IPVS, Docker's mesh has never answered, so the gaps count from the step that ends it.
+    began = next(when for when, line in lines if "out of swarm mode" in line)
+    overlay, host_port, mesh = (_longest_gap(began, each.result()) for each in watchers)
+    return [
+        Row(what="a container cannot reach a task by name", value=overlay, unit="s", goal="<= 5 s"),
+        Row(what="a port of the routing mesh is away", value=mesh, unit="s", goal="<= 10 s"),
+        Row(what="a host-mode port is away", value=host_port, unit="s", goal="<= 10 s"),
+    ]
+
+
+def _successes(netns: Path, attempt: Callable[[], None], stop: threading.Event) -> list[float]:
+    """Return when attempts succeeded; the last one is after ``stop``."""
+    times, deadline = [], time.monotonic() + MAX_SECONDS
+    with in_netns(netns):
+        while time.monotonic() < deadline:
+            is_last = stop.is_set()
+            with contextlib.suppress(OSError):
+                attempt()
+                times.append(time.monotonic())
+                if is_last:
+                    return times
+            time.sleep(0.02)
+    raise AssertionError(f"a client in {netns} is still not served")
+
+
+def _longest_gap(began: float, times: list[float]) -> float:
+    return max(
+        after - before
+        for before, after in pairwise([began, *(each for each in times if each > began)])
+    )
+
+
+def _resolve(name: str) -> str:
+    question = b"\0\1\1\0\0\1" + bytes(6) + bytes([len(name)]) + name.encode() + b"\0\0\1\0\1"
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.settimeout(ATTEMPT_SECONDS)
+        client.sendto(question, ("127.0.0.11", 53))
+        answer = client.recv(512)
+    if answer[6:8] != b"\0\1":
+        raise OSError("no address")
+    return socket.inet_ntoa(answer[-4:])
+
+
+def _fetch(address: str, port: int) -> None:
+    with socket.create_connection((address, port), ATTEMPT_SECONDS) as client:
+        client.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        if not client.recv(64).startswith(b"HTTP/"):
+            raise OSError("no page")
+
+
+def _conversion() -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="overswarm-bench-") as folder:
         progress("writing Docker's files")
         _write(Path(folder))

@@ -1,0 +1,98 @@
+"""``swarm migrate`` on a swarm of one host with systemd, the package and the distribution's Docker."""
+
+from __future__ import annotations
+
+import pytest
+from support.docker_swarm import stack_files
+from support.labs import clean_lab
+from support.systemd_hosts import SystemdHost, boot, shut_down
+
+from swarmctl.lab import hosts
+from swarmctl.lab.image import IMAGE, busybox_image
+from swarmctl.lab.state import Host, LabState
+
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.interop,
+    pytest.mark.long,
+    pytest.mark.timeout(1200),
+    pytest.mark.xdist_group("package"),
+]
+
+DEPLOY = "docker stack deploy --resolve-image never -c stack.yml shop"
+SERVER = f"--stop-timeout 1 {IMAGE} httpd -f -p 8080 -h /www"
+KEPT = (
+    "docker inspect -f '{{.Id}} {{.State.StartedAt}} {{.NetworkSettings.Networks.shop_blue.IPAddress}}'"
+    " $(docker ps -q -f name=shop_web -f name=shop_db -f name=guest) | sort"
+)
+
+
+@pytest.fixture
+def host(package, host_image, tmp_path):
+    with clean_lab("smig") as lab:
+        state = LabState(lab.name)
+        hosts.create_underlay(state)
+        entry = Host(name="m1", role="bare", number=1)
+        machine = SystemdHost(state, entry, host_image, tmp_path / "m1")
+        try:
+            boot(machine)
+            machine.run(
+                "cat > overswarm.deb; dpkg --force-unsafe-io -i overswarm.deb", package.read_bytes()
+            )
+            machine.run(f"docker import - {IMAGE}", busybox_image("page"))
+            yield machine
+        finally:
+            machine.destroy()
+
+
+def await_working(host: SystemdHost) -> None:
+    """Wait until plain ``docker`` sees the services, and names, data and published ports work."""
+    host.until("docker service ls --format {{.Replicas}} | xargs", "1/1 1/1 2/2")
+    for name in ("web", "db", "proxy"):
+        host.until(f"timeout 5 docker exec guest wget -qO- http://{name}:8080", "page")
+    in_db = "timeout 5 docker exec $(docker ps -qf name=shop_db)"
+    host.until(f"{in_db} wget -qO- http://visitor:8080", "page")
+    host.until(f"{in_db} cat /data/rows", "precious")
+    for port in (5432, 8000):
+        host.until(f"curl -fsS -m 3 http://{host.address}:{port}", "page")
+
+
+def test_one_host_is_migrated_reboots_and_goes_back(host):
+    for name, text in stack_files("/var/run/docker.sock").items():
+        # The proxy has to return after the reboot.
+        host.run(f"cat > {name}", text.replace("condition: none", "delay: 1s").encode())
+    host.run(f"docker swarm init --advertise-addr {host.address}; {DEPLOY}")
+    host.until("docker exec $(docker ps -qf name=shop_db) sh -c 'echo precious > /data/rows'")
+    host.run(
+        f"docker run -d --restart always --name guest --network shop_blue --network-alias visitor {SERVER}"
+    )
+    host.run(f"docker run -d --restart always --name unrelated -p 8000:8080 {SERVER}")
+    await_working(host)
+
+    # This version of Docker would remove such a container.
+    host.run(f"docker run -d --rm --name brief {SERVER}")
+    check = host.attempt("swarm migrate check")
+    assert (check.returncode, "run with --rm (brief)" in check.stdout) == (2, True), check.stdout
+    host.run("docker rm -f brief")
+
+    before = host.run(KEPT)
+    assert "no steps remain" in host.run("swarm migrate")
+    assert "shop_web" in host.run("docker service ls")
+    await_working(host)
+    proxy = "$(docker inspect -f {{.State.Pid}} $(docker ps -qf name=shop_proxy))"
+    assert "shop_db" in host.run(
+        f"curl -sS --unix-socket /proc/{proxy}/root/docker.sock http://docker/services"
+    )
+    host.run("test ! -e /etc/docker/daemon.json")
+    host.run(DEPLOY)
+    assert "UpdateStatus" not in host.run("docker service inspect shop_web shop_db shop_proxy")
+    assert host.run(KEPT) == before
+
+    shut_down(host)
+    boot(host)
+    await_working(host)
+
+    assert host.attempt("swarm migrate undo --yes").returncode == 3
+    host.run("systemctl restart docker; swarm migrate undo")
+    assert host.run("ls /run/docker*.sock") == "/run/docker.sock"
+    await_working(host)
