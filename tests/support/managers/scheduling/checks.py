@@ -9,7 +9,7 @@ from manager.cluster.homes import homes_of
 from manager.cluster.runtime_spec import files_of
 from support.managers.scheduling.data import DataRules, is_sticky
 from support.managers.scheduling.files import FileRules
-from support.managers.scheduling.moves import MoveRules
+from support.managers.scheduling.moves import RACE, MoveRules
 from support.managers.scheduling.runs import RunRules
 from support.managers.scheduling.services import SECOND, constraints_of
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
@@ -92,6 +92,7 @@ class Checker:
         self._slots = defaultdict(SlotRecord)
         self._running_since = {}
         self._lifetimes = {}
+        self._last_stop = {}
         self._spec_changed = {}
         self._nodes_changed = {}
         self._updated = []
@@ -160,6 +161,8 @@ class Checker:
 
     def _task_changed(self, service, old, new):
         slot = slot_of(service, new or old)
+        if old and new and old.status.state < TaskState.SHUTDOWN is new.status.state:
+            self._last_stop[slot] = new.status.applied_at
         if new is None or new.desired_state is TaskState.REMOVE:
             if old.desired_state < TaskState.REMOVE:
                 self._removed(service, slot, old)
@@ -263,19 +266,14 @@ class Checker:
         is_reset = ended.status.state is TaskState.COMPLETE or record.ran_for > 12 * SECOND
         if is_reset and not (revision.gpus or revision.host_port or service.job_status):
             self.require(
-                late <= SLACK or self._has_waited(service, slot, task, end),
+                late <= SLACK or self._has_waited(slot, end),
                 "the restart delay is not reset",
                 task.id,
             )
 
-    def _has_waited(self, service, slot, task, since):
-        """Whether another task of the slot, or a node, has changed since a time."""
-        times = [
-            it.status.applied_at or 0
-            for it in self._tasks(service, slot)
-            if it.id != task.id and it.status.state is TaskState.SHUTDOWN
-        ]
-        return max([*times, *self._nodes_changed.values()]) > since
+    def _has_waited(self, slot, since):
+        """Whether another task of the slot has stopped, or a node has changed, since a time."""
+        return max([self._last_stop.get(slot, 0), *self._nodes_changed.values()]) > since
 
     def _stopped(self, service, slot, record, task):
         """The task is told to shut down."""
@@ -285,12 +283,16 @@ class Checker:
         others = [it for it in self._tasks(service, slot) if is_active(it)]
         if service.job_status or any(it.status.state is RUNNING for it in others):
             return
+        start_first = self._world.revision_of(service.spec.task).start_first
+        starts = (
+            self._running_since.get(it.id, 0)
+            for it in self._tasks(service, slot)
+            if it.id != task.id
+        )
+        if start_first and self._world.now() - max(starts, default=0) < RACE:
+            return  # its replacement has failed between the plan and the commit
         if task.id in self.moves.tasks:
-            start_first = self._world.revision_of(service.spec.task).start_first
             is_move = is_same(task.spec, service.spec.task)
-            last_start = max(self._running_since.get(it.id, 0) for it in self._tasks(service, slot))
-            if start_first and last_start > self._running_since[task.id]:
-                return  # its replacement has only just failed
             self.require(not (is_move and start_first), "a rebalance causes an outage", task.id)
         elif self._running_since.get(task.id, 0) < self._spec_changed[service.id]:
             self.require(
