@@ -32,6 +32,7 @@ from swarmctl.diagnose.cluster import (
 )
 from swarmctl.diagnose.host import check_host
 from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.policy_findings import check_policy
 from swarmctl.text import natural
 
 QUICK_TIMEOUT: Final = 4.0
@@ -101,6 +102,8 @@ def examine(
             name = service.spec.annotations.name
             fix = f"swarm service update --sticky {name}, or --sticky=false if it may move"
             yield warning("data", risk, fix)
+    if not nodes.limit:
+        yield from check_policy(client)
 
 
 def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> ClusterFacts:

@@ -75,6 +75,7 @@ def test_mistakes_are_found_before_during_and_after_a_deployment():
         assert check() == check("shop") == (1, faults)
         assert TYPO in run("docker", "stack", "ps", "shop").stderr
         assert TYPO in str(asyncio.run(problems_on_the_page(lab)))
+        assert TYPO in run("swarm", "doctor").stdout
 
         deployed = run("swarm", *DEPLOY, "shop", stdin=stack())
         assert "the file says enforce, but network shop_back stays in audit" in deployed.stderr
