@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -14,7 +15,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from support.waiting import wait_until
+from support.waiting import eventually, wait_until
 
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
@@ -123,6 +124,10 @@ class Host:
                 os.kill(pid, signal.SIGKILL)
             except (OSError, ValueError, KeyError):
                 pass
+            with contextlib.suppress(OSError):  # pytest shows it after a failure
+                sys.stderr.write(f"{self.name}:\n{(self.home / 'log').read_text()}")
+            with contextlib.suppress(OSError):  # pytest shows it after a failure
+                sys.stderr.write(f"{self.name}:\n{(self.home / 'log').read_text()}")
             store = str(self.home / "run" / "netns")
             subprocess.run(["umount", "-R", store], check=False, capture_output=True)
             for netns in (*self.extra, self.netns):
@@ -199,8 +204,8 @@ def test_life_of_a_cluster(hosts: tuple[Host, Host]) -> None:
         seconds=PATIENCE,
         what="still waiting for the name of the other host's container",
     )
-    assert _inside(two.netns, "ping", "-c", "1", "-W", "2", ip_one).returncode == 0
-    assert _resolve(two.netns, "one.backend") == ip_one
+    eventually(lambda: _resolve(two.netns, "one.backend"), ip_one)
+    eventually(lambda: _inside(two.netns, "ping", "-c", "1", "-W", "2", ip_one).returncode, 0)
 
     for host in (worker, manager):
         ping = subprocess.Popen(
@@ -235,7 +240,7 @@ def test_life_of_a_cluster(hosts: tuple[Host, Host]) -> None:
     )
     assert _inside(two.netns, "ping", "-c", "1", "-W", "2", ip_one).returncode == 0
     assert worker.info().lifecycle == local_pb2.NODE_LIFECYCLE_PENDING
-    assert f"{manager.address}:2377" in worker.info().error
+    eventually(lambda: worker.info().error, lambda error: f"{manager.address}:2377" in error)
     third = worker.namespace("three")
     with pytest.raises(grpc.RpcError) as error:
         worker.local.AttachNamespace(

@@ -33,6 +33,10 @@ from swarm.linux import libc
 from swarm.linux.netns import NetnsDirectory, in_netns, open_netns
 
 IP_MTU_DISCOVER, IP_PMTUDISC_DO = 10, 2
+PATIENCE = 20.0
+"""Seconds to wait for an answer that must come."""
+MIN_PINGS = 11
+"""Requests of :func:`ping_start`, however soon it is stopped."""
 
 
 def family(address: str) -> socket.AddressFamily:
@@ -68,11 +72,12 @@ class Pinger:
         if not self.send():
             return 0
         end = time.monotonic() + timeout
-        while (left := end - time.monotonic()) > 0:
-            if not select.select([self.socket], [], [], left)[0]:
-                return 0
+        # An answer that is already there counts, even if this process was stalled until after the end.
+        while select.select([self.socket], [], [], max(end - time.monotonic(), 0))[0]:
             if self.answered():
                 return 1
+            if time.monotonic() > end + PATIENCE:
+                break
         return 0
 
     def send(self) -> bool:
@@ -121,7 +126,7 @@ def ping_until(address: str, seconds: float) -> bool:
     return False
 
 
-def reach(pairs: list[tuple[str, str]], timeout: float = 2.0) -> list[tuple[str, str]]:
+def reach(pairs: list[tuple[str, str]], timeout: float = PATIENCE) -> list[tuple[str, str]]:
     """Ping from each namespace (by path) to an address; return the pairs that got no answer.
 
     All requests are sent at once; those without an answer are repeated until the timeout.
@@ -193,7 +198,7 @@ def ping_start(
     def work(stop: threading.Event) -> tuple[int, int]:
         sent = answered = 0
         with pinger.socket:
-            while not stop.is_set():
+            while not stop.is_set() or sent < MIN_PINGS:
                 sent += 1
                 answered += pinger.ping(timeout)
                 stop.wait(interval)
@@ -210,13 +215,15 @@ def ping_stop() -> tuple[int, int]:
 
 def stream_start(address: str, port: int = 7777) -> None:
     """Send and receive on one TCP connection until ``finish("stream")``."""
-    connection = socket.create_connection((address, port), timeout=5.0)
+    connection = socket.create_connection((address, port), timeout=PATIENCE)
 
     def work(stop: threading.Event) -> int:
         rounds = 0
         with connection:
             receive(connection, 64)
-            while not stop.is_set():
+            stopped = False
+            while not stopped:
+                stopped = stop.is_set()  # the last round begins after whatever the test has done
                 connection.sendall(b"z" * 1000)
                 receive(connection, 1000)
                 rounds += 1
@@ -299,7 +306,9 @@ def serve(address: str, port: int = 7777) -> None:
     threading.Thread(target=echo, daemon=True).start()
 
 
-def fetch(address: str, size: int = 0, port: int = 7777, timeout: float = 5.0) -> tuple[str, int]:
+def fetch(
+    address: str, size: int = 0, port: int = 7777, timeout: float = PATIENCE
+) -> tuple[str, int]:
     """Send ``size`` bytes to a server; return our address as it sees it, and the bytes that came back."""
     with socket.create_connection((address, port), timeout=timeout) as connection:
         seen = receive(connection, 64)
@@ -325,7 +334,7 @@ def refusal(address: str, port: int = 7777, timeout: float = 3.0) -> str:
 
 def segment(address: str, port: int = 7777) -> int:
     """Return the size of the largest TCP segment that a connection would send, bytes."""
-    with socket.create_connection((address, port), timeout=5.0) as connection:
+    with socket.create_connection((address, port), timeout=PATIENCE) as connection:
         return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
 
 

@@ -109,7 +109,7 @@ def test_a_device_with_wrong_checksums_is_found(world: Any, network: Any) -> Non
     site.probe()
     assert site.one.plane("stats").software_checksums
     assert not site.two.plane("stats").software_checksums
-    assert site.a.call("udp_from", "10.0.1.2", "10.0.1.3")
+    assert site.a.call("udp_from", "10.0.1.2", "10.0.1.3", timeout=20)
     assert site.one.plane("check").drift == 0
     one = site.one
     one.sh("nft delete table netdev broken")

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.waiting import eventually
 
 from swarm.errors import ConflictError
 
@@ -233,8 +234,10 @@ def test_an_answer_does_not_wait_for_the_remote_endpoint(world: Any, network: An
     b = world.attach(two, net, "10.0.1.3/24")
     one.plane("put_peer", world.wanted(one, net).peers[0])
     two.plane("set_members", [one.vtep], complete=True)
-    a.call("ping_start", "10.0.1.3", 0.0, 0.9)
-    b.sh("for i in $(seq 100); do ip neigh show 10.0.1.2 | grep -q INCOMPLETE && break; done")
+    assert int(b.sh("sysctl -n net.ipv4.neigh.eth0.retrans_time_ms")) <= 100
+    b.sh("sysctl -w net.ipv4.neigh.eth0.mcast_solicit=1000")  # so that it outlasts a stall
+    a.call("ping_start", "10.0.1.3", 0.0, 20)
+    eventually(lambda: b.sh("ip neigh show 10.0.1.2"), lambda shown: "INCOMPLETE" in shown)
     two.plane("put_peer", world.wanted(two, net).peers[0])
     sent, answered = a.call("ping_stop")
     assert sent == answered

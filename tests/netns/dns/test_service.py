@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TypeVar
@@ -23,6 +24,7 @@ import dns.rcode
 import dns.rrset
 import pytest
 import uvloop
+from support.waiting import until
 
 from agent.dns import redirect, server
 from agent.dns.names import NameRecord, NameTable
@@ -326,7 +328,9 @@ async def test_other_names_are_forwarded_from_the_hosts_namespace(netns: str) ->
         assert peer.asked == ["example.org."]
 
 
-async def test_unknown_names_are_for_the_engines_own_server(netns: str) -> None:
+async def test_unknown_names_are_for_the_engines_own_server(
+    netns: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Docker leads 127.0.0.11:53 to its server in the container, with a chain that comes after ours."""
     loop = asyncio.get_running_loop()
 
@@ -345,6 +349,7 @@ async def test_unknown_names_are_for_the_engines_own_server(netns: str) -> None:
             )
         return sock
 
+    monkeypatch.setattr(server, "LABEL_SECONDS", 20)
     sock = await inside(netns, engine_socket)
     transport, engine = await loop.create_datagram_endpoint(Upstream, sock=sock)
     try:
@@ -359,7 +364,9 @@ async def test_unknown_names_are_for_the_engines_own_server(netns: str) -> None:
             before.abort()
             assert (await ask(netns, "again")).answer
             engine.silent = True
-            assert (await ask(netns, "nosuch")).rcode() == dns.rcode.NXDOMAIN
+            with monkeypatch.context() as patched:
+                patched.setattr(server, "LABEL_SECONDS", 1)
+                assert (await ask(netns, "nosuch")).rcode() == dns.rcode.NXDOMAIN
             assert engine.asked == ["example.org.", "theirs.", "again.", "nosuch."]
             engine.silent = False
             assert (await ask(netns, "last")).answer
@@ -531,6 +538,7 @@ async def test_all_pipelined_queries_of_a_connection_are_answered(netns: str) ->
 async def test_excess_and_idle_connections_are_closed(
     netns: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    idle = server.IDLE
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 2)
     monkeypatch.setattr(server, "IDLE", 0.2)
 
@@ -549,6 +557,7 @@ async def test_excess_and_idle_connections_are_closed(
 
         for client in held:
             assert await asyncio.to_thread(end, client) == b""
+        monkeypatch.setattr(server, "IDLE", idle)
         assert texts(await ask(netns, "db", tcp=True)) == ["10.0.1.9"]
 
 
@@ -562,11 +571,14 @@ async def test_an_exception_ends_only_one_connection(
     asyncio.get_running_loop().set_exception_handler(lambda _, found: errors.append(found))
     async with running() as service:
         await service.serve("c1", netns, networks=("n1",))
-        with monkeypatch.context() as patched:
-            patched.setattr(server, "IDLE", 0.2)
+        connect = partial(socket.create_connection, ("127.0.0.11", 53), timeout=20)
+        with monkeypatch.context() as patched, await inside(netns, connect) as client:
             patched.setattr(server, "answer", fail)
-            with pytest.raises(EOFError):
-                await ask(netns, "db", tcp=True)
+            await until(lambda: service._served["c1"].server._connections)
+            await asyncio.sleep(0)  # the connection begins with the usual timeout
+            patched.setattr(server, "IDLE", 0.2)
+            dns.query.send_tcp(client, dns.message.make_query("db", "A"))
+            assert await asyncio.to_thread(client.recv, 1) == b""
         assert [type(found["exception"]) for found in errors] == [ZeroDivisionError]
         assert texts(await ask(netns, "db", tcp=True)) == ["10.0.1.9"]
 
