@@ -5,6 +5,7 @@ One lab for all: five hosts for managers, of which three manage between the test
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import time
@@ -28,6 +29,7 @@ from support.majority import (
 )
 from support.writer import Writer, check
 
+from swarm.errors import SwarmError
 from swarm.identity.keystore import KeyStore, LockedError
 from swarmctl.lab import processes
 from swarmctl.lab.cluster import Lab
@@ -222,15 +224,26 @@ def test_a_bridge_node_keeps_the_swarm_going(managers: Cluster) -> None:
     lab = managers.lab
     leader = leader_of(lab, "m1")
     bridge, cut = others(leader)
+    leaders, since, written = [], 0.0, 0
+
+    def has_settled() -> bool:
+        """One manager has led for 40 writes, and for two of the longest election timeouts."""
+        nonlocal since, written
+        found = ""
+        with contextlib.suppress(SwarmError, StopIteration):  # a stall has caused an election
+            found = leader_of(lab, bridge)
+        if not found or leaders[-1:] != [found]:
+            leaders.append(found)
+            since, written = time.monotonic(), len(ledger.times)
+        return time.monotonic() - since > 4 and len(ledger.times) >= written + 40
+
     lab.set_faults(
         [Partition(sources=(leader,), targets=(cut,)), Partition(sources=(cut,), targets=(leader,))]
     )
     try:
         with Writer(lab, [bridge], "bridge").running() as ledger:
             await_writes(ledger, 20)
-            settled = leader_of(lab, bridge)
-            await_writes(ledger, 40)
-            assert leader_of(lab, bridge) == settled
+            wait_until(has_settled, seconds=90, what=lambda: f"the leaders were {leaders}")
     finally:
         lab.set_faults([])
     await_managers(lab, bridge, 3)

@@ -157,7 +157,7 @@ def test_keepalived_fails_over_between_hosts(hosts, cluster, tmp_path):
     clients = [client(cluster, host, f"visitor-{host}", "front") for host in HOSTS]
     assert trace(cluster, "visitor-m1", FLOATING[0])["Fault"] == "no-holder"
     (tmp_path / "conf").write_text(
-        discovery.keepalived_conf(f"{FLOATING[0]}/24", f"{FLOATING[1]}/64")
+        discovery.keepalived_conf(f"{FLOATING[0]}/24", f"{FLOATING[1]}/64", interval=3)
     )
     deploy(hosts, tmp_path, "ha", VRRP.format(program=discovery.KEEPALIVED))
     replicas = ["service", "ls", "--filter", "name=ha_proxy", "--format", "{{.Replicas}}"]

@@ -59,6 +59,11 @@ def tasks(hosts: DockerLab, service: str, form: str) -> list[str]:
     return hosts.docker("m1", *words).splitlines()
 
 
+def logs(hosts: DockerLab, service: str) -> str:
+    """Return what there is so far; the command fails while a node does not listen."""
+    return hosts.lab.run("m1", "docker", "service", "logs", "--raw", service).stdout
+
+
 def running_on(hosts: DockerLab, service: str) -> list[str]:
     rows = tasks(hosts, service, "{{.Node}} {{.CurrentState}}")
     return sorted(row.split()[0] for row in rows if " Running " in row)
@@ -72,7 +77,7 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
         hosts.docker("m1", *deploy_command(tmp_path, services, volumes={"data": {}}))
 
     def has_logged(line: str) -> bool:
-        return line in hosts.docker("m1", "service", "logs", "--raw", "app_db").splitlines()
+        return line in logs(hosts, "app_db").splitlines()
 
     def wait_for_the_node() -> None:
         assert "app_db is sticky" in set_availability(hosts, "w1", "drain")
@@ -204,6 +209,6 @@ def test_a_job_runs_on_its_schedule(hosts: DockerLab, tmp_path: Path) -> None:
     swarm(hosts, "service", "update", "--schedule", "*/5 * * * * *", "app_tick")
     eventually(lambda: status()["JobIteration"].get("Index", 0) >= 1, True)
     eventually(lambda: status()["LastResult"], "completed")
-    eventually(lambda: "tock" in hosts.docker("m1", "service", "logs", "app_tick"), True)
+    eventually(lambda: "tock" in logs(hosts, "app_tick"), True)
     shown = " ".join(swarm(hosts, "service", "inspect", "--pretty", "app_tick").split())
     assert "Last result: completed Next run: 2" in shown
