@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution test-migration-kernel record check soak endure bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution test-migration-kernel record check soak combinations endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -24,6 +24,7 @@ help:
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler)"
+	@echo "  make combinations    random clusters with real packets, compared with a model: SEEDS=1000 FIRST=0"
 	@echo "  make endure          real daemons and engines under random operations and faults: MINUTES=30 SEED=1 (ARGS=--help)"
 	@echo "  make bench           measurements against a baseline: ONLY='traffic encrypted' selects some"
 	@echo
@@ -105,6 +106,9 @@ CORES ?=
 
 soak: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m support.managers.soak --seeds $(SEEDS) --first $(FIRST) $(if $(CORES),--cores) $(if $(SCHEDULER),--scheduler)
+
+combinations: $(STAMP) $(PROGRAMS)
+	@PYTHONPATH=tests $(BIN)/python -m netns.combinations --seeds $(SEEDS) --first $(FIRST)
 
 MINUTES ?= 30
 SEED ?= 1
