@@ -123,8 +123,10 @@ bench: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test bench
 	$(WITH_ENGINES) $(BIN)/python -m tests.bench $(ONLY)
 
+FORMATS ?= deb rpm tar
+
 package:
-	@bash deploy/package.sh
+	@FORMATS='$(FORMATS)' bash deploy/package.sh
 
 # Only what is committed becomes part of the image.
 image:

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # package.sh [DIRECTORY]: build the packages, and print their paths. All have the same files, which include a Python.
 #
-# FORMATS      some of "deb rpm tar" (default: all)
+# FORMATS      some of "deb rpm tar" (default: deb, so that scripts get one path)
 # ARCH         x86_64 or aarch64 (default: this machine's); nothing that is built for it runs during the build
 # COMPRESSION  from 1, the fastest, to 9 (default 7)
 #
@@ -12,7 +12,7 @@ umask 022
 output=$(realpath "${1:-dist}")
 home=/usr/lib/overswarm
 arch=${ARCH:-$(uname -m)}
-formats=${FORMATS:-deb rpm tar}
+formats=${FORMATS:-deb}
 level=${COMPRESSION:-7}
 # What builds our wheel, from requirements.txt.
 tools='grpcio-tools hatchling mypy-protobuf packaging pathspec pluggy tomlkit trove-classifiers types-protobuf'
