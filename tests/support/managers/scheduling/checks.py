@@ -261,6 +261,8 @@ class Checker:
         record.ended, end = None, ended.status.applied_at
         if ended.status.state is TaskState.REJECTED or self.last_action >= end - SLACK:
             return
+        if self._spec_changed[service.id] > end:
+            return  # an automatic rollback replaces a waiting task, like any update
         late = self._world.now() - end - revision.delay * SECOND
         self.require(late >= 0, "a restart comes too early", task.id)
         is_reset = ended.status.state is TaskState.COMPLETE or record.ran_for > 12 * SECOND
