@@ -88,7 +88,8 @@ def _ours(lab: Lab) -> dict[str, Route]:
             conversations.container_netns(lab, near, "client"),
             conversations.container_netns(lab, far, f"on-{far}"),
         )
-        routes[direct] = Route(*ends, cluster.address(far, f"on-{far}").partition("/")[0])
+        container = cluster.swarm(far, "ps", "-q").strip()
+        routes[direct] = Route(*ends, cluster.address(far, container))
         routes[virtual] = Route(
             *ends, service["Endpoint"]["VirtualIPs"][0]["Addr"].partition("/")[0]
         )
