@@ -126,8 +126,6 @@ class Host:
                 pass
             with contextlib.suppress(OSError):  # pytest shows it after a failure
                 sys.stderr.write(f"{self.name}:\n{(self.home / 'log').read_text()}")
-            with contextlib.suppress(OSError):  # pytest shows it after a failure
-                sys.stderr.write(f"{self.name}:\n{(self.home / 'log').read_text()}")
             store = str(self.home / "run" / "netns")
             subprocess.run(["umount", "-R", store], check=False, capture_output=True)
             for netns in (*self.extra, self.netns):
