@@ -52,7 +52,7 @@ def announce(plan: Plan) -> Iterator[str]:
     if plan.config is not None:
         yield (
             "The containers on this host keep running. Their overlay networks and published ports"
-            " are away for about 10 s, or longer on an overloaded host. Open connections may break."
+            " are away for about 5 s, or longer on an overloaded host. Open connections may break."
         )
         yield (
             f"dockerd is killed and started again, which ends 'docker exec' and 'docker logs -f'."
