@@ -98,13 +98,17 @@ def start_daemon(lab: LabState, host: str) -> int:
 
 
 def start_time(pid: int) -> int:
-    """Return when a process was started, in clock ticks since boot; 0 if it does not run."""
+    """Return when a process was started, in clock ticks since boot; 0 if it has ended.
+
+    A process shows as a zombie once its first thread has ended, but it keeps its locks and ports until the last one has.
+    """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return 0
     fields = stat.rpartition(")")[2].split()
-    return 0 if fields[0] == "Z" else int(fields[19])
+    state, threads, started = fields[0], int(fields[17]), int(fields[19])
+    return 0 if state == "Z" and threads <= 1 else started
 
 
 def is_running(pid: int, started: int) -> bool:
