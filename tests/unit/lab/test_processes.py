@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from support.waiting import wait_until
 
-from swarmctl.lab.processes import belongs_to_lab
+from swarmctl.lab.processes import belongs_to_lab, start_time
 
 
 @pytest.mark.parametrize(
@@ -34,3 +37,17 @@ def test_processes_of_all_hosts(tmp_path: Path) -> None:
     (tmp_path / "cmdline").write_bytes(b"")
     assert belongs_to_lab(tmp_path, b"SWARM_LAB_HOST=lab", b"/none/")
     assert not belongs_to_lab(tmp_path, b"SWARM_LAB_HOST=la", b"/none/")
+
+
+def test_a_process_runs_until_its_last_thread_has_ended() -> None:
+    script = (
+        "import ctypes, os, threading\n"
+        "threading.Thread(target=lambda: os._exit(len(os.read(0, 1)))).start()\n"
+        "ctypes.CDLL(None).pthread_exit(None)"
+    )
+    with subprocess.Popen([sys.executable, "-S", "-c", script], stdin=subprocess.PIPE) as child:
+        status = Path(f"/proc/{child.pid}/status")
+        wait_until(lambda: "zombie" in status.read_text(), seconds=30, what="its first thread runs")
+        assert start_time(child.pid)
+        child.stdin.close()
+        wait_until(lambda: not start_time(child.pid), seconds=30, what="it runs")
