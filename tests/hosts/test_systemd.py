@@ -252,7 +252,7 @@ def test_docker_starts_although_the_daemon_cannot(machines):
 
 
 def test_the_daemon_comes_before_containers_on_an_overloaded_host(machines):
-    host = machines[0]
+    _, host = machines  # the upgraded manager keeps its control group until it is rebooted
     shown = host.run("systemctl show -p ControlGroup -p CPUWeight -p OOMScoreAdjust swarm")
     assert set(shown.split()) == {
         "ControlGroup=/swarm.service",
