@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 import socket
 from collections.abc import Callable, Iterable, Iterator
@@ -91,12 +92,18 @@ def _servers(now: Snapshot, network: str, client: Container) -> Iterator[str]:
             yield from _answers(f"{server} in {network}", server.addresses[network], PORT, wanted)
     for service in now.services:
         if address := now.virtual_addresses(service).get(network):
-            wanted = now.backends(service) if allowed(service) else []
-            yield from _answers(f"the service {service} in {network}", address, PORT, wanted)
+            backends = now.backends(service)
+            target = f"the service {service} in {network}", address, PORT
+            yield from _answers(*target, backends if allowed(service) else [], vacant=not backends)
 
 
-def _answers(target: str, address: str, port: int, servers: list[Container]) -> Iterator[str]:
-    """All these servers answer at an address, and only they. Without servers, connections are refused."""
+def _answers(
+    target: str, address: str, port: int, servers: list[Container], *, vacant: bool = False
+) -> Iterator[str]:
+    """All these servers answer at an address, and only they. Without servers, connections are refused.
+
+    A ``vacant`` virtual address has no backend. It may also be unreachable, because it refuses only for a minute after the last one.
+    """
     wanted = {each.hostname for each in servers} or {REFUSED}
     seen: set[str] = set()
     for count in range(1, MAX_DIALS + 1):
@@ -104,7 +111,7 @@ def _answers(target: str, address: str, port: int, servers: list[Container]) -> 
             connection, name = dial(address, port)
             connection.close()
         except OSError as error:
-            name = type(error).__name__
+            name = REFUSED if vacant and error.errno == errno.EHOSTUNREACH else type(error).__name__
         seen.add(name)
         # A few more than necessary, to find a backend that should be gone.
         if seen - wanted or (seen == wanted and count >= 3 * len(wanted)):
