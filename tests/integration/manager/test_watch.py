@@ -172,7 +172,8 @@ async def test_only_the_tasks_asked_for(swarm: Any, client: SchedulerClient) -> 
     await whole(stream, ClusterState())
     for service in (other, one):
         await client.create_tasks([TaskPlacement(node_id=engine.node_id, service_id=service.id)])
-    (update,) = await read_through(stream, lambda update: update.changes)
+    # Before it, the watcher may be sent the version of the other task.
+    *_, update = await read_through(stream, lambda update: update.changes or update.events)
     assert [change.item.service_id for change in update.changes] == [one.id]
     await stream.aclose()
 
