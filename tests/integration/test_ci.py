@@ -27,7 +27,7 @@ def ci(root: Path, source: str, reruns: int = 2, folder: str = "lab") -> tuple[i
     (root / "tests" / folder / "test_it.py").write_text(source)
     (root / "pytest.ini").touch()
     (root / "Makefile").write_text(
-        f"test:\n\t{sys.executable} -m pytest -p xdist.plugin -p support.ci $(ARGS)\n"
+        f"test:\n\t{sys.executable} -m pytest -p xdist.plugin -p pytest_randomly -p support.ci $(ARGS)\n"
     )
     variables = {"CI": "true", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
     done = subprocess.run(
