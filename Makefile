@@ -87,7 +87,7 @@ test-tools: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
 
 test-all: test-tools
-	$(WITH_ENGINES) $(PYTEST) -m long --costs 60 $(ARGS)
+	$(WITH_ENGINES) $(PYTEST) -m "long or hypothesis" --hypothesis-profile all --costs 60 $(ARGS)
 
 test-distribution: test-tools
 	$(PYTEST) -m distribution --costs 10 $(ARGS)

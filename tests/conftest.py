@@ -9,8 +9,8 @@ import zlib
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
 from support.cluster import Cluster
+from support.examples import register_profiles
 from support.labs import ForkingLab, clean_lab
 from support.ports import private_ports
 
@@ -32,10 +32,7 @@ LONGEST = (
 
 _FAILURES = pytest.StashKey[int]()
 
-# On a busy machine any example may be slow, which is not a failure.
-settings.register_profile("overswarm", deadline=None)
-settings.load_profile("overswarm")
-
+register_profiles()
 ForkingLab.forks_daemons = True
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 
 from swarm import model
 from swarm.api import codec
@@ -66,7 +67,7 @@ def random_object(kind: type[Any], rng: random.Random) -> Any:
     return kind(**content)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=examples(30), deadline=None)
 @pytest.mark.parametrize("kind", CLASSES, ids=lambda each: each.__name__)
 @given(seed=st.integers(0, 2**32))
 def test_decoding_reverses_encoding(kind: type[Any], seed: int) -> None:

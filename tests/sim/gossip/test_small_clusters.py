@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
 from support.gossip import Simulation
 
 from agent.gossip import LAN
 
 
-def test_nodes_that_join_a_network_together_find_each_other_at_once() -> None:
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 40), marks=pytest.mark.long)])
+def test_nodes_that_join_a_network_together_find_each_other_at_once(seeds: range) -> None:
     """This happens whenever a service starts on a new network."""
-    for seed in range(40):
+    for seed in seeds:
         sim = Simulation(seed, timing=LAN)
         hosts = sim.start_hosts(8, seeds=["10.0.0.1"])
         sim.converge(4.0)

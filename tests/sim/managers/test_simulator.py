@@ -39,7 +39,8 @@ print(hashlib.sha256(seen.encode()).hexdigest())
 """
 
 
-@pytest.mark.parametrize("seed", [2, pytest.param(7, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [2, 7])
 def test_a_seed_gives_the_same_run_in_every_process(seed: int) -> None:
     """The order of Python's sets differs between processes."""
     tests = Path(__file__).parents[2]

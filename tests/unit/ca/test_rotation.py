@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
+from support.examples import examples
 
 from manager.ca.certificates import signing_ca, trusted_roots
 from manager.ca.rotation import (
@@ -317,7 +318,7 @@ def _signed(leaf: bytes, root: bytes) -> bool:
 
 @pytest.mark.long
 @given(events=EVENTS)
-@hypothesis_settings(max_examples=30, deadline=None)
+@hypothesis_settings(max_examples=examples(30), deadline=None)
 def test_every_node_can_always_connect_and_rotations_finish(
     events: list[tuple[str, int]],
 ) -> None:

@@ -7,6 +7,7 @@ from ipaddress import ip_address, ip_interface, ip_network
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.examples import examples
 from support.replicas import Replicas, update_load_balancers
 
 from manager.cluster.addresses import allocate_addresses
@@ -231,4 +232,4 @@ class Histories(RuleBasedStateMachine):
 
 
 TestHistories = Histories.TestCase
-TestHistories.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestHistories.settings = settings(max_examples=examples(60), stateful_step_count=40, deadline=None)

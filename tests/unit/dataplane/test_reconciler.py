@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
+from support.examples import examples
 from support.peers import put_peer, remove_peer, set_peers
 
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, WantedState
@@ -155,7 +156,7 @@ def check(reconciler: Reconciler) -> None:
 
 @given(steps=st.lists(STEPS, max_size=30))
 @hypothesis_settings(
-    max_examples=150,
+    max_examples=examples(150),
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
@@ -202,7 +203,7 @@ class CrashError(BaseException):
 
 @given(steps=st.lists(CHANGES, max_size=12), last=CHANGES, operations=st.integers(0, 40))
 @hypothesis_settings(
-    max_examples=200,
+    max_examples=examples(200),
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
@@ -252,7 +253,9 @@ def test_a_crash_before_any_operation_is_repaired_by_the_next_agent(
 
 @given(data=st.data())
 @hypothesis_settings(
-    max_examples=80, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=examples(80),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 def test_one_check_repairs_any_damage(
     make: Any, settings: DataplaneSettings, data: st.DataObject

@@ -9,6 +9,7 @@ from ipaddress import ip_address
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 
 from agent.dns.names import Family, NameRecord, NameTable, _Network, fold
 from swarm.ip import IPAddress
@@ -246,7 +247,7 @@ def slow(records: list[NameRecord], name: str) -> set[IPAddress]:
 
 
 @given(STEPS)
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_table_agrees_with_the_rules_after_any_history(
     steps: list[tuple[str, str, NameRecord | None]],
 ) -> None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 from support.flows import flow, network, service
 
 from swarm.policy import (
@@ -114,7 +115,7 @@ def passes(labels, client, server, ports):
 
 
 @pytest.mark.long
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(
     st.fixed_dictionaries(
         {name: label("from", SELECTORS) for name in ("shop_db", "mail", "10.8.0.6")}

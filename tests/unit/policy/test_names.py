@@ -10,6 +10,7 @@ import dns.rrset
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 
 from agent.dns import messages
 from agent.dns.messages import Answer
@@ -105,7 +106,7 @@ def test_the_number_of_records_is_limited(monkeypatch):
     assert messages.parse_answer_untrusted(data, QUERY).addresses == ((ONE, 5),)
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 @given(st.integers(0, len(CHAIN)), st.binary(max_size=3), st.booleans())
 def test_a_damaged_reply_raises_nothing(position, damage, is_cut):
     data = CHAIN[:position] + damage + (b"" if is_cut else CHAIN[position + len(damage) :])

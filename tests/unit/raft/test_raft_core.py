@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 
 from manager.raft import config as limits
 from manager.raft import messages as m
@@ -139,7 +140,7 @@ STEPS = st.one_of(
 )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=examples(400), deadline=None)
 @given(
     terms=st.lists(st.integers(1, 3), max_size=4).map(sorted),
     commit=st.integers(0, 4),

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.examples import examples
 
 from manager.raft import storage as storage_module
 from manager.raft.errors import CorruptStateError, RaftLockedError, StorageError
@@ -438,7 +439,7 @@ def test_data_key_rotation_seals_everything_again(
     assert len((tmp_path / KEY_FILE).read_bytes()) == len(new_key_file)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(25), deadline=None)
 @given(
     steps=st.lists(
         st.tuples(st.integers(0, 3), st.lists(st.integers(1, 3), max_size=4)), max_size=6

@@ -75,7 +75,7 @@ def test_a_crash_within_the_delay_counts_only_for_the_last_task(world, replicas,
 @pytest.mark.parametrize(
     ("settings", "state", "left"),
     [
-        ({}, "paused", 2),
+        pytest.param({}, "paused", 2, marks=pytest.mark.long),
         ({"action": "rollback"}, "rollback_completed", 3),
         pytest.param({"ratio": 0.4}, "paused", 1, marks=pytest.mark.long),
         pytest.param({"action": "continue"}, "completed", 0, marks=pytest.mark.long),
