@@ -86,6 +86,7 @@ class Gossip:
         self.members_changed = asyncio.Event()
         self._ready = asyncio.Event()
         self._wake = Wakeup()
+        self._timer: asyncio.Handle | None = None
         self._group: asyncio.TaskGroup | None = None
         self._datagrams: asyncio.DatagramTransport | None = None
         self._traffic: Counter[str] = Counter()
@@ -132,6 +133,8 @@ class Gossip:
                     self._datagrams.close()
         finally:
             self._group = self._datagrams = None
+            if self._timer is not None:
+                self._timer.cancel()
             self._ready.clear()
             stream_socket.close()
             datagram_socket.close()
@@ -231,7 +234,11 @@ class Gossip:
         self._traffic["datagrams_received"] += 1
         self._traffic["datagram_bytes_received"] += len(data)
         self._node.receive_packet(data, host, port, self._now())
-        self._node_changed()
+        self._send_outputs()
+        if self._node.swim.has_work:
+            self._wake.set()
+        else:  # a probe or an ack, which changes only deadlines
+            self._set_timer()
 
     def _node_changed(self) -> None:
         """Send answers at once, and let the driver do the rest."""
@@ -253,8 +260,15 @@ class Gossip:
             if busy:
                 await asyncio.sleep(0)
                 continue
-            deadline = self._node.next_deadline()
-            await self._wake.take(None if deadline is None else deadline - self._now())
+            self._set_timer()
+            await self._wake.take()
+
+    def _set_timer(self) -> None:
+        """Have the driver woken at the node's next deadline."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if (deadline := self._node.next_deadline()) is not None:
+            self._timer = asyncio.get_running_loop().call_at(deadline, self._wake.set)
 
     def _send_outputs(self) -> None:
         if self._datagrams is None:

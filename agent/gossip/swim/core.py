@@ -81,6 +81,7 @@ class _Probe:
     expected_nacks: int = 0
     nacks: int = 0
     stream_ack: bool = False
+    timers: tuple[Timer, ...] = ()  # an ack cancels them, so that an idle node sleeps on
 
 
 class Swim:
@@ -174,11 +175,16 @@ class Swim:
             else:
                 self._rejects[GossipReject.OVERFLOW] += 1
 
+    @property
+    def has_work(self) -> bool:
+        """Whether messages wait for :meth:`work`."""
+        return bool(self._inbox)
+
     def work(self, limit: int) -> bool:
         """Process up to ``limit`` waiting messages; return whether there are more."""
         for _ in range(min(limit, len(self._inbox))):
             self._handle(self._inbox.popleft(), "", 0)
-        return bool(self._inbox)
+        return self.has_work
 
     def _handle(self, data: bytes, host: str, port: int) -> None:
         try:
@@ -304,7 +310,7 @@ class Swim:
         if member is None:
             return
         seq_no = self._next_seq_no()
-        self._probes[seq_no] = _Probe(member, member.incarnation, ends=now + interval)
+        probe = self._probes[seq_no] = _Probe(member, member.incarnation, ends=now + interval)
         ping = self._ping(seq_no, member.name)
         if member.state is MemberState.ALIVE:
             self._send(ping, member.host, member.port)
@@ -314,8 +320,10 @@ class Swim:
             )
             parts = [wire.encode_packet(ping), wire.encode_packet(suspect)]
             self._send_to_member(member, self._with_broadcasts(parts))
-        self._timers.after(timing.probe_timeout, lambda: self._probe_indirectly(seq_no))
-        self._timers.at(now + interval, lambda: self._end_probe(seq_no))
+        probe.timers = (
+            self._timers.after(timing.probe_timeout, lambda: self._probe_indirectly(seq_no)),
+            self._timers.at(now + interval, lambda: self._end_probe(seq_no)),
+        )
 
     def _probe_indirectly(self, seq_no: int) -> None:
         """Without an ack, ask other members to ping the same one, and try a stream."""
@@ -372,8 +380,10 @@ class Swim:
         )
 
     def _ack(self, seq_no: int) -> None:
-        if self._probes.pop(seq_no, None) is not None:
+        if (probe := self._probes.pop(seq_no, None)) is not None:
             self.awareness.apply(-1)
+            for timer in probe.timers:
+                timer.cancel()
         elif (requester := self._relays.pop(seq_no, None)) is not None:
             host, port, their_seq_no = requester
             self._send(wire.Ack(seq_no=their_seq_no), host, port)

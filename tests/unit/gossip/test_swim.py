@@ -129,6 +129,17 @@ def test_silent_member_is_probed_indirectly_and_then_suspected(peer: Peer) -> No
     assert peer.node.swim.awareness.score == 3  # none of three nacks came
 
 
+def test_an_answered_probe_leaves_no_timer_behind(peer: Peer) -> None:
+    def pending() -> int:
+        return sum(timer.action is not None for _, _, timer in peer.node.timers._heap)
+
+    peer.add_members("n1")
+    ping = wait_for_probe(peer, "n1")
+    before = pending()
+    peer.send(wire.Ack(seq_no=ping.seq_no))
+    assert pending() == before - 2  # the indirect probe and the suspicion
+
+
 def test_nacks_keep_the_health_score(peer: Peer) -> None:
     peer.add_members("n1", "n2", "n3", "n4")
     ping = wait_for_probe(peer, "n1")
