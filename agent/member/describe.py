@@ -12,10 +12,11 @@ from agent.engines.host import HostEngine
 from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
 from swarm.devices import DEVICES, PRIVILEGED
 from swarm.features import FEATURES_LABEL, SUPPORTED
-from swarm.identity.certs import Credentials, tls_info
+from swarm.identity.certs import Credentials, certificates_untrusted, tls_info
 from swarm.model import (
     EngineDescription,
     NodeDescription,
+    NodeTLSInfo,
     Platform,
     PluginDescription,
     Resources,
@@ -29,6 +30,32 @@ PLUGINS: Final = (
     PluginDescription(type=RUNTIME_PLUGIN, name=PROCESS_KIND),
 )
 IMAGES: Final = PluginDescription(type=RUNTIME_PLUGIN, name="container")
+
+
+class VerifiedCertificate:
+    """Remembers :func:`tls_info`, because the node is described after every heartbeat."""
+
+    def __init__(self) -> None:
+        self._last: tuple[Credentials, datetime, datetime, NodeTLSInfo] | None = None
+
+    def info(self, credentials: Credentials, now: datetime) -> NodeTLSInfo:
+        """Verify the chain only if the credentials are new, or the validity of a certificate has begun or ended."""
+        if self._last is not None:
+            known, since, until, info = self._last
+            if known == credentials and since <= now < until:
+                return info
+        info = tls_info(credentials, now)
+        dates = (
+            date
+            for pem in (credentials.root_pem, credentials.cert_pem or b"")
+            for cert in certificates_untrusted(pem)
+            for date in (cert.not_valid_before_utc, cert.not_valid_after_utc)
+        )
+        self._last = credentials, now, min(date for date in dates if date >= now), info
+        return info
+
+
+_certificate: Final = VerifiedCertificate()
 
 
 def describe(
@@ -76,5 +103,5 @@ def describe(
             },
             plugins=tuple(dict.fromkeys(plugins)),
         ),
-        tls_info=tls_info(credentials, datetime.now(UTC)),
+        tls_info=_certificate.info(credentials, datetime.now(UTC)),
     )
