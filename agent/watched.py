@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 V = TypeVar("V")
+
+_EARLY: Final = 0.002  # seconds; the event loop rounds to milliseconds, so a sleep may end early
 
 
 async def wait_for(event: asyncio.Event, seconds: float | None) -> None:
@@ -16,6 +18,15 @@ async def wait_for(event: asyncio.Event, seconds: float | None) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
+
+
+async def next_poll(interval: float) -> None:
+    """Sleep until the clock reaches the next multiple of ``interval``, for what sends no notifications.
+
+    Waking up takes more CPU time than most polls do. This way, they share their wake-ups.
+    """
+    now = asyncio.get_running_loop().time()
+    await asyncio.sleep(interval + _EARLY - (now + _EARLY) % interval)
 
 
 class Changes:

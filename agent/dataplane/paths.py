@@ -21,6 +21,7 @@ from agent.dataplane.names import HOST
 from agent.dataplane.plan import firewall
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
+from agent.watched import next_poll
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PeerFacts, ProbeFacts
 from swarm.ip import IPAddress
@@ -65,7 +66,7 @@ class Paths:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(PROBE_PAUSE)
+            await next_poll(PROBE_PAUSE)
             try:
                 await self.probe(only_due=True)
             except SwarmError as error:
@@ -78,10 +79,13 @@ class Paths:
         ``only_due`` leaves out paths that were probed recently.
         """
         async with self._probing:
+            known = await self._worker.call(Reconciler.vteps)
+            if only_due and self._is_up_to_date(known):
+                return 0
             prober, answers = await self._open_prober(), 0
             if prober is None:
                 return 0
-            vteps = sorted(await self._worker.call(Reconciler.vteps), key=lambda ip: ip.packed)
+            vteps = sorted(known.intersection(prober.peers), key=lambda ip: ip.packed)
             interval = min(max(PROBE_INTERVAL[0], len(vteps)), PROBE_INTERVAL[1])
             for vtep in vteps:
                 now = time.monotonic()
@@ -97,6 +101,15 @@ class Paths:
                     if await self._apply_path_result(vtep, result):
                         self.next_probe[vtep] = now + interval / 10
             return answers
+
+    def _is_up_to_date(self, vteps: frozenset[IPAddress]) -> bool:
+        """Return whether the device reaches these nodes, and no probe is due; opening it reads all of the host's links."""
+        now = time.monotonic()
+        return (
+            self._prober is not None
+            and vteps <= self._prober.peers
+            and all(now < self.next_probe.get(vtep, 0.0) for vtep in vteps)
+        )
 
     async def examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         """Probe the paths to nodes now, adapt to the results, and find rules that drop the probes."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -22,7 +24,10 @@ from agent.dataplane.watch.monitor import Topic
 from agent.dataplane.watch.sysctl_monitor import Polled, SysctlMonitor
 from agent.dataplane.worker import Worker
 from agent.processes import readable
+from agent.watched import next_poll
 from swarm.errors import SwarmError
+from swarm.linux.libc import malloc_trim
+from swarm.linux.nftables import Nftables
 
 CONTAINERS_PER_STEP: Final = 32
 """Container interfaces that are checked in one step of the worker; an attach waits no longer than that."""
@@ -98,9 +103,17 @@ class Repairs:
             own = await self._check(Reconciler.check_host)
         elif not place.startswith("/"):
             own = await self._check(Reconciler.check_router, place)
-        restored, failures = await self._worker.call(
-            lambda reconciler: reconciler.tables.check(place, force=force or own.drift > 0)
-        )
+
+        def check_tables(reconciler: Reconciler) -> tuple[int, list[str]]:
+            result = reconciler.tables.check(place, force=force or own.drift > 0)
+            if not force:
+                with contextlib.suppress(
+                    SwarmError
+                ):  # the network is gone, or ``own`` has the error
+                    reconciler.run_in_router(place, Nftables.drop_cache)
+            return result
+
+        restored, failures = await self._worker.call(check_tables)
         for callback in self.watchers if force or own.drift or restored else ():
             callback(place)
         return own + CheckResult(failures=tuple(failures))
@@ -144,16 +157,27 @@ class Repairs:
         while True:
             await asyncio.sleep(self._settings.check_interval)
             await self.check()
+            await self._check(lambda _: malloc_trim())  # libnftables has freed several MiB
 
     async def _poll(self, kernel: Kernel) -> None:
         """Restore sysctls and the routers' files."""
         sysctls = kernel.monitor.sysctls
+        due: deque[list[Polled]] = deque()
+
+        def step(_: Reconciler) -> CheckResult:
+            return _restore_sysctls(sysctls, due.popleft() if due else ())
+
+        def first_step(reconciler: Reconciler) -> CheckResult:
+            """Usually the only one: switching threads costs more than the reads."""
+            due.extend(sysctls.steps())
+            return _restore_router_files(kernel) + step(reconciler)
+
         while True:
-            await asyncio.sleep(max(POLL_INTERVAL, self._settings.repair_delay))
-            steps = [await self._check(lambda _: _restore_router_files(kernel))]
-            for step in await self._worker.call(lambda _: sysctls.steps()):
-                steps += [await self._check(lambda _, due: _restore_sysctls(sysctls, due), step)]
-            if (result := sum(steps, CheckResult())).drift or result.failures:
+            await next_poll(max(POLL_INTERVAL, self._settings.repair_delay))
+            result = await self._check(first_step)
+            for _ in range(len(due)):
+                result += await self._check(step)
+            if result.drift or result.failures:
                 self._report(result)
 
     async def _watch(self, kernel: Kernel) -> None:

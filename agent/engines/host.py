@@ -21,7 +21,7 @@ import structlog
 
 from agent.engines.detect import DOCKER, PODMAN, Event, find_engine, root_of
 from agent.supervision import first_of
-from agent.watched import Watched
+from agent.watched import Watched, next_poll
 from swarm.contract import ENGINE_PROBLEM_PREFIX
 from swarm.errors import SwarmError, UnavailableError
 
@@ -148,11 +148,12 @@ class HostEngine:
                 path = self._path = self._find() or self._path
                 if path is None:
                     self.state.set(EngineState(phase=Phase.ABSENT, since=self._alive_at))
-                else:
-                    try:
-                        await self._follow(await self._connect(path))
-                    except (SwarmError, OSError) as error:
-                        self._went_down(path, error)
+                    await next_poll(RETRY)
+                    continue
+                try:
+                    await self._follow(await self._connect(path))
+                except (SwarmError, OSError) as error:
+                    self._went_down(path, error)
                 await asyncio.sleep(RETRY)
         finally:
             for docker in self._dockers.values():
@@ -191,7 +192,7 @@ class HostEngine:
     async def _check(self, adapter: Adapter) -> None:
         loop, asked_at = asyncio.get_running_loop(), self._alive_at
         while True:
-            await asyncio.sleep(CHECK_INTERVAL)
+            await next_poll(CHECK_INTERVAL)
             if self._find() != adapter.path:
                 raise UnavailableError("its socket is gone, or another engine has appeared")
             interval = adapter.ping_interval(has_tasks=any(self._listeners.values()))

@@ -26,7 +26,7 @@ from agent.networks import Networks, NetworksGate
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.session.wire import networks_untrusted
-from agent.watched import Watched
+from agent.watched import Watched, next_poll
 from swarm.api.overswarm.v1.networks_pb2 import WatchNetworksRequest
 from swarm.api.overswarm.v1.networks_pb2_grpc import AttachableNetworksStub
 from swarm.errors import SwarmError, UnavailableError, UnimplementedError
@@ -93,7 +93,7 @@ class Plugins:
             if waiting.poll(0):  # dockerd calls although its own socket is elsewhere
                 path = None
                 break
-            await asyncio.sleep(ENGINE_PAUSE)
+            await next_poll(ENGINE_PAUSE)
         service = await asyncio.to_thread(importlib.import_module, "agent.engines.docker_plugin")
         docker = await self.engine.docker(path or self.engine.chosen or DOCKER)
         driver = service.DockerPlugin(self.engine, docker, self._gate, self._state_dir, inherited)

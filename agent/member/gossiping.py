@@ -27,6 +27,7 @@ from agent.session.events import (
     SessionPhase,
 )
 from agent.session.service import Session
+from agent.watched import next_poll
 from swarm.contract import GOSSIP_KEYS, GOSSIP_PORT, MANAGER_PORT
 from swarm.errors import HostError, SwarmError
 from swarm.model import Peer
@@ -158,7 +159,7 @@ class Gossiping:
         """
         saved = self._last_members
         while True:
-            await asyncio.sleep(SAVE_INTERVAL)
+            await next_poll(SAVE_INTERVAL)
             members = tuple(_others(gossip).values())[:SAVED_MEMBERS]
             if not members:
                 continue

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
 
@@ -10,6 +9,7 @@ import structlog
 
 from agent.dns.resolvconf import name_servers
 from agent.networks import Networks
+from agent.watched import next_poll
 from swarm.errors import SwarmError
 
 POLL_SECONDS: Final = 1.0
@@ -22,7 +22,7 @@ async def follow_name_servers(current: Callable[[], Networks | None]) -> None:
     """Run until cancelled; ``current`` returns the node's networks while they run."""
     known = name_servers()
     while True:
-        await asyncio.sleep(POLL_SECONDS)
+        await next_poll(POLL_SECONDS)
         networks = current()
         if networks is None or (found := name_servers()) in {known, ()}:  # (): being rewritten
             continue

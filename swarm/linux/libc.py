@@ -67,3 +67,9 @@ def mount(source: str, target: str, *, flags: int) -> None:
 def unmount(target: str, *, flags: int = 0) -> None:
     """Unmount what is on a place."""
     _check(_libc.umount2(os.fsencode(target), flags), f"unmount {target}")
+
+
+def malloc_trim() -> None:
+    """Return the C heap's free pages to the kernel. Only glibc keeps them."""
+    if hasattr(_libc, "malloc_trim"):
+        _libc.malloc_trim(ctypes.c_size_t(0))

@@ -121,6 +121,13 @@ class Nftables:
         listing = self.list_table(family, name) or ()
         return {item["chain"]["name"] for item in listing if "chain" in item}
 
+    def drop_cache(self) -> None:
+        """Free the library's copy of the last command's tables, which takes half a MiB for each.
+
+        It has no function for that, but it does so when a command fails.
+        """
+        self.list_table("inet", "overswarm-no-such-table")
+
     def _run(self, commands: str) -> bytes:
         if self._context is None:
             raise ValueError("the nftables context is closed")

@@ -199,6 +199,11 @@ class PathProber:
         for sock in (device.offloaded, device.plain):
             loop.add_reader(sock, self._receive, sock)
 
+    @property
+    def peers(self) -> frozenset[IPAddress]:
+        """The tunnel endpoints that the device reaches."""
+        return self._device.peers
+
     def close(self) -> None:
         """Stop, before the device is closed; a measurement in progress ends without a result."""
         self._closed = True

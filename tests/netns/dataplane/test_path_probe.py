@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from support.checksums import partial_checksum
 from support.conversations import Conversation
-from support.waiting import eventually
+from support.waiting import eventually, wait_until
 
 from agent.linux import ethtool
 from swarm.linux.netns import in_netns
@@ -31,6 +31,24 @@ class Site:
         self.one.plane("probe_paths")
         assert self.two.plane("probe_paths") == 1
         assert self.one.plane("probe_paths") == 1
+
+
+def test_the_search_for_due_probes_finds_new_nodes(world: Any, network: Any) -> None:
+    """Both devices for probes are older than the first endpoints."""
+    net = network(1)
+    switch, nodes = world.switched(net, v6=False)
+    switch.sh(
+        "nft add table bridge small; nft 'add chain bridge small f "
+        "{ type filter hook forward priority 0; }'; "
+        "nft add rule bridge small f meta length gt 1402 drop"
+    )
+    for number, node in enumerate(nodes, 2):
+        assert node.plane("probe_paths") == 0
+        world.attach(node, net, f"10.0.1.{number}/24")
+    world.gossip()
+    for node in nodes:
+        node.plane("probe_paths", only_due=True)
+    wait_until(lambda: nodes[1].plane("stats").path_mtu, seconds=90, what="the path is not probed")
 
 
 @pytest.mark.parametrize("v6", [False, True])
