@@ -79,7 +79,50 @@ def parse_upstreams(texts: Iterable[str], netns: str) -> tuple[Upstream, ...]:
     return tuple(replace(u, netns=netns) if u.host == redirect.ADDRESS else u for u in parsed)
 
 
-Idle = dict[Upstream, list[socket.socket]]
+class Channel:
+    """A connected UDP socket for one query at a time.
+
+    It stays in the event loop until it is closed, because adding and removing it costs more than a query.
+    """
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
+        self._loop = asyncio.get_running_loop()
+        self._waiting: tuple[Query, bytes, asyncio.Future[tuple[bytes, Rcode]]] | None = None
+        self._error: OSError | None = None
+        self._loop.add_reader(sock.fileno(), self._receive)
+
+    def ask(self, query: Query, identity: bytes) -> asyncio.Future[tuple[bytes, Rcode]]:
+        """Send a query with another id; the result is its reply, or an OSError."""
+        if self._error is not None:
+            raise self._error
+        self._socket.send(identity + query.data[2:])  # its buffer is empty
+        self._waiting = query, identity, self._loop.create_future()
+        return self._waiting[2]
+
+    def close(self) -> None:
+        self._loop.remove_reader(self._socket.fileno())
+        self._socket.close()
+
+    def _receive(self) -> None:
+        if self._waiting is None or self._waiting[2].done():
+            try:
+                self._socket.recv(1)  # a duplicate, or a late reply
+            except BlockingIOError:
+                pass
+            except OSError as error:  # uvloop stops watching a socket after an error
+                self._error = error
+            return
+        query, identity, reply = self._waiting
+        try:
+            reply.set_result(_check_reply(self._socket.recv(MAX_MESSAGE), query, identity))
+        except (BlockingIOError, WireError):
+            pass  # forged or late: the right reply may still arrive
+        except OSError as error:
+            reply.set_exception(error)
+
+
+Idle = dict[Upstream, list[Channel]]
 """A container's unused UDP sockets. Its server closes them, because they keep its namespace alive."""
 
 
@@ -127,6 +170,8 @@ class Forwarder:
 
     def order(self, upstreams: tuple[Upstream, ...]) -> list[Upstream]:
         """Return the servers in the order in which they are asked: those that failed come last."""
+        if len(upstreams) == 1:
+            return list(upstreams)
         now = self._clock()
         return sorted(
             dict.fromkeys(upstreams[:MAX_UPSTREAMS]),
@@ -179,27 +224,19 @@ async def _ask_udp(
     kept = [] if idle is None else idle.setdefault(upstream, [])
     while True:
         is_reused = bool(kept)
-        sock = kept.pop() if is_reused else await _connect(upstream, socket.SOCK_DGRAM)
+        channel = kept.pop() if is_reused else Channel(await _connect(upstream, socket.SOCK_DGRAM))
         try:
-            reply = await _exchange(sock, query, identity)
+            reply = await channel.ask(query, identity)
         except BaseException as error:
-            sock.close()
+            channel.close()
             if is_reused and isinstance(error, OSError):  # a restarted engine has another port
                 continue
             raise
         if idle is not None and len(kept) < MAX_IDLE:
-            kept.append(sock)
+            kept.append(channel)
         else:
-            sock.close()
+            channel.close()
         return reply
-
-
-async def _exchange(sock: socket.socket, query: Query, identity: bytes) -> tuple[bytes, Rcode]:
-    sock.send(identity + query.data[2:])  # its buffer is empty
-    while True:
-        data = await asyncio.get_running_loop().sock_recv(sock, MAX_MESSAGE)
-        with suppress(WireError):  # forged or late: the right reply may still arrive
-            return _check_reply(data, query, identity)
 
 
 async def _ask_tcp(query: Query, upstream: Upstream, identity: bytes) -> tuple[bytes, Rcode]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from ipaddress import ip_address
 from random import Random
@@ -34,8 +34,10 @@ IDLE: Final = 10.0
 """Seconds after which a TCP connection without new queries is closed (RFC 7766: a few seconds)."""
 BACKLOG: Final = 64
 MAX_BATCH: Final = 32
-"""Prepared replies, or records in them, after which other containers and the rest of the agent get their turn. Every
-other query ends the turn."""
+"""Prepared replies, or records in them, after which other containers and the rest of the agent get their turn. A query
+that has to be parsed ends the turn."""
+FORWARD_COST: Final = 4
+"""Prepared replies that a query counts as if it is known to be forwarded."""
 LABEL_SECONDS: Final = 1.0
 """Seconds that a container's engine has to resolve a single-label name. It knows its containers at once, but asks
 its own upstreams for all other names, and Docker 20.10 stays silent if they fail."""
@@ -176,7 +178,7 @@ class Server:
             reply(prepared.reply(data, self._rng))
             return len(prepared.records) or 1
         else:
-            self._start_forwarding(prepared.query(data), reply, tcp=tcp)
+            return self._start_forwarding(prepared.query(data), reply, tcp=tcp)
         return MAX_BATCH
 
     def _handle_new(self, data: bytes, reply: Reply, *, tcp: bool) -> None:
@@ -199,7 +201,8 @@ class Server:
         else:
             reply(local)
 
-    def _start_forwarding(self, query: Query, reply: Reply, *, tcp: bool) -> None:
+    def _start_forwarding(self, query: Query, reply: Reply, *, tcp: bool) -> int:
+        """Return how much of :data:`MAX_BATCH` that has used."""
         limit = MAX_MESSAGE if tcp else query.udp_limit
         if not self._upstreams:
             reply(messages.reply_code(query, dns.rcode.SERVFAIL, limit))
@@ -209,11 +212,13 @@ class Server:
             task = self._group.create_task(self._forward(query, reply, limit, tcp=tcp))
             self._forwarded.add(task)
             task.add_done_callback(self._forwarded.discard)
+            return FORWARD_COST
+        return MAX_BATCH  # the library has written a reply
 
     async def _forward(self, query: Query, reply: Reply, limit: int, *, tcp: bool) -> None:
         is_label = _is_label(query)
         try:
-            async with asyncio.timeout(LABEL_SECONDS if is_label else None):
+            async with asyncio.timeout(LABEL_SECONDS) if is_label else nullcontext():
                 found = await self._forwarder.ask(query, self._upstreams, tcp=tcp, idle=self._idle)
         except (UnavailableError, TimeoutError):
             code = dns.rcode.NXDOMAIN if is_label else dns.rcode.SERVFAIL

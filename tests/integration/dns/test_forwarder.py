@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
+import select
+import socket
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import dns.flags
@@ -12,6 +15,8 @@ import dns.message
 import dns.rcode
 import dns.rrset
 import pytest
+import uvloop
+from support.waiting import until
 
 from agent.dns import forwarder as module
 from agent.dns.forwarder import Forwarder, Upstream
@@ -214,3 +219,46 @@ def test_parse_server_address(text: str, expected: Upstream) -> None:
 def test_invalid_server_addresses_are_rejected(text: str) -> None:
     with pytest.raises(InvalidArgumentError):
         Upstream.parse(text)
+
+
+@pytest.mark.parametrize("event", ["duplicate", "error", "restart"])
+def test_a_kept_socket_survives_what_happens_between_queries(
+    forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    """With the daemon's event loop, which treats errors of sockets in its own way."""
+    opened: list[socket.socket] = []
+    engine = Upstream("127.0.0.1", netns="container")
+
+    async def scenario() -> None:
+        idle: module.Idle = {}
+        async with servers(good("192.0.2.1"), good("192.0.2.2")) as (old, new):
+            current = old
+
+            async def connect(_: Upstream, kind: socket.SocketKind) -> socket.socket:
+                opened.append(socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK))
+                opened[-1].connect(("127.0.0.1", current.upstream.port))
+                return opened[-1]
+
+            monkeypatch.setattr(module, "_connect", connect)
+            found = await forwarder.ask(QUERY, (engine,), tcp=False, idle=idle)
+            assert address(found) == "192.0.2.1"
+            if event == "duplicate":
+                old.transport.sendto(found, opened[0].getsockname())
+            else:
+                # Connected elsewhere, it keeps its port and refuses our datagrams.
+                descriptor = old.transport.get_extra_info("socket").fileno()
+                with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_DGRAM) as moved:
+                    moved.connect(("127.0.0.1", new.upstream.port))
+                current = new
+            if event == "error":
+                opened[0].send(b"refused")
+            await until(lambda: not select.select(opened, [], [], 0)[0])
+            found = await forwarder.ask(QUERY, (engine,), tcp=False, idle=idle)
+            assert address(found) == ("192.0.2.1" if current is old else "192.0.2.2")
+            assert len(opened) == (1 if current is old else 2)
+            (kept,) = idle[engine]
+            kept.close()
+
+    with ThreadPoolExecutor() as pool:  # which leaves the event loop of other tests alone
+        pool.submit(uvloop.run, scenario()).result()
+    assert all(sock.fileno() == -1 for sock in opened)
