@@ -105,7 +105,10 @@ for group in "$@"; do
       ;;
     monitoring) need prometheus program prometheus ;;
     browser) need chromium program chromium ;;
-    bench) need iperf3 program iperf3 ;;
+    bench)
+      need iperf3 program iperf3
+      need dnsperf program dnsperf
+      ;;
     kernel)
       need qemu-system-x86 program qemu-system-x86_64
       need busybox-static static_busybox

@@ -3,71 +3,142 @@
 PSS divides the pages of programs and libraries between the processes that use them, here those of all nodes of the lab. The
 kernel can drop these pages. "Alone" counts them once for the node, as on a machine of its own. The API process does not
 count, because it ends after ten minutes without clients.
+
+One worker has no container engine, and the other has Docker. A swarm of Docker's, of the same size, idles beside them.
 """
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import re
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from operator import add, sub
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from bench.table import Row, progress
 from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import destroy_engines, installed_version, missing_programs, start_engines
+from swarmctl.lab.processes import processes_of
 
 SETTLE: Final = 20.0
 """Seconds after which a new cluster is idle."""
-INTERVAL: Final = 30.0
-"""Seconds for which processor time is measured."""
+INTERVAL: Final = 60.0
+"""Seconds for which processor time is measured: the longest period of an idle node's regular work."""
 
 _PSS: Final = re.compile(r"Pss: +(\d+) kB")
 _PRIVATE: Final = re.compile(r"Pss_(?:Anon|Shmem): +(\d+) kB")
 _MAPPING: Final = re.compile(r"[0-9a-f]+-[0-9a-f]+ \S+ ([0-9a-f]+) \S+ \d+ *(.*)")
 
 
+class Usage(NamedTuple):
+    """What the processes of a node take: MiB, and percent of a core."""
+
+    pss: float
+    alone: float
+    cpu: float
+
+
 def run() -> Sequence[Row]:
     lab = Lab(f"bfoot{os.getpid() % 1_000_000}")
-    try:
+    with contextlib.ExitStack() as stack:
+        stack.callback(lab.down)
         lab.up(workers=2)
         lab.run("m1", "swarm", "network", "create", "--attachable", "net1")
+        roots = {host: lab.state.require(host).pid for host in ("w1", "m1")}
+        if lacking := missing_programs():
+            progress(f"no comparison with Docker: {', '.join(lacking)} missing")
+        else:
+            stack.enter_context(_engines(lab))
+            roots["w2"] = lab.state.require("w2").pid
+            roots["w2, engine"] = _dockerd(lab, "w2")
+            roots["d2"] = _dockerd(lab, "d2")
         progress("waiting until nothing happens")
         time.sleep(SETTLE)
-        hosts = {host: lab.state.require(host).pid for host in ("w1", "m1")}
-        before = {host: processor_seconds(pid) for host, pid in hosts.items()}
-        time.sleep(INTERVAL)
-        used = {host: processor_seconds(pid) - before[host] for host, pid in hosts.items()}
-        running = {
-            host: [each for each in processes(pid) if "swarmctl.engineapi" not in _command(each)]
-            for host, pid in hosts.items()
-        }
-        memory = {host: memory_of(pids) for host, pids in running.items()}
-        pss = {host: sum(map(pss_of, pids)) for host, pids in running.items()}
-        for host, pids in running.items():
-            for each in pids:
-                progress(f"{host}: {pss_of(each) / 2**20:.0f} MiB {_command(each)}")
-    finally:
-        lab.down()
-    sizes = (
-        ("worker, PSS", pss["w1"], "<= 50 MiB"),
-        ("manager, PSS in addition", pss["m1"] - pss["w1"], "<= 40 MiB"),
-        ("worker, alone", memory["w1"], ""),
-        ("manager node, alone", memory["m1"], ""),
-    )
-    return [
-        *(Row(what=what, value=size / 2**20, unit="MiB", goal=goal) for what, size, goal in sizes),
-        *(
-            Row(
-                what=f"{what}, of a core", value=100 * seconds / INTERVAL, unit="%", goal="<= 0.5 %"
-            )
-            for what, seconds in (
-                ("worker", used["w1"]),
-                ("manager, in addition", used["m1"] - used["w1"]),
-            )
-        ),
+        used = _measure(roots)
+    worker, manager = used["w1"], used["m1"]
+    rows = [
+        Row(what="worker, PSS", value=worker.pss, unit="MiB", goal="<= 50 MiB"),
+        Row(what="worker, alone", value=worker.alone, unit="MiB"),
+        Row(what="worker, of a core", value=worker.cpu, unit="%", goal="<= 0.3 %"),
     ]
+    if not lacking:
+        agent, engine, peer = used["w2"], used["w2, engine"], used["d2"]
+        name = f"worker of Docker {installed_version()}: dockerd and containerd"
+        rows += _rows("agent beside Docker", agent)
+        rows += _rows("the same with dockerd and containerd", Usage(*map(add, agent, engine)))
+        rows = [
+            replace(row, floor=floor, floor_name=name)
+            for row, floor in zip(rows, itertools.cycle(peer))
+        ]
+    more = Usage(*map(sub, manager, worker))
+    return [
+        *rows,
+        Row(what="manager, PSS in addition", value=more.pss, unit="MiB", goal="<= 40 MiB"),
+        Row(what="manager node, alone", value=manager.alone, unit="MiB"),
+        Row(what="manager, in addition, of a core", value=more.cpu, unit="%", goal="<= 0.5 %"),
+    ]
+
+
+def _rows(what: str, used: Usage) -> list[Row]:
+    return [
+        Row(what=f"{what}, PSS", value=used.pss, unit="MiB"),
+        Row(what=f"{what}, alone", value=used.alone, unit="MiB"),
+        Row(what=f"{what}, of a core", value=used.cpu, unit="%"),
+    ]
+
+
+@contextlib.contextmanager
+def _engines(lab: Lab) -> Iterator[None]:
+    """Run an engine on w2, and a swarm of Docker's with the manager d1 and the workers d2 and d3."""
+    for host in ("d1", "d2", "d3"):
+        lab.add_bare(host)
+    engines = start_engines(lab, ("w2", "d1", "d2", "d3"))
+    try:
+        manager = engines["d1"]
+        manager.docker("swarm", "init", "--advertise-addr", manager.address)
+        token = manager.docker("swarm", "join-token", "-q", "worker").strip()
+        for host in ("d2", "d3"):
+            engines[host].docker("swarm", "join", "--token", token, f"{manager.address}:2377")
+        manager.docker("network", "create", "-d", "overlay", "--attachable", "net1")
+        yield
+    finally:
+        destroy_engines(engines.values())
+
+
+def _dockerd(lab: Lab, host: str) -> int:
+    """Return the dockerd of a host, which has started its own containerd."""
+    found = [pid for pid in processes_of(lab.state, host) if _name(pid) == "dockerd"]
+    names = sorted(_name(pid) for root in found for pid in processes(root))
+    if names != ["containerd", "dockerd"]:
+        raise RuntimeError(f"the engine of {host} consists of {names}")
+    return found[0]
+
+
+def _measure(roots: Mapping[str, int]) -> dict[str, Usage]:
+    """Measure processes with their descendants, all in the same interval."""
+
+    def seconds() -> dict[str, float]:
+        return {name: processor_seconds(root) for name, root in roots.items()}
+
+    before = seconds()
+    time.sleep(INTERVAL)
+    after, used = seconds(), {}
+    for name, root in roots.items():
+        running = [each for each in processes(root) if "swarmctl.engineapi" not in _command(each)]
+        for each in running:
+            progress(f"{name}: {pss_of(each) / 2**20:.0f} MiB {_command(each)}")
+        used[name] = Usage(
+            pss=sum(map(pss_of, running)) / 2**20,
+            alone=memory_of(running) / 2**20,
+            cpu=100 * (after[name] - before[name]) / INTERVAL,
+        )
+    return used
 
 
 def processes(root: int) -> list[int]:
@@ -124,3 +195,10 @@ def _file_mappings(pid: int) -> Iterator[tuple[tuple[str, str], int]]:
 
 def _command(pid: int) -> str:
     return Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")[:100]
+
+
+def _name(pid: int) -> str:
+    try:
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    except OSError:
+        return ""  # it has just ended

@@ -5,7 +5,7 @@ namespace asks by UDP, and then one by one for the time of an answer. The floor 
 every datagram back, in the same process and loop, asked by the same client.
 
 Then a real node is compared with a swarm of Docker's: names of containers, forwarded names, and the time of an answer
-while another container floods.
+while another container floods. There, dnsperf measures the rates.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import contextlib
 import multiprocessing
 import os
 import random
+import re
+import shutil
 import socket
 import statistics
 import struct
@@ -65,7 +67,7 @@ def run() -> Sequence[Row]:
         rows = uvloop.run(_measure(f"/run/netns/{name}"))
     finally:
         subprocess.run(["ip", "netns", "del", name], check=True)  # iproute2
-    if lacking := missing_programs():
+    if lacking := missing_programs() + ([] if shutil.which("dnsperf") else ["dnsperf"]):
         progress(f"no comparison with Docker: {', '.join(lacking)} missing")
         return rows
     return [*rows, *_compare()]
@@ -170,7 +172,7 @@ def _compare() -> list[Row]:
         both = (containers("m1", partial(hosts.docker, "m1")), containers("d1", engine.docker))
         peer, rows = f"Docker {engine.version()}", []
         for what, name, goal in (("a container", "web", GOAL_RATIO), ("forwarded", "a.example", 0)):
-            rounds = [[_ask(each[0], SERVER, _question(name))[0] for each in both] for _ in ROUNDS]
+            rounds = [[_dnsperf(each[0], name) for each in both] for _ in ROUNDS]
             ours, theirs = map(statistics.median, zip(*rounds, strict=True))
             progress(f"{what}: {ours:.0f}/s, {peer} {theirs:.0f}/s")
             rows.append(
@@ -202,6 +204,21 @@ def _compare() -> list[Row]:
                 goal=f"<= {GOAL_MS:g}",
             ),
         ]
+
+
+def _dnsperf(netns: str, name: str) -> float:
+    """Return the successful queries per second."""
+    _ask(netns, SERVER, _question(name), seconds=0)  # dnsperf does not look for the address
+    options = ("-s", SERVER[0], "-q", str(WINDOW), "-l", f"{SECONDS:g}")
+    with tempfile.NamedTemporaryFile("w") as queries:
+        print(name, "A", file=queries, flush=True)
+        command = ["nsenter", f"--net={netns}", "dnsperf", *options, "-d", queries.name]
+        report = subprocess.check_output(command, text=True, timeout=60)
+    good = re.search(r"Response codes:.*NOERROR (\d+)", report)
+    seconds = re.search(r"Run time \(s\): +([\d.]+)", report)
+    if good is None or seconds is None:
+        raise ValueError(f"dnsperf got no answers:\n{report}")
+    return int(good[1]) / float(seconds[1])
 
 
 def _question(name: str) -> bytes:
