@@ -7,7 +7,10 @@ agree on beyond the protobuf definitions is defined here, once. Short commands i
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final
+
+TYPE_CHECKING = False  # short commands do not import typing
+if TYPE_CHECKING:
+    from typing import Final
 
 # Ports
 
@@ -102,6 +105,9 @@ ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
 """Engine label of a node whose container engine is down: since when, and what to do."""
 ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
 """Begins that text, which is also a part of the daemon's error."""
+
+REFUSED_PREFIX: Final = "refused: "
+"""Begins the status message of a node that gets no session because it lacks a feature in use."""
 
 CLONE_PREFIX: Final = "a clone with the same node id is refused at "
 """Begins the status message of a node whose identity other hosts use too. Their addresses and the remedy follow."""

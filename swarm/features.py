@@ -11,9 +11,6 @@ from typing import Final
 
 FEATURES_LABEL: Final = "overswarm.features"
 
-REFUSED_PREFIX: Final = "refused: "
-"""Begins the status message of a node that gets no session because it lacks a feature in use."""
-
 
 class Feature(StrEnum):
     """A setting that some nodes may be unable to honour."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from typing import Any, Final
+
+TYPE_CHECKING = False  # short commands do not import typing
+if TYPE_CHECKING:
+    from typing import Any, Final
 
 GC_THRESHOLDS: Final = (50_000, 20, 50)
 """The store and gossip create many long-lived objects without cycles. With Python's defaults, searching them

@@ -13,7 +13,8 @@ from manager.cluster import devices, homes, network_options, policy, schedules, 
 from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, View
-from swarm.features import REFUSED_PREFIX, Feature
+from swarm.contract import REFUSED_PREFIX
+from swarm.features import Feature
 from swarm.model import NetworkSpec, Node, NodeDescription, NodeRole, ServiceSpec
 
 Requirement: TypeAlias = tuple[Feature, str]
@@ -39,7 +40,8 @@ _PER_TASK: Final = frozenset({Feature.SCHEDULING, Feature.POLICY, Feature.OUTBOU
 def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
     """Check that all nodes can honour a spec that is about to be stored. Raises as :func:`require_features`."""
     if needed := _requirements(spec):
-        require_features(tx.nodes.all(), spec)
+        only_managers = all(feature in _PER_TASK for feature, _ in needed)
+        require_features(tx.nodes.managers() if only_managers else tx.nodes.all(), spec)
         if isinstance(spec, ServiceSpec):
             policy.check_running_tasks(tx, spec)
         tx.use_features(scheduling=any(feature is Feature.SCHEDULING for feature, _ in needed))

@@ -11,7 +11,8 @@
   ``service_spec`` applies them, and ``service_wait`` waits for the result.
 - ``options``, ``inputs``, ``ports``, ``mounts`` and ``service_values`` parse arguments, ``completion`` completes them, and
   ``registry`` reads credentials. ``groups`` has the class for groups of commands.
-- ``output`` prints tables, JSON and templates, and ``tasks`` prints tasks. ``stream`` connects the terminal to a container.
+- ``output`` prints tables, JSON and templates, and ``tasks`` prints tasks. ``progress`` shows a spinner.
+  ``stream`` connects the terminal to a container.
 
 Exit codes: 0 for success, 1 for an error, 125 for an invalid flag or, in ``run`` and ``exec``, an error of the daemon, 126 and
 127 if the command cannot be started, otherwise the exit code of the command.

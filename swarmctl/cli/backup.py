@@ -21,7 +21,7 @@ from swarmctl.cli.cluster import (
     availability_value,
 )
 from swarmctl.cli.options import add_options, option, pass_client
-from swarmctl.cli.output import spinner
+from swarmctl.cli.progress import spinner
 from swarmctl.cli.settings import check_log_options
 
 BACKUP_TIMEOUT: Final = 120

@@ -21,7 +21,8 @@ from swarmctl.cli.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.output import print_objects, spinner
+from swarmctl.cli.output import print_objects
+from swarmctl.cli.progress import spinner
 from swarmctl.cli.settings import (
     LOG_CERT,
     SETTINGS,

@@ -11,7 +11,8 @@ from swarm.client import Client, connect
 from swarm.contract import STATE_DIR
 from swarm.daemon_socket import socket_path
 from swarmctl.cli.options import DIRECTORY, option, pass_client
-from swarmctl.cli.output import ProgressLine, print_objects
+from swarmctl.cli.output import print_objects
+from swarmctl.cli.progress import ProgressLine
 
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PORT: Final = option(

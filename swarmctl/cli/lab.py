@@ -14,7 +14,8 @@ import click
 from swarm.contract import SWARM_LAB
 from swarm.errors import SwarmError
 from swarmctl.cli.options import command_argument, flag, option
-from swarmctl.cli.output import ProgressLine, columns, print_list
+from swarmctl.cli.output import columns, print_list
+from swarmctl.cli.progress import ProgressLine
 from swarmctl.lab import enter, podman, processes
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, require_engine, start_engines

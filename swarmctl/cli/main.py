@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from contextlib import suppress
 
 from swarm.errors import SwarmError
 from swarm.footprint import GC_THRESHOLDS
@@ -18,8 +17,10 @@ def main() -> None:
     gc.set_threshold(*GC_THRESHOLDS)
     status = invoke(sys.argv[1:])
     for stream in filter(None, (sys.stdout, sys.stderr)):
-        with suppress(OSError):
+        try:  # noqa: SIM105  # contextlib takes long to import
             stream.flush()
+        except OSError:
+            pass
     # A normal exit can hang: it stops gRPC's threads, and then runs finalizers that need their locks.
     os._exit(status)
 

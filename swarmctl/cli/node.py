@@ -21,7 +21,8 @@ from swarmctl.cli.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.output import ListOptions, Row, print_warning, spinner
+from swarmctl.cli.output import ListOptions, Row, print_warning
+from swarmctl.cli.progress import spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.tasks import print_tasks
 from swarmctl.cli.views import find_node, hostname, list_nodes, show_nodes

@@ -7,14 +7,16 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, Self
 
 from swarmctl.text import go_time as go_time  # noqa: PLC0414
 from swarmctl.text import natural as natural  # noqa: PLC0414
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
-Row = Mapping[str, Any]
+TYPE_CHECKING = False  # short commands do not import typing
+if TYPE_CHECKING:
+    from typing import Any, Final, Self
+
+Row = Mapping[str, "Any"]
 FilterTest = Callable[[str], bool]
 
 ID_LENGTH: Final = 12
@@ -90,7 +92,7 @@ class Labels(str):
         return self
 
 
-class _Listed(dict[str, Any]):
+class _Listed(dict[str, "Any"]):
     """A row, as templates see it."""
 
     def __missing__(self, key: str) -> Callable[[str], str]:
@@ -276,45 +278,6 @@ def short_image(image: str) -> str:
     return re.sub(r"^(?:(?:index\.)?docker\.io/)?(?:library/(?!.*/))?", "", name)
 
 
-class ProgressLine:
-    """Shows the current step of a long operation on standard error: with a spinner on a terminal, otherwise as a line."""
-
-    def __init__(self) -> None:
-        from rich.console import Console
-
-        console = Console(stderr=True, highlight=False)
-        self._spinner = console.status("") if console.is_terminal else None
-
-    def step(self, text: str) -> None:
-        if self._spinner is None:
-            print(f"==> {text}", file=sys.stderr)
-        else:
-            self._spinner.update(text)
-
-    def warn(self, text: str) -> None:
-        print_warning(text)
-
-    def __enter__(self) -> Self:
-        if self._spinner is not None:
-            self._spinner.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._spinner is not None:
-            self._spinner.stop()
-
-
-@contextmanager
-def spinner(text: str) -> Iterator[None]:
-    """Show a spinner while the block runs, if standard error is a terminal."""
-    if not sys.stderr.isatty():
-        yield
-        return
-    with ProgressLine() as progress:
-        progress.step(text)
-        yield
-
-
 def matches(filters: Mapping[str, Sequence[str]], tests: Mapping[str, FilterTest]) -> bool:
     """Return whether an object passes the filters, each of which has a test.
 
@@ -336,13 +299,20 @@ def has_label(labels: Mapping[str, str]) -> FilterTest:
     return test
 
 
-class ListOptions(NamedTuple):  # dataclasses take long to import
+class ListOptions:  # dataclasses take long to import
     """The options of a command that prints a list."""
 
-    filters: Mapping[str, list[str]] = {}
-    form: str = "table"
-    no_trunc: bool = False
-    quiet: bool = False
+    def __init__(
+        self,
+        filters: Mapping[str, list[str]] | None = None,
+        form: str = "table",
+        no_trunc: bool = False,
+        quiet: bool = False,
+    ) -> None:
+        self.filters = filters or {}
+        self.form = form
+        self.no_trunc = no_trunc
+        self.quiet = quiet
 
     @property
     def is_table(self) -> bool:

@@ -12,7 +12,7 @@ from swarm.contract import ETCD_CERTIFICATES, SCHEDULER_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.options import DURATION, add_options, flag, option, pass_api, pass_client
-from swarmctl.cli.output import spinner
+from swarmctl.cli.progress import spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.views import find_node
 from swarmctl.raft_settings import ineffective_settings

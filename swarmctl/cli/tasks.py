@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
 
 from swarmctl.cli.output import (
     ListOptions,
@@ -18,6 +17,10 @@ from swarmctl.cli.output import (
     since,
     timestamp,
 )
+
+TYPE_CHECKING = False  # short commands do not import typing
+if TYPE_CHECKING:
+    from typing import Any, Final
 
 MAX_ERROR: Final = 30
 _COLUMNS: Final = columns(

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final
 
-from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX
-from swarm.features import REFUSED_PREFIX
+from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, REFUSED_PREFIX
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.output import (
     Labels,
@@ -26,6 +24,10 @@ from swarmctl.cli.output import (
     show_ports,
 )
 from swarmctl.cli.tasks import ENDED, print_tasks
+
+TYPE_CHECKING = False  # short commands do not import typing
+if TYPE_CHECKING:
+    from typing import Any, Final
 
 _NODE_COLUMNS: Final = columns(
     "ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"
@@ -191,7 +193,8 @@ def list_tasks(
         services = {each["ID"]: each for each in api.get(path("services", filters={"id": ids}))}
         for each in (task for task in publishing if task["ServiceID"] in services):
             _with_addresses(services[each["ServiceID"]], each["Status"]["PortStatus"]["Ports"])
-    options = options._replace(no_trunc=options.no_trunc or options.quiet)  # as docker does
+    if options.quiet:  # docker then prints whole ids
+        options = ListOptions(options.filters, options.form, no_trunc=True, quiet=True)
     print_tasks(tasks, {each["ID"]: hostname(each) for each in nodes}, options, resolve=resolve)
 
 

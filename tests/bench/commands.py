@@ -83,8 +83,9 @@ def run() -> Sequence[Row]:
 
 
 def _goal(name: str, floor: float) -> str:
-    """Return 80 ms for a machine on which ``docker node ls`` takes 46 ms, and more for a slower one."""
-    return f"<= {floor * 1000 * 80 / 46:.0f} ms" if name.startswith("swarm") else ""
+    """Return 1.2 times the time of ``docker node ls`` for our equivalent, and 1.7 times for our other commands."""
+    factor = 1.2 if name == "swarm node ls" else 1.7
+    return f"<= {floor * 1000 * factor:.0f} ms" if name.startswith("swarm") else ""
 
 
 def _timed(command: Sequence[str], environment: Mapping[str, str]) -> float:
