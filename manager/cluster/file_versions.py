@@ -13,7 +13,6 @@ from typing import Any
 
 from manager.cluster.annotations import check_labels
 from manager.cluster.features import require_feature
-from manager.cluster.runtime_spec import files_of
 from manager.cluster.secrets import File, FileSpec, check_file
 from manager.cluster.services import switch_files
 from manager.store import Table, Transaction, View, name_of
@@ -49,7 +48,7 @@ def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> 
     check_file(spec)
     require_feature(tx.nodes.managers(), Feature.SCHEDULING, f"label {UPDATABLE_LABEL}")
     tx.use_features(scheduling=True)
-    versions = [other for other in table if name_of(other) == name_of(item)]
+    versions = table.named([name_of(item)])
     if unused(tx, {item.id}):
         tx.delete(item)
     else:
@@ -63,30 +62,28 @@ def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> 
         _write(tx, earlier, spec=spec, retired=False)
     target = earlier.id if earlier else new_id
     ids = {version.id: target for version in versions if version.id != target}
-    for service in tx.services:
-        if any(file.id in ids for file in files_of(service.spec.task)):
-            switch_files(tx, service, ids)
+    for service in tx.services.using_files(ids):
+        switch_files(tx, service, ids)
 
 
 def retired_files(view: View) -> set[str]:
     """Return the ids of all earlier versions."""
-    files: tuple[File, ...] = (*view.secrets, *view.configs)
-    return {file.id for file in files if file.retired}
+    files: tuple[File, ...] = (*view.secrets.retired(), *view.configs.retired())
+    return {file.id for file in files}
 
 
 def unused_by_services(view: View, ids: Collection[str]) -> set[str]:
     """Return the files that no service uses, or would use after a rollback."""
-    specs = (spec for it in view.services for spec in (it.spec, it.previous_spec) if spec)
-    return set(ids) - {file.id for spec in specs for file in files_of(spec.task)} if ids else set()
+    return {file_id for file_id in ids if not view.services.needs_file(file_id)}
 
 
 def unused(view: View, ids: Collection[str]) -> set[str]:
     """Return the files that neither a service nor a task needs."""
-    left = unused_by_services(view, ids)
-    for task in view.tasks if left else ():
-        if task.status.state <= TaskState.RUNNING:
-            left.difference_update(file.id for file in files_of(task.spec))
-    return left
+    return {
+        file_id
+        for file_id in unused_by_services(view, ids)
+        if all(task.status.state > TaskState.RUNNING for task in view.tasks.using_file(file_id))
+    }
 
 
 def delete_if_unused(tx: Transaction, file_id: str) -> None:

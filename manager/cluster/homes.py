@@ -48,10 +48,8 @@ def homes_of(view: View, spec: ServiceSpec) -> dict[int, SlotHome]:
 def admit(tx: Transaction, service: Service) -> None:
     """Prepare for storing a service. One that is not sticky loses its homes, which would become wrong."""
     if is_sticky(service.spec):
-        specs = [service.spec, *(other.spec for other in tx.services if other.id != service.id)]
-        total = sum(
-            spec.replicated.replicas for spec in specs if spec.replicated and is_sticky(spec)
-        )
+        specs = [service.spec, *(it.spec for it in tx.services.sticky() if it.id != service.id)]
+        total = sum(spec.replicated.replicas for spec in specs if spec.replicated)
         if total > MAX_STICKY_SLOTS:
             raise InvalidArgumentError(
                 f"all sticky services together may have at most {MAX_STICKY_SLOTS} replicas"

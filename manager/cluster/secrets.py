@@ -63,13 +63,7 @@ def create_file(tx: Transaction, item: File) -> None:
 def remove_file(tx: Transaction, item: File) -> None:
     """Delete a secret or config that no service uses."""
     kind = "secret" if isinstance(item, Secret) else "config"
-    key = item.id.encode()  # most specs need not be parsed
-    users = [
-        service.spec.annotations.name
-        for service in tx.services.all()
-        if key in (service.spec.task.container or b"")
-        and any(each.id == item.id for each in files_of(service.spec.task))
-    ]
+    users = [service.spec.annotations.name for service in tx.services.using_files([item.id])]
     if users:
         services = "service" if len(users) == 1 else "services"
         raise InvalidArgumentError(

@@ -27,7 +27,7 @@ def running_task(view: View, reference: str) -> Task:
     name, _, place = reference.partition(".")
     service = view.services.get(name) or view.services.find(name)
     if service is None:
-        tasks = (task for task in view.tasks if task.service_id)
+        tasks = (task for task in view.tasks.with_id_prefix([reference]) if task.service_id)
         task = lookup("task", reference, tasks, lambda each: (each.id, ""))
         if task is None:
             raise NotFoundError(f"no such service or task: {reference[:200]}")

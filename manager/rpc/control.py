@@ -5,7 +5,7 @@ Source: SwarmKit ``api/control.proto`` and ``manager/controlapi``.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -140,10 +140,14 @@ class Control(FileCalls):
         self, request: pb.ListServicesRequest, caller: Caller
     ) -> pb.ListServicesResponse:
         filters = request.filters
+        view = await self._client.read()
+        attached = _services_on(view, filters.network_ids)
+        among = view.services.with_id_prefix(attached) if filters.network_ids else None
         services = (
             service
-            for service in select((await self._client.read()).services, filters)
+            for service in select(view.services, filters, among)
             if has_labels(service.spec.annotations.labels, filters.labels)
+            and (not filters.network_ids or service.id in attached)
             and one_of(runtime_of(service.spec.task), filters.runtimes)
         )
         answer = pb.ListServicesResponse(services=await self._encoder.encode(services))
@@ -350,6 +354,12 @@ def _service_spec_untrusted(
     spec = codec.decode(ServiceSpec, message)
     check_service_spec(spec)
     return spec
+
+
+def _services_on(view: View, network_ids: Iterable[str]) -> set[str]:
+    """Return the ids of the services on some networks."""
+    networks = filter(None, map(view.networks.get, bounded(network_ids)))
+    return {service.id for network in networks for service in view.services.by_network(network)}
 
 
 def _indexed_tasks(view: View, filters: pb.ListTasksRequest.Filters) -> list[Task] | None:

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeVar
 
-from manager.store import Table, name_of
+from manager.store import Table, TableId, name_of
 from swarm.errors import InvalidArgumentError
 from swarm.model import Cluster, Config, Network, Node, Secret, Service, Task
+from swarm.policy import STACK_LABEL
 
 MAX_VALUES: Final = 1024
 """Values per filter."""
@@ -22,14 +23,23 @@ V = TypeVar("V")
 def select(table: Table[T], filters: Any, among: Iterable[T] | None = None) -> list[T]:
     """Return the objects that match the filters for names and ids, which all lists have.
 
-    ``among`` are the only objects of the table that other filters leave.
+    ``among`` are the only objects of the table that other filters leave. The caller must still apply those filters, and
+    the one for labels.
     """
     names, prefixes = frozenset(bounded(filters.names)), bounded(filters.name_prefixes)
     id_prefixes = bounded(filters.id_prefixes)
     if id_prefixes:
         among = table.with_id_prefix(id_prefixes)
+    elif names:
+        among = table.named(names)
+    elif (
+        among is None
+        and table.id is not TableId.NODE
+        and (stack := filters.labels.get(STACK_LABEL))
+    ):
+        among = table.in_stack(stack)
     elif among is None:
-        among = table.named(names) if names else table.all()
+        among = table.with_name_prefix(prefixes) if prefixes else table.all()
     return [
         item
         for item in among

@@ -127,6 +127,12 @@ class Scheduler:
                     has_freed_room |= _frees_room(change)
                 case Service(id=service_id):
                     self._plan_at(service_id)
+                case Network() as network:
+                    for service in self._store.view.services.by_network(network):
+                        self._plan_at(service.id)
+                case Cluster() if _has_same_annotations(change):  # so only homes have changed
+                    for service in self._store.view.services.sticky():
+                        self._plan_at(service.id)
                 case _:
                     concerns_all = True
         if concerns_all:
@@ -217,6 +223,15 @@ def _frees_room(change: Change) -> bool:
         isinstance(old, Task)
         and is_live(old)
         and not (isinstance(new, Task) and is_live(new) and is_active(new) == is_active(old))
+    )
+
+
+def _has_same_annotations(change: Change) -> bool:
+    old, new = change.old, change.new
+    return (
+        isinstance(old, Cluster)
+        and isinstance(new, Cluster)
+        and old.spec.annotations == new.spec.annotations
     )
 
 

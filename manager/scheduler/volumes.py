@@ -21,7 +21,7 @@ def why_wait(view: View, service: Service, may_be_running: Callable[[Task], bool
     sources = _writable_sources(service.spec.task.container)
     if not sources or any(map(is_assigned, view.tasks.by_service(service.id))):
         return ""
-    for task in view.tasks:
+    for task in view.tasks.writing_to(sources):
         if (
             task.service_id
             and task.service_id not in view.services

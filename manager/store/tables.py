@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator
+from bisect import bisect_left, insort
+from collections.abc import Collection, Hashable, Iterator, Mapping
 from enum import IntEnum
+from functools import lru_cache
 from typing import Generic, TypeAlias, TypeVar
 
 from swarm import addressing
-from swarm.errors import NotFoundError
-from swarm.identity.ids import ID_LENGTH
+from swarm.errors import NotFoundError, WireError
 from swarm.ip import IPAddress
+from swarm.local_data import is_sticky
 from swarm.lookup import lookup
 from swarm.model import (
     Cluster,
@@ -22,14 +24,20 @@ from swarm.model import (
     Secret,
     Service,
     Task,
+    TaskSpec,
     TaskState,
     UpdateState,
 )
+from swarm.policy import STACK_LABEL
+from swarm.specs import container_of
 
 StoreObject: TypeAlias = Cluster | Node | Network | Service | Task | Secret | Config
 T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)
 IndexKey: TypeAlias = tuple[Hashable, ...]
 """What to find objects by: ("node", node id), ("name", name) and so on."""
+
+_LAST = "\U0010ffff"
+"""Sorts after every character of a name or id."""
 
 _ASSIGNED, _RUNNING = TaskState.ASSIGNED, TaskState.RUNNING
 _FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
@@ -60,7 +68,10 @@ class Table(Generic[T]):
 
     def __init__(self) -> None:
         self._objects: dict[str, T] = {}
-        self._sorted = True
+        self._ids: list[str] = []
+        """Sorted."""
+        self._names: list[tuple[str, str]] = []
+        """The name and id of every object that has a name, sorted."""
         self._index: dict[IndexKey, set[str]] = {}
 
     def __len__(self) -> int:
@@ -89,10 +100,7 @@ class Table(Generic[T]):
 
     def all(self) -> tuple[T, ...]:
         """Return every object."""
-        if not self._sorted:
-            self._objects = dict(sorted(self._objects.items()))
-            self._sorted = True
-        return tuple(self._objects.values())
+        return tuple(map(self._objects.__getitem__, self._ids))
 
     def find(self, name: str) -> T | None:
         """Return the network or service with this name, ignoring case, or None."""
@@ -100,16 +108,26 @@ class Table(Generic[T]):
         return found[0] if found else None
 
     def named(self, names: Collection[str]) -> tuple[T, ...]:
-        """Return the objects with one of these names, in exactly this case."""
-        found = self._select(*(("name", name.lower()) for name in names))
-        return tuple([each for each in found if name_of(each) in names])
+        """Return the objects with one of these names, in exactly this case, even if :meth:`find` hides them."""
+        # The first string after a name is that name with a NUL.
+        return self._in_order({it for name in names for it in self._between(name, f"{name}\0")})
+
+    def with_name_prefix(self, prefixes: Collection[str]) -> tuple[T, ...]:
+        """Return the objects whose names begin with one of these."""
+        if "" in prefixes:
+            return self.all()
+        return self._in_order({it for text in prefixes for it in self._between(text, text + _LAST)})
 
     def with_id_prefix(self, prefixes: Collection[str]) -> tuple[T, ...]:
-        """Return the objects whose ids begin with one of these; a whole id takes no search."""
-        ids = {each for each in prefixes if len(each) == ID_LENGTH and each in self._objects}
-        if others := tuple(set(prefixes) - ids):
-            ids.update([key for key in self._objects if key.startswith(others)])
-        return tuple([self._objects[each] for each in sorted(ids)])
+        """Return the objects whose ids begin with one of these."""
+        ids, found = self._ids, set()
+        for text in prefixes:
+            found.update(ids[bisect_left(ids, text) : bisect_left(ids, text + _LAST)])
+        return self._in_order(found)
+
+    def in_stack(self, stack: str) -> tuple[T, ...]:
+        """Return the services, tasks, networks, secrets or configs with the label of a stack."""
+        return self._select(("stack", stack))
 
     def resolve(self, argument: str) -> T:
         """Return the network or service that a user means: by id, name, or unique start of its id.
@@ -125,19 +143,26 @@ class Table(Generic[T]):
         found = self.get(argument) or self.find(argument)
         if found is not None:
             return found
-        match = lookup(self.id.noun, argument, self._objects, lambda id_: (id_, ""))
-        return self.require(match or argument)
+        matches = self.with_id_prefix([argument])
+        match = lookup(self.id.noun, argument, matches, lambda each: (each.id, ""))
+        return match or self.require(argument)
 
     def replace(self, old: T | None, new: T | None) -> None:
         """Replace an object; None stands for absence. Only the store calls this."""
         item = new or old
         assert item is not None  # noqa: S101  # one of the two exists
-        if new is None:
-            del self._objects[item.id]
-        else:
-            self._sorted = self._sorted and old is not None
-            self._objects[item.id] = new
         index, item_id = self._index, item.id
+        if new is None:
+            del self._objects[item_id], self._ids[bisect_left(self._ids, item_id)]
+        else:
+            self._objects[item_id] = new
+        if old is None:
+            insort(self._ids, item_id)
+        old_name, new_name = name_of(old) if old else "", name_of(new) if new else ""
+        if old_name and old_name != new_name:
+            del self._names[bisect_left(self._names, (old_name, item_id))]
+        if new_name and old_name != new_name:
+            insort(self._names, (new_name, item_id))
         before = set(self._keys(old)) if old is not None else set()
         for key in self._keys(new) if new is not None else ():
             if (ids := index.get(key)) is None:
@@ -159,10 +184,19 @@ class Table(Generic[T]):
         """Yield the keys by which an object can be found."""
         if name := name_of(item):
             yield "name", name.lower()
+        if not isinstance(item, Task):
+            yield from _stack_keys(item.spec.annotations.labels)
 
     def _select(self, *keys: IndexKey) -> tuple[T, ...]:
         """Return the objects that can be found by any of the keys."""
-        ids = {object_id for key in keys for object_id in self._index.get(key, ())}
+        return self._in_order({object_id for key in keys for object_id in self._index.get(key, ())})
+
+    def _between(self, first: str, end: str) -> list[str]:
+        """Return the ids of the objects with a name from ``first`` up to, but without, ``end``."""
+        names = self._names
+        return [it for _, it in names[bisect_left(names, (first,)) : bisect_left(names, (end,))]]
+
+    def _in_order(self, ids: Collection[str]) -> tuple[T, ...]:
         return tuple([self._objects[each] for each in sorted(ids)])
 
 
@@ -194,9 +228,6 @@ class NodeTable(Table[Node]):
     def managers(self) -> tuple[Node, ...]:
         """Return the nodes whose role is manager."""
         return self._select(("manager",))
-
-    def named(self, names: Collection[str]) -> tuple[Node, ...]:
-        return tuple([each for each in self.all() if name_of(each) in names])
 
     def has_address(self, address: str) -> bool:
         """Return whether a node's last session came from this address."""
@@ -252,6 +283,18 @@ class ServiceTable(Table[Service]):
         """Return the services that use a network, by id or name, or have a virtual IP on it."""
         return self._select(("network", network.id), ("network", network.spec.annotations.name))
 
+    def using_files(self, file_ids: Collection[str]) -> tuple[Service, ...]:
+        """Return the services that use one of these secrets or configs."""
+        return self._select(*(("file", file_id) for file_id in file_ids))
+
+    def needs_file(self, file_id: str) -> bool:
+        """Return whether a service uses a secret or config, or would after a rollback."""
+        return ("file", file_id) in self._index or ("previous", "file", file_id) in self._index
+
+    def sticky(self) -> tuple[Service, ...]:
+        """Return the services whose slots stay on their nodes."""
+        return self._select(("sticky",))
+
     def reserving(self, address: IPAddress) -> tuple[Service, ...]:
         """Return the services whose labels fix an address, or did before an update that may still be rolled back."""
         return self._select(("fixed", address.version, int(address)))
@@ -262,6 +305,12 @@ class ServiceTable(Table[Service]):
 
     def _keys(self, item: Service) -> Iterator[IndexKey]:
         yield from super()._keys(item)
+        yield from _container_keys(item.spec.task.container)
+        if item.previous_spec is not None:
+            for key in _container_keys(item.previous_spec.task.container):
+                yield "previous", *key
+        if is_sticky(item.spec):
+            yield ("sticky",)
         is_unfinished = item.update_status is not None and item.update_status.state in _UNFINISHED
         for spec in filter(None, (item.spec, item.previous_spec if is_unfinished else None)):
             for address, _ in addressing.parse_lenient(spec.annotations.labels).fixed():
@@ -275,22 +324,30 @@ class ServiceTable(Table[Service]):
                 yield "host port", port.protocol, port.published_port
 
 
-class SecretTable(Table[Secret]):
+class FileTable(Table[T]):
+    """Secrets or configs."""
+
+    def retired(self) -> tuple[T, ...]:
+        """Return the earlier versions, which :meth:`find` hides."""
+        return self._select(("retired",))
+
+
+class SecretTable(FileTable[Secret]):
     """Secrets."""
 
     id = TableId.SECRET
 
     def _keys(self, item: Secret) -> Iterator[IndexKey]:
-        return iter(()) if item.retired else super()._keys(item)
+        return iter([("retired",)]) if item.retired else super()._keys(item)
 
 
-class ConfigTable(Table[Config]):
+class ConfigTable(FileTable[Config]):
     """Configs."""
 
     id = TableId.CONFIG
 
     def _keys(self, item: Config) -> Iterator[IndexKey]:
-        return iter(()) if item.retired else super()._keys(item)
+        return iter([("retired",)]) if item.retired else super()._keys(item)
 
 
 class TaskTable(Table[Task]):
@@ -306,8 +363,13 @@ class TaskTable(Table[Task]):
         """Return the tasks of a service; with an empty id, the tasks without a service."""
         return self._select(("service", service_id))
 
-    def named(self, names: Collection[str]) -> tuple[Task, ...]:
-        return tuple([each for each in self.all() if each.annotations.name in names])
+    def using_file(self, file_id: str) -> tuple[Task, ...]:
+        """Return the tasks with a secret or config, whatever their state."""
+        return self._select(("file", file_id))
+
+    def writing_to(self, sources: Collection[str]) -> tuple[Task, ...]:
+        """Return the tasks with a writable mount of one of these volumes or host paths, whatever their state."""
+        return self._select(*(("writes", source) for source in sources))
 
     def by_network(self, network_id: str) -> tuple[Task, ...]:
         """Return the tasks that are attached to a network, or want to be."""
@@ -337,6 +399,8 @@ class TaskTable(Table[Task]):
         yield "node", item.node_id
         yield "service", item.service_id
         yield "slot", item.service_id, item.slot
+        yield from _stack_keys(item.annotations.labels, item.service_annotations.labels)
+        yield from _container_keys(item.spec.container)
         state = item.status.state
         if state in _FAILURES:
             yield "failed", item.service_id
@@ -351,6 +415,24 @@ class TaskTable(Table[Task]):
             yield "node", item.node_id, attachment.network.id
         for config in item.spec.networks:
             yield "network", config.target
+
+
+def _stack_keys(*labels: Mapping[str, str]) -> list[IndexKey]:
+    return [("stack", each[STACK_LABEL]) for each in labels if STACK_LABEL in each]
+
+
+@lru_cache(maxsize=4096)
+def _container_keys(container: bytes | None) -> tuple[IndexKey, ...]:
+    """Return the keys for a container's secrets, configs and writable mounts."""
+    try:
+        spec = container_of(TaskSpec(container=container))
+    except WireError:  # a committed entry must still be applied
+        return ()
+    return (
+        *(("file", each.secret_id) for each in spec.secrets),
+        *(("file", each.config_id) for each in spec.configs),
+        *(("writes", each.source) for each in spec.mounts if each.source and not each.read_only),
+    )
 
 
 def name_of(item: StoreObject) -> str:

@@ -32,6 +32,9 @@ CALL_TIMEOUT: Final = 30.0
 JOIN_TIMEOUT: Final = 180.0
 """For calls that start or stop a manager."""
 
+MAX_VALUES: Final = 1000
+"""Values of a filter, or services whose status is requested, in one call; managers accept little more."""
+
 
 class Daemon:
     """The daemon behind ``path``. All methods raise RefusedError."""
@@ -101,6 +104,15 @@ class Daemon:
         found: Sequence[Any] = getattr(answer, f"{kind}s")
         return found
 
+    async def list_by(self, kind: str, name: str, values: Collection[str]) -> Sequence[Any]:
+        """Return the objects that match one of any number of values of a filter; without values, none."""
+        texts = sorted(values)
+        found: dict[str, Any] = {}
+        for start in range(0, len(texts), MAX_VALUES):
+            batch = await self.list(kind, **{name: texts[start : start + MAX_VALUES]})
+            found |= {each.id: each for each in batch}
+        return tuple(found.values())
+
     async def find(self, kind: str, text: str) -> Any:
         """Return the object with this id, else with this name, else whose id begins so."""
         if len(text) == ID_LENGTH:
@@ -117,14 +129,12 @@ class Daemon:
 
     async def networks(self, texts: Collection[str]) -> Sequence[objects_pb2.Network]:
         """Return the networks that these names, ids or beginnings of ids can mean."""
-        found = {}
-        if ids := [text for text in texts if len(text) == ID_LENGTH]:
-            found = {each.id: each for each in await self.list("network", id_prefixes=ids)}
-        if names := set(texts) - found.keys():
-            named = await self.list("network", names=names)
-            found |= {each.id: each for each in named}
-            if prefixes := names - {each.spec.annotations.name for each in named}:
-                found |= {
-                    each.id: each for each in await self.list("network", id_prefixes=prefixes)
-                }
+        texts = [text for text in texts if text.isascii()]  # others may not be valid UTF-8
+        ids = [text for text in texts if len(text) == ID_LENGTH]
+        found = {each.id: each for each in await self.list_by("network", "id_prefixes", ids)}
+        names = set(texts) - found.keys()
+        named = await self.list_by("network", "names", names)
+        prefixes = names - {each.spec.annotations.name for each in named}
+        others = await self.list_by("network", "id_prefixes", prefixes)
+        found |= {each.id: each for each in (*named, *others)}
         return list(found.values())

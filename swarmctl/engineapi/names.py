@@ -16,10 +16,14 @@ _ANIMALS: Final = """
 """.split()  # noqa: SIM905
 
 
-def unused_name(taken: Container[str]) -> str:
-    """Return a name such as ``nimble_starling``, with a number if that is taken."""
-    name = stem = f"{secrets.choice(_ADJECTIVES)}_{secrets.choice(_ANIMALS)}"
-    number = 1
+def random_name() -> str:
+    """Return a name such as ``nimble_starling``."""
+    return f"{secrets.choice(_ADJECTIVES)}_{secrets.choice(_ANIMALS)}"
+
+
+def unused_name(stem: str, taken: Container[str]) -> str:
+    """Return ``stem``, with a number if that is taken."""
+    name, number = stem, 1
     while name in taken:
         number += 1
         name = f"{stem}{number}"

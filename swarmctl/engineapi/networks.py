@@ -20,12 +20,12 @@ from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.convert import Json, fields
 from swarm.docker.predefined import PREDEFINED
 from swarm.lookup import lookup
-from swarm.policy import is_policy_label
+from swarm.policy import STACK_LABEL, is_policy_label
 from swarmctl.engineapi import network_filters
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
 from swarmctl.engineapi.parameters import set_key
-from swarmctl.engineapi.request import Call, answer, warn_of_other_keys
+from swarmctl.engineapi.request import Call, answer, labels_of, warn_of_other_keys
 from swarmctl.engineapi.versions import check_connect, translate_network
 from swarmctl.spec_warnings import network_warnings
 
@@ -47,7 +47,11 @@ _WORKER: Final = (
 async def list_(call: Call) -> web.Response:
     names = ("driver", "type", "name", "id", "label", "scope", "dangling")
     filters = call.filters(names)
-    networks, others = await asyncio.gather(swarm_networks(call), _engine_networks(call, filters))
+    stack = labels_of(filters.get("label", ())).get(STACK_LABEL, "")
+    networks, others = await asyncio.gather(
+        swarm_networks(call, stack=stack if stack.isascii() else ""),
+        _engine_networks(call, filters),
+    )
     ours = [network_json(each) for each in networks]
     if "dangling" in filters:
         unused = network_filters.dangling(filters["dangling"])
@@ -101,7 +105,8 @@ async def inspect(call: Call) -> web.Response:
         own = {"Name": gossip.self_name, "IP": info.advertise_addr}
         result["Peers"] = [own, *result.get("Peers", ())]
     if call.flag("verbose"):
-        services = await call.daemon.list("service") if info.manager else ()
+        on_it = {"network_ids": [network.id]}
+        services = await call.daemon.list("service", **on_it) if info.manager else ()
         if shown := services_json(network.id, endpoints, services, info.advertise_addr):
             result["Services"] = shown
     return answer(result)
@@ -131,7 +136,7 @@ async def create(call: Call) -> web.Response:
         ):
             raise RefusedError(400, "only overlay networks can have a policy: use --driver overlay")
         translate_network(await call.gap(), body)
-        if (name := values.get("name")) in await _swarm_names(call):
+        if isinstance(name := values.get("name"), str) and await _is_swarm_name(call, name):
             raise _name_is_taken(name)
         return await _ask_engine(call, body)
     if values.get("scope") == "local":
@@ -159,10 +164,11 @@ async def create(call: Call) -> web.Response:
     return answer({"Id": made.network.id, "Warning": "; ".join(warnings)}, status=201)
 
 
-async def _swarm_names(call: Call) -> list[str]:
+async def _is_swarm_name(call: Call, name: str) -> bool:
     with contextlib.suppress(RefusedError):  # the engine's own networks work without the swarm
-        return [each.spec.annotations.name for each in await swarm_networks(call)]
-    return []
+        similar = await swarm_networks(call, [name])
+        return any(each.spec.annotations.name == name for each in similar)
+    return False
 
 
 def _name_is_taken(name: object) -> RefusedError:
@@ -225,14 +231,18 @@ def drop_swarm_id(endpoint: object) -> None:
         set_key(endpoint, "NetworkID", "")
 
 
-async def swarm_networks(call: Call, texts: Collection[str] = ()) -> list[objects_pb2.Network]:
+async def swarm_networks(
+    call: Call, texts: Collection[str] = (), *, stack: str = ""
+) -> list[objects_pb2.Network]:
     """Return the networks of the swarm; on a worker, those in use there; outside of a swarm, none.
 
-    With ``texts``, those that :func:`find_network` would not find for any of them may be missing.
+    With ``texts``, those that :func:`find_network` would not find for any of them may be missing. With a ``stack``, those
+    of other stacks may be.
     """
     info = await call.daemon.info()
     if info.manager:
-        found = await (call.daemon.networks(texts) if texts else call.daemon.list("network"))
+        daemon, labels = call.daemon, {STACK_LABEL: stack} if stack else {}
+        found = await (daemon.networks(texts) if texts else daemon.list("network", labels=labels))
     else:
         answer = await call.daemon.local("ListLocalNetworks", local_pb2.ListLocalNetworksRequest())
         found = [each.network for each in answer.networks]
@@ -298,7 +308,7 @@ async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
         swarm_id(each): each["Name"]
         for each in await call.engine.get("/networks", filters=filters) or ()
     }
-    names |= {each.id: each.spec.annotations.name for each in await swarm_networks(call)}
+    names |= {each.id: each.spec.annotations.name for each in await swarm_networks(call, texts)}
     found = {text: {names[key] for key in names if key.startswith(text)} for text in texts}
     return {
         text: matches.pop()

@@ -62,11 +62,10 @@ async def _drain_warnings(call: Call, node_id: str) -> list[str]:
         "task", node_ids=[node_id], desired_states=[types_pb2.TASK_STATE_RUNNING]
     )
     service_ids = {task.service_id for task in tasks}
+    services = await call.daemon.list_by("service", "id_prefixes", service_ids - {""})
     nodes = [codec.decode(Node, node) for node in await call.daemon.list("node")]
     warnings = []
-    for service in await call.daemon.list("service"):
-        if service.id not in service_ids:
-            continue
+    for service in services:
         spec = codec.decode(Service, service).spec
         if is_sticky(spec):
             warnings.append(

@@ -14,7 +14,7 @@ from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
 from swarm.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
-from swarmctl.policy.findings import Specs
+from swarmctl.policy.findings import Fault, Specs, selected_by
 from swarmctl.spec_warnings import MAX_WARNINGS
 
 PREFIX: Final = "policy warning: "
@@ -55,14 +55,30 @@ async def add_stack_problems(
 
 
 async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
-    """Return as much of the cluster as the checks of these services need."""
-    has_rules = any(ALLOW in each.annotations.labels for each in checked)
-    services = await call.daemon.list("service") if has_rules else ()
+    """Return as much of the cluster as the checks of these services need.
+
+    These are their networks, and the services that their rules name. Others matter only if a selector matches none of them.
+    """
+    daemon = call.daemon
     targets = {
         config.target for each in checked for config in (*each.task.networks, *each.networks)
     }
-    needs_all = bool(targets) and (has_rules or len(checked) > 1)
-    networks = await (call.daemon.list("network") if needs_all else call.daemon.networks(targets))
-    return Specs(
-        (*(each.spec for each in services), *checked), {each.id: each.spec for each in networks}
-    )
+    networks = {each.id: each.spec for each in await daemon.networks(targets)}
+    selected = selected_by(checked)
+    services = list(await daemon.list_by("service", "names", selected.services))
+    for stack in selected.stacks:
+        services += await daemon.list("service", labels={STACK_LABEL: stack})
+
+    def known() -> Specs:
+        return Specs((*(each.spec for each in services), *checked), networks)
+
+    def has_unmatched() -> bool:
+        specs = known()
+        findings = (it for each in checked for it in specs.rules_of_service(each.annotations.name))
+        return any(each.fault is Fault.CLIENT for each in findings)
+
+    if has_unmatched():  # a neighbour may have the label, or a similar name
+        services += await daemon.list_by("service", "network_ids", networks.keys())
+        if selected.has_labels and has_unmatched():  # the advice names a service with the label
+            services += await daemon.list("service")
+    return known()

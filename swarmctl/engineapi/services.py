@@ -12,8 +12,9 @@ from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types
 from swarm.contract import PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
+from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.names import unused_name
+from swarmctl.engineapi.names import random_name, unused_name
 from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
@@ -21,8 +22,6 @@ from swarmctl.engineapi.service_specs import drop_default_update, restore_unchan
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
-MAX_STATUSES: Final = 1000
-"""Services in one request for statuses; managers accept no more."""
 
 
 async def list_(call: Call) -> web.Response:
@@ -48,8 +47,8 @@ async def list_(call: Call) -> web.Response:
 
 async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, Any]:
     found = {}
-    for start in range(0, len(ids), MAX_STATUSES):
-        request = control_pb2.ListServiceStatusesRequest(services=ids[start : start + MAX_STATUSES])
+    for start in range(0, len(ids), MAX_VALUES):
+        request = control_pb2.ListServiceStatusesRequest(services=ids[start : start + MAX_VALUES])
         counted = await call.daemon.manager("ListServiceStatuses", request)
         found.update({each.service_id: each for each in counted.statuses})
     return found
@@ -66,8 +65,9 @@ async def create(call: Call) -> web.Response:
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
     drop_default_update(spec)
     if not spec.annotations.name:
-        services = await call.daemon.list("service")
-        spec.annotations.name = unused_name({each.spec.annotations.name for each in services})
+        stem = random_name()
+        similar = await call.daemon.list("service", name_prefixes=[stem])
+        spec.annotations.name = unused_name(stem, {each.spec.annotations.name for each in similar})
     await resolve_targets(call, spec.task.networks)
     warnings += _job_warnings(spec) + await rule_warnings(call, spec)
     _set_registry_auth(call, spec)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarm import policy
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
-from swarm.policy import ALLOW, STACK_LABEL, Kind, Mode, Rule
+from swarm.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
 from swarmctl.label_spelling import meant_restriction
 from swarmctl.policy.clients import Clients, Member
 from swarmctl.spec_warnings import IgnoredLabel, ignored_network_labels, ignored_service_labels
@@ -228,6 +229,27 @@ class Specs:
                 yield subject.finding(
                     Fault.CLIENT, text, why.fix, is_problem=why.certain and is_known
                 )
+
+
+class Selected(NamedTuple):
+    """The names of the services and stacks that rules may mean, and whether any selects by label."""
+
+    services: set[str]
+    stacks: set[str]
+    has_labels: bool
+
+
+def selected_by(servers: Iterable[ServiceSpec]) -> Selected:
+    """Return which other services the checks of these need."""
+    names: dict[str, set[str]] = defaultdict(set)
+    for spec in servers:
+        rules = _rules(spec.annotations.labels.get(ALLOW, "none"))
+        for client in (client for rule in rules for client in rule.clients):
+            # The user may have meant the service with the name of a container.
+            meant = Client(Kind.NAME, client.value) if client.kind is Kind.CONTAINER else client
+            for kind, _, name in (tag.partition(":") for tag in meant.tags(_stack(spec))):
+                names[kind].add(name)
+    return Selected(names[Kind.SERVICE], names[Kind.STACK] - {""}, Kind.LABEL in names)
 
 
 def _labels_of_network(network: NetworkSpec) -> Iterator[Finding]:

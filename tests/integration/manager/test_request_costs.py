@@ -5,22 +5,31 @@ from __future__ import annotations
 import asyncio
 import cProfile
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import aiohttp
 import pytest
+from support.common_requests import Requests
 
 from manager.cluster.networks import create_network
 from manager.cluster.services import create_service
+from manager.cluster.task_lookup import running_task
+from manager.store import Table
 from swarm import model
-from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit import control_pb2, specs_pb2
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET
+from swarm.contract import AGENT_VERSION_LABEL, DOCKER_SOCKET, MANAGER_SOCKET
+from swarm.errors import PreconditionError
+from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.ids import new_id
 from swarm.net.sockets import listen_unix
+from swarm.policy import ALLOW, STACK_LABEL
+from swarm.release import version
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.policy.findings import Specs
 
 pytestmark = pytest.mark.long
 
@@ -92,8 +101,8 @@ async def count_calls(http: Any) -> dict[str, int]:
         await ask("GET", "/secrets/new")
         await ask("DELETE", "/secrets/new")
         await ask("POST", "/services/create", spec)
-        version = (await ask("GET", "/services/web"))["Version"]["Index"]
-        await ask("POST", f"/services/web/update?version={version}", spec, "/services/web/update")
+        index = (await ask("GET", "/services/web"))["Version"]["Index"]
+        await ask("POST", f"/services/web/update?version={index}", spec, "/services/web/update")
         await ask("DELETE", "/services/web")
         task, *_ = await ask("GET", '/tasks?filters={"service":["app0-a"]}')
         await ask("GET", f"/tasks/{task['ID']}", name="/tasks/ID")
@@ -112,3 +121,105 @@ async def test_requests_about_one_object(swarm: Any, http: Any) -> None:
     assert {
         key: (small[key], calls) for key, calls in large.items() if calls > 1.5 * small[key]
     } == {}
+
+
+@pytest.fixture
+def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """How many objects each read of a table has returned, whoever asked."""
+    found = []
+
+    def count(read: Any) -> Any:
+        def counted(table: Table[Any], *arguments: Any) -> Any:
+            objects = read(table, *arguments)
+            found.append(len(objects))
+            return objects
+
+        return counted
+
+    for name in ("all", "_in_order"):
+        monkeypatch.setattr(Table, name, count(getattr(Table, name)))
+    return found
+
+
+async def test_no_request_reads_a_whole_table(swarm: Any, http: Any, reads: list[Any]) -> None:
+    """Nor does the scheduler or the task reaper afterwards. The best round counts, because timers run meanwhile."""
+    others = 20
+    largest: dict[str, int] = {}
+
+    async def measure(name: str, request: Any) -> Any:
+        answer = await request
+        count = max(reads, default=0)
+        largest[name] = min(largest.get(name, count), count)
+        reads.clear()
+        return answer
+
+    def describe(tx: Any) -> None:
+        (node,) = tx.nodes
+        engine = model.EngineDescription(
+            labels={AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED}
+        )
+        tx.update(replace(node, description=model.NodeDescription(hostname="m1", engine=engine)))
+
+    await swarm.manager.store.transact(describe)
+    await swarm.use_scheduler()
+    requests = Requests(http, swarm.local, measure)
+    for number in range(others):
+        await requests.deploy(f"app{number}", replicas=1)
+    await swarm.until(lambda: len(swarm.view.tasks) == 2 * others)
+    for _ in range(3):
+        await requests.send_all()
+    assert {name: count for name, count in largest.items() if count >= others} == {}
+
+
+async def test_nodes_and_tasks_are_found_directly(swarm: Any, http: Any, reads: list[Any]) -> None:
+    def add(tx: Any) -> None:
+        add_application(tx, "app")
+        for number in range(10):
+            description = model.NodeDescription(hostname=f"w{number}")
+            tx.create(model.Node(id=new_id(), description=description))
+
+    await swarm.manager.store.transact(add)
+    task = swarm.view.tasks.all()[0]
+    counts = []
+    for _ in range(ROUNDS):
+        reads.clear()
+        async with http.get("/nodes/w3") as response:
+            assert (await response.json())["Description"]["Hostname"] == "w3"
+        with pytest.raises(PreconditionError, match=f"task {task.id} is not running"):
+            running_task(swarm.view, task.id[:12])
+        counts.append(max(reads))
+    assert min(counts) == 1
+
+
+async def test_warnings_are_those_of_the_whole_cluster(swarm: Any, http: Any) -> None:
+    """The API reads only a part of it."""
+
+    async def create(name: str, network: str, labels: Any, own: Any = None) -> list[str]:
+        container = {"Image": "app", "Labels": own}
+        task = {"ContainerSpec": container, "Networks": [{"Target": network}]}
+        spec = {"Name": name, "Labels": labels, "TaskTemplate": task}
+        async with http.post("/services/create", json=spec) as response:
+            assert response.ok, await response.text()
+            return (await response.json()).get("Warnings", [])
+
+    networks = [await swarm.network(name, attachable=False) for name in ("near", "far")]
+    await create("shop_api", "near", {STACK_LABEL: "shop", "tier": "front"})
+    await create("proxy", "near", {}, {"role": "edge"})
+    await create("blog_web", "far", {STACK_LABEL: "blog"}, {"tier": "back"})
+    advice = {
+        "api, proxy, stack, stack:shop, any": "",
+        "label:tier=front, label:role=edge": "",
+        "proxi": "did you mean 'proxy'?",
+        "blog_web": "attach blog_web to near",
+        "stack:blog": "attach blog_web to near",
+        "label:tier=back": "attach blog_web to near",
+        "label:tier=none": "check its spelling",
+        "container:api": "write 'api' to select the service",
+    }
+    for number, (clients, text) in enumerate(advice.items()):
+        name, labels = f"shop_db{number}", {STACK_LABEL: "shop", ALLOW: f"80 from {clients}"}
+        warnings = await create(name, "near", labels)
+        services = (await swarm.control.ListServices(control_pb2.ListServicesRequest())).services
+        whole = Specs((it.spec for it in services), {it.id: it.spec for it in networks})
+        assert warnings == list(map(str, whole.rules_of_service(name)))
+        assert [text in each for each in warnings if "matches" in each] == [True] * bool(text)

@@ -46,4 +46,5 @@ def test_any_other_until_is_refused(values):
 
 def test_a_generated_name_is_not_taken(monkeypatch):
     monkeypatch.setattr(names.secrets, "choice", min)
-    assert names.unused_name({"agile_albatross", "agile_albatross2"}) == "agile_albatross3"
+    taken = {"agile_albatross", "agile_albatross2"}
+    assert names.unused_name(names.random_name(), taken) == "agile_albatross3"

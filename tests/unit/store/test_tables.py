@@ -13,8 +13,9 @@ from swarm.model import Annotations, Network, NetworkAttachment, NetworkSpec, Ta
 IDS = st.sampled_from([f"t{number}" for number in range(6)])
 NAMES = st.sampled_from("xyz")
 TASKS = st.builds(
-    lambda task_id, node, service, networks: Task(
+    lambda task_id, node, service, name, networks: Task(
         id=task_id,
+        annotations=Annotations(name=name),
         node_id=node,
         service_id=service,
         networks=tuple(NetworkAttachment(network=Network(id=each)) for each in networks),
@@ -22,6 +23,7 @@ TASKS = st.builds(
     IDS,
     NAMES,
     NAMES,
+    st.sampled_from(["", "x", "X", "xy", "y"]),
     st.lists(NAMES, max_size=2, unique=True),
 )
 
@@ -40,7 +42,12 @@ def test_indexes_follow_every_change(steps: list[Task | str]) -> None:
             expected[task_id] = new
         tasks = tuple(task for _, task in sorted(expected.items()))
         assert table.all() == tasks
+        for text in ("", "t", "t1", "t12"):
+            assert table.with_id_prefix([text]) == tuple(t for t in tasks if t.id.startswith(text))
         for name in "xyz":
+            similar = tuple(t for t in tasks if t.annotations.name.startswith(name))
+            assert table.with_name_prefix([name]) == similar
+            assert table.named([name]) == tuple(t for t in tasks if t.annotations.name == name)
             on_network = [t for t in tasks if name in {each.network.id for each in t.networks}]
             assert table.by_node(name) == tuple(t for t in tasks if t.node_id == name)
             assert table.by_service(name) == tuple(t for t in tasks if t.service_id == name)

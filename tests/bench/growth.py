@@ -1,0 +1,74 @@
+"""Requests about one object, in a cluster ten times the usual size.
+
+Two managers, each with a swarm of its own, take turns. A request's time is that of all processes on its way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Sequence
+from functools import partial
+from typing import Any, Final
+
+import aiohttp
+import grpc.aio
+from support.common_requests import Requests
+from support.docker_clients import docker_lab
+
+from bench.table import Row, of_times, progress
+from swarm.contract import DOCKER_SOCKET
+
+STACKS: Final = {"m1": 20, "m2": 200}
+"""Each has a network, a config, two secrets, two services and ten tasks."""
+
+ROUNDS: Final = 15
+TOLERANCE: Final = 1.25
+
+
+def run() -> Sequence[Row]:
+    """Measure on two managers."""
+    with docker_lab("grow", *STACKS) as hosts:
+        for host in STACKS:
+            hosts.form(host)
+        usual, large = asyncio.run(_measure(hosts.lab.state))
+    rows = []
+    for name, times in large.items():
+        floor = statistics.median(usual[name])
+        goal = f"<= {floor * 1000 * TOLERANCE:.2f} ms"
+        rows.append(of_times(name, times, floor=floor, floor_name="usual size", goal=goal))
+    return rows
+
+
+async def _measure(state: Any) -> list[dict[str, list[float]]]:
+    times: dict[str, dict[str, list[float]]] = {host: defaultdict(list) for host in STACKS}
+    async with contextlib.AsyncExitStack() as stack:
+        swarms = []
+        for host, count in STACKS.items():
+            progress(f"{host}: {count} networks, {2 * count} services, {10 * count} tasks")
+            connector = aiohttp.UnixConnector(str(state.run_dir(host) / DOCKER_SOCKET))
+            http = aiohttp.ClientSession("http://docker", connector=connector)
+            channel = grpc.aio.insecure_channel(state.socket(host))
+            swarm = Requests(
+                await stack.enter_async_context(http),
+                await stack.enter_async_context(channel),
+                partial(_timed, times[host]),
+            )
+            for number in range(count):
+                await swarm.deploy(f"app{number}", replicas=5)
+            swarms.append(swarm)
+        progress(f"{ROUNDS} rounds")
+        for _ in range(ROUNDS):
+            for swarm in swarms:
+                await swarm.send_all()
+    return list(times.values())
+
+
+async def _timed(times: dict[str, list[float]], name: str, request: Awaitable[Any]) -> Any:
+    start = time.perf_counter()
+    response = await request
+    times[name].append(time.perf_counter() - start)
+    return response
