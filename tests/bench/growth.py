@@ -1,6 +1,6 @@
 """Requests about one object, in a cluster ten times the usual size.
 
-Two managers, each with a swarm of its own, take turns. A request's time is that of all processes on its way.
+Two managers, each with a swarm of its own, take turns with each request. Its time is that of all processes on its way.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from swarm.contract import DOCKER_SOCKET
 STACKS: Final = {"m1": 20, "m2": 200}
 """Each has a network, a config, two secrets, two services and ten tasks."""
 
-ROUNDS: Final = 15
+ROUNDS: Final = 16
 TOLERANCE: Final = 1.25
 
 
@@ -46,7 +46,7 @@ def run() -> Sequence[Row]:
 async def _measure(state: Any) -> list[dict[str, list[float]]]:
     times: dict[str, dict[str, list[float]]] = {host: defaultdict(list) for host in STACKS}
     async with contextlib.AsyncExitStack() as stack:
-        swarms = []
+        swarms, turn = [], asyncio.Lock()
         for host, count in STACKS.items():
             progress(f"{host}: {count} networks, {2 * count} services, {10 * count} tasks")
             connector = aiohttp.UnixConnector(str(state.run_dir(host) / DOCKER_SOCKET))
@@ -55,19 +55,28 @@ async def _measure(state: Any) -> list[dict[str, list[float]]]:
             swarm = Requests(
                 await stack.enter_async_context(http),
                 await stack.enter_async_context(channel),
-                partial(_timed, times[host]),
+                partial(_timed, times[host], turn),
             )
             for number in range(count):
                 await swarm.deploy(f"app{number}", replicas=5)
             swarms.append(swarm)
         progress(f"{ROUNDS} rounds")
         for _ in range(ROUNDS):
-            for swarm in swarms:
-                await swarm.send_all()
+            await asyncio.gather(*(_round(swarm, turn) for swarm in swarms))
+            swarms.reverse()  # the second shares the machine with the first one's scheduler
     return list(times.values())
 
 
-async def _timed(times: dict[str, list[float]], name: str, request: Awaitable[Any]) -> Any:
+async def _round(swarm: Requests, turn: asyncio.Lock) -> None:
+    async with turn:
+        await swarm.send_all()
+
+
+async def _timed(
+    times: dict[str, list[float]], turn: asyncio.Lock, name: str, request: Awaitable[Any]
+) -> Any:
+    turn.release()
+    await turn.acquire()
     start = time.perf_counter()
     response = await request
     times[name].append(time.perf_counter() - start)
