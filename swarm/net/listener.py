@@ -187,6 +187,7 @@ class TlsListener:
             self.limits.strangers
         )
         self._members: dict[RelayConnection, str] = {}
+        self._per_member: Counter[str] = Counter()
         self._rejected: Counter[str] = Counter()
         self._logged: dict[str, float] = {}
 
@@ -308,19 +309,23 @@ class TlsListener:
             await self._serve_stranger(client, name, peer)
             return
         member = peer.identity.node_id
-        connections = sum(each == member for each in self._members.values())
+        connections = self._per_member[member]
         if len(self._members) >= self.limits.members or connections >= self.limits.member:
             self._reject(CloseReason.FULL, address)
             return
-        self._members[client] = member
         server = Server.MEMBERS
         if peer.identity.role is Role.MANAGER:
             is_raft = client.session.selected_alpn_protocol() == RAFT_PROTOCOL
             server = Server.RAFT if is_raft else Server.MANAGERS
+        self._members[client] = member
+        self._per_member[member] += 1
         try:
             await self._relay(client, name, peer, server)
         finally:
             del self._members[client]
+            self._per_member[member] -= 1
+            if not self._per_member[member]:
+                del self._per_member[member]
 
     async def _serve_stranger(self, client: TlsConnection, name: str, peer: PeerIdentity) -> None:
         evicted = self._strangers.enter(client, split_target(peer.address)[0])
