@@ -1,6 +1,6 @@
 """The session as a state machine, without I/O, clock or randomness of its own.
 
-Every connection has a number, its ``epoch``. Input of an earlier connection is ignored. What the core wants
+Every attempt to register has a number, its ``epoch``. Input of an earlier one is ignored. What the core wants
 done, and what it has to report, is returned by :meth:`SessionCore.take_outputs`, in order.
 
 Source: SwarmKit ``agent/agent.go``, ``agent/session.go``, ``api/dispatcher.proto``.
@@ -114,6 +114,7 @@ class SessionCore:
         self._failures = 0  # attempts since the last session
         self._is_urgent = False  # a user waits
         self._is_told_to_wait = False  # by a busy manager
+        self._keeps_connection = False  # to that manager, for the next attempt
         self._candidates: tuple[Peer, ...] = ()
         self._suggested: Peer | None = None
         self._deadline: float | None = None  # end of a pause, or of the time to register
@@ -145,6 +146,7 @@ class SessionCore:
 
     def restart(self, now: float) -> None:
         """Register again at once, because this node's description changed."""
+        self._keeps_connection = False  # it may have an old certificate
         if self.phase in _CONNECTED:
             self._connect(now)
 
@@ -270,7 +272,8 @@ class SessionCore:
     ) -> None:
         """Handle the end of any call: the whole session ends, and starts again after a pause.
 
-        A manager that is only busy says when to try again, in seconds. ``is_cut_off``: no packet reached the manager.
+        A manager that is only busy says when to try again, in seconds. That attempt uses the same connection, because
+        a new one would cost the manager more than the session does. ``is_cut_off``: no packet reached the manager.
         """
         if self._is_stale(epoch) or self.phase not in _CONNECTED:
             return
@@ -292,7 +295,9 @@ class SessionCore:
     def _connect(self, now: float) -> None:
         self._heartbeat_at = None
         self._sending = ()
-        self.peer = self._choose()
+        reuses, self._keeps_connection = self._keeps_connection and not self._suggested, False
+        if not reuses:
+            self.peer = self._choose()
         if self.peer is None:
             self._pause(NO_MANAGER, now)
             return
@@ -300,7 +305,7 @@ class SessionCore:
         self.phase = SessionPhase.REGISTERING
         self._deadline = now + REGISTER_TIMEOUT
         self.assignments.stream_opened()
-        self._outputs.append(Connect(epoch=self.epoch, peer=self.peer))
+        self._outputs.append(Connect(epoch=self.epoch, peer=self.peer, reuses_connection=reuses))
 
     def _choose(self) -> Peer | None:
         """Return the next manager to try; after several failures, every second time a candidate."""
@@ -312,7 +317,7 @@ class SessionCore:
         return self.managers.choose(self._rng)
 
     def _pause(self, reason: str, now: float, retry_after: float | None = None) -> None:
-        self._is_told_to_wait = retry_after is not None
+        self._is_told_to_wait = self._keeps_connection = retry_after is not None
         if retry_after is None:
             self._backoff = min(BACKOFF_BASE + 2 * self._backoff, BACKOFF_MAX)
             self._failures += 1
@@ -327,7 +332,14 @@ class SessionCore:
         self.phase = SessionPhase.WAITING
         if self.peer is None or self.peer in self.managers.peers:  # not what a candidate says
             self.last_error = reason
-        self._outputs.append(SessionLost(peer=self.peer, reason=reason, retry_within=retry_within))
+        self._outputs.append(
+            SessionLost(
+                peer=self.peer,
+                reason=reason,
+                retry_within=retry_within,
+                keeps_connection=self._keeps_connection,
+            )
+        )
 
     def _registered(self, update: SessionUpdate) -> None:
         assert self.peer is not None  # noqa: S101  # always set while REGISTERING

@@ -63,10 +63,14 @@ class AssignmentsUpdate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connect:
-    """Close the last connection, and open the Session stream at ``peer``; ``epoch`` numbers the connections."""
+    """Open the Session stream at ``peer``; ``epoch`` numbers the attempts.
+
+    The last connection is closed and a new one is made, unless ``reuses_connection``.
+    """
 
     epoch: int
     peer: Peer
+    reuses_connection: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,8 @@ class SessionLost:
     peer: Peer | None
     reason: str
     retry_within: float
+    keeps_connection: bool = False
+    """The manager has said when to call it again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

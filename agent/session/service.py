@@ -327,7 +327,7 @@ class Session:
     def _perform(self, output: SessionOutput, group: asyncio.TaskGroup) -> None:
         match output:
             case Connect():
-                self._disconnect(group)
+                self._disconnect(group, keep_channel=output.reuses_connection)
                 self._connect(output, group)
             case SendHeartbeat():
                 self._spawn(group, self._send_heartbeat)
@@ -338,7 +338,7 @@ class Session:
                 log.info("session.opened", manager=output.peer.addr, session=output.session_id)
                 self._on_event(output)
             case SessionLost():
-                self._disconnect(group)
+                self._disconnect(group, keep_channel=output.keeps_connection)
                 log.warning(
                     "session.lost",
                     manager=output.peer and output.peer.addr,
@@ -352,19 +352,25 @@ class Session:
                 self._on_event(output)
 
     def _connect(self, output: Connect, group: asyncio.TaskGroup) -> None:
-        try:
-            channel = self._dialer.channel(output.peer.addr, server_name=MANAGER_NAME)
-        except SwarmError as error:
-            self._inputs.put_nowait(partial(self._core.on_lost, output.epoch, str(error)))
-            return
+        if self._connection is not None:
+            channel = self._connection.channel
+        else:
+            try:
+                channel = self._dialer.channel(output.peer.addr, server_name=MANAGER_NAME)
+            except SwarmError as error:
+                self._inputs.put_nowait(partial(self._core.on_lost, output.epoch, str(error)))
+                return
         self._connection = _Connection(epoch=output.epoch, peer=output.peer, channel=channel)
         self._spawn(group, self._receive_session)
 
-    def _disconnect(self, group: asyncio.TaskGroup) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            for task in connection.tasks:
-                task.cancel()
+    def _disconnect(self, group: asyncio.TaskGroup, *, keep_channel: bool) -> None:
+        connection = self._connection
+        if connection is None:
+            return
+        for task in connection.tasks:
+            task.cancel()
+        if not keep_channel:
+            self._connection = None
             group.create_task(connection.channel.close())
 
     def _spawn(self, group: asyncio.TaskGroup, call: _Call) -> None:

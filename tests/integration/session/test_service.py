@@ -33,7 +33,7 @@ from swarm.api.docker.swarmkit import (
     types_pb2,
 )
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
-from swarm.contract import CLONE_REFUSAL
+from swarm.contract import CLONE_REFUSAL, RETRY_AFTER_KEY
 from swarm.errors import NotFoundError, UnavailableError
 from swarm.model import NodeDescription, NodeRole, Peer, TaskState, TaskStatus
 
@@ -45,6 +45,7 @@ class Manager:
     beats: int = 0
     period: int = 5
     refusal: str = ""
+    trailers: tuple[tuple[str, str], ...] = ()
     sessions: list[dispatcher_pb2.SessionRequest] = field(default_factory=list)
     statuses: list[tuple[str, int]] = field(default_factory=list)
     end: asyncio.Event = field(default_factory=asyncio.Event)
@@ -62,7 +63,7 @@ class Manager:
         await context.write(message)
         await self.end.wait()
         self.end.clear()
-        await context.abort(grpc.StatusCode.ABORTED, "leadership lost")
+        await context.abort(grpc.StatusCode.ABORTED, "leadership lost", self.trailers)
 
     async def Assignments(self, _: Any, context: Any) -> None:  # noqa: N802
         message = dispatcher_pb2.AssignmentsMessage(results_in="1")
@@ -187,6 +188,19 @@ async def test_session_reconnects_and_reports_statuses_again(world: World) -> No
     assert world.manager.sessions[1].session_id == "s1"
     (lost,) = [each for each in world.events if isinstance(each, SessionLost)]
     assert "leadership lost" in lost.reason
+
+
+@pytest.mark.parametrize("is_told_to_wait", [False, True])
+async def test_a_node_that_is_told_to_wait_keeps_its_connection(
+    world: World, is_told_to_wait: bool
+) -> None:
+    await until(lambda: world.session.has_all_tasks)
+    with world.session.channel() as first:
+        world.manager.trailers = ((RETRY_AFTER_KEY, "0.1"),) if is_told_to_wait else ()
+    world.manager.end.set()
+    await until(lambda: world.session.session_id == "s2")
+    with world.session.channel() as second:
+        assert (second is first) == is_told_to_wait
 
 
 async def test_failed_heartbeat_ends_the_session(world: World) -> None:

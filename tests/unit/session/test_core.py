@@ -181,6 +181,46 @@ def test_a_busy_manager_says_when_to_try_again(asked: float, pause: float) -> No
     assert deadline <= 100.1  # the next failure counts as the first
 
 
+def told_to_wait() -> SessionCore:
+    """Return a session whose manager M1 has asked for a pause until 3 s, although M2 has a far higher weight."""
+    core = opened()
+    managers = (WeightedPeer(peer=M1, weight=10), WeightedPeer(peer=M2, weight=10))
+    core.on_session(core.epoch, update(managers=managers), 0.0)
+    core.managers.observe(M1, -1e9)
+    core.on_lost(core.epoch, "the leader changed", 1.0, retry_after=2)
+    lost = core.take_outputs()[-1]
+    assert isinstance(lost, SessionLost)
+    assert lost.keeps_connection
+    return core
+
+
+def test_a_node_that_is_told_to_wait_keeps_its_connection_for_one_attempt() -> None:
+    core = told_to_wait()
+    core.tick(3.0)
+    assert core.take_outputs() == [Connect(epoch=2, peer=M1, reuses_connection=True)]
+    core.on_lost(core.epoch, "no leader", 4.0)
+    core.tick(5.0)
+    lost, connect = core.take_outputs()
+    assert isinstance(lost, SessionLost)
+    assert not lost.keeps_connection
+    assert connect == Connect(epoch=3, peer=M2)
+
+
+def test_a_new_description_needs_a_new_connection() -> None:
+    """It may come with a new certificate."""
+    core = told_to_wait()
+    core.restart(2.0)
+    core.tick(3.0)
+    assert core.take_outputs() == [Connect(epoch=2, peer=M2)]
+
+
+def test_a_suggested_manager_needs_a_new_connection() -> None:
+    core = told_to_wait()
+    core.suggest(M2, 2.0)
+    core.tick(3.0)
+    assert core.take_outputs() == [Connect(epoch=2, peer=M2)]
+
+
 def test_pauses_are_short_while_a_user_waits() -> None:
     """A manager that has just returned is found before the user's command gives up."""
     core = make()
