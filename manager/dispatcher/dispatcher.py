@@ -32,7 +32,7 @@ from manager.cluster.nodes import (
 from manager.cluster.requirements import why_refused
 from manager.cluster.runtime_spec import FileReference
 from manager.cluster.tasks import give_up_task
-from manager.dispatcher.admission import Admission
+from manager.dispatcher.admission import Admission, TermEndedError, return_pause
 from manager.dispatcher.assignments import (
     ADDRESS_DELAY,
     AssignmentFeed,
@@ -193,7 +193,7 @@ class Dispatcher:
             for streams in open_streams.values():
                 streams.lost_leadership = True
             async for streams in _slowly(open_streams.values()):
-                streams.close(_stopped())
+                streams.close(_stopped(self.return_pause()))
             log.info("dispatcher.stopped")
 
     # Calls of the nodes
@@ -263,7 +263,7 @@ class Dispatcher:
         problem: str,
     ) -> _Streams:
         """Wait until this node is admitted, then open its streams and store that it is ready."""
-        async with self._admission.slot():
+        async with self._admission.slot(int(self.pacer.delay * SECOND)):
             self._check_running()
             self._check_clone(node_id, session_id, address)  # another host may have come first
             if self._clones.has_moved(node_id, address):
@@ -379,6 +379,10 @@ class Dispatcher:
     def postpone(self) -> None:
         """Give all nodes more time, because they cannot connect: too many try at the same time."""
         self._sessions.postpone(self._now())
+
+    def return_pause(self) -> float | None:
+        """Return when a node should call again whose session has ended with a leader's term; followers ask, too."""
+        return return_pause(len(self._store.view.nodes), self._rng)
 
     def hold(self, node_id: str) -> None:
         """Wait longer for a node that changes from Docker to our agent."""
@@ -614,8 +618,9 @@ async def _slowly(streams: Iterable[_Streams]) -> AsyncIterator[_Streams]:
             await asyncio.sleep(0)
 
 
-def _stopped() -> StaleError:
-    return StaleError("dispatcher is stopped")  # engines know this text
+def _stopped(retry_after: float | None = None) -> StaleError:
+    # Engines know this text.
+    return TermEndedError("dispatcher is stopped", retry_after=retry_after)
 
 
 def _removed(node_id: str) -> NotFoundError:

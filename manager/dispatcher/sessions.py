@@ -30,6 +30,10 @@ MISSED_HEARTBEATS: Final = 3
 ABSENT_PERIODS: Final = 1
 """Periods after a change of leader in which a node that has not returned keeps its state."""
 
+RETURN_GAP: Final = SECOND
+"""While nodes return at shorter intervals, the others keep their state for longer: up to :data:`MISSED_HEARTBEATS` periods.
+They are probably waiting for their turn, and to store two changes for each would make them wait longer still."""
+
 RECONNECT_PERIODS: Final = 6
 """Periods a node has to reconnect after a change of leader."""
 
@@ -100,6 +104,8 @@ class Sessions:
         """No node is down before this time."""
         self._return_until = 0
         """The same for nodes that were connected to the previous leader."""
+        self._expected_until = 0
+        """None of these is absent before this time."""
 
     def expect(self, node_id: str, now: int) -> None:
         """Wait for a node that was connected to the previous leader."""
@@ -144,6 +150,7 @@ class Sessions:
             entry.session_id, entry.held_until = new_id(), 0
         if entry.phase in _RETURNING:
             self._return_until = now + MISSED_HEARTBEATS * self.period
+            self._expected_until = now + RETURN_GAP
         entry.phase = Phase.REGISTERED
         self._extend(entry, now)
         return entry.session_id
@@ -172,6 +179,9 @@ class Sessions:
             if entry.phase is Phase.DOWN:
                 entry.phase, entry.deadline = Phase.ORPHANED, None
             elif entry.phase is Phase.EXPECTED:
+                latest = entry.deadline + (MISSED_HEARTBEATS - ABSENT_PERIODS) * self.period
+                if now < min(self._expected_until, latest):
+                    continue
                 left = RECONNECT_PERIODS - ABSENT_PERIODS
                 entry.phase, entry.deadline = Phase.ABSENT, entry.deadline + left * self.period
             elif now < min(self._postponed_to, entry.deadline + MAX_POSTPONED) or (

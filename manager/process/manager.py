@@ -250,7 +250,7 @@ class Manager:
 
         client = StoreClient(store=self.store, read_barrier=replication.read_barrier)
         dispatcher = Dispatcher(self.store, self.managers, self.clock, self._rng)
-        forwarder = Forwarder(self._leader, self._dialer)
+        forwarder = Forwarder(self._leader, self._dialer, dispatcher.return_pause)
         listener = self._listener(
             directory=self._control_socket.parent,
             credentials=trusting,

@@ -18,11 +18,12 @@ import grpc.aio
 import structlog
 from google.protobuf.descriptor import MethodDescriptor
 
+from manager.dispatcher.admission import TermEndedError
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 from manager.rpc.access import Caller, forwarding_metadata
 from manager.rpc.leader import Leader, LeaderTracker
 from swarm.contract import FROM_MANAGER_KEY, REQUEST_ID_KEY
-from swarm.errors import StaleError, SwarmError
+from swarm.errors import SwarmError
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
@@ -49,7 +50,7 @@ Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 log = structlog.get_logger(__name__)
 
 
-class LeaderLostError(StaleError):
+class LeaderLostError(TermEndedError):
     """The leader to which a call was forwarded is unreachable or has stepped down.
 
     ``started``: it had already sent the first message of a stream.
@@ -61,9 +62,15 @@ class LeaderLostError(StaleError):
 
 
 class Forwarder:
-    """Calls the leader. :meth:`run` must run beside the server."""
+    """Calls the leader. :meth:`run` must run beside the server.
 
-    def __init__(self, leader: LeaderTracker, dialer: TlsDialer) -> None:
+    ``return_pause`` returns when a client should open a stream again that has ended with the leader; None if at once.
+    """
+
+    def __init__(
+        self, leader: LeaderTracker, dialer: TlsDialer, return_pause: Callable[[], float | None]
+    ) -> None:
+        self._return_pause = return_pause
         self._leader = leader
         self._dialer = dialer
         self._channels: dict[str, grpc.aio.Channel] = {}
@@ -109,6 +116,8 @@ class Forwarder:
                     raise NotLeaderError(None, leader.addr)
                 return await self._forward(leader, method, request, caller, context)
             except (*LEADER_CHANGED, LeaderLostError) as error:
+                if isinstance(error, LeaderLostError) and error.started:
+                    error.retry_after = self._return_pause()
                 if caller.forwarded or not _can_repeat(method, error) or now() >= deadline:
                     raise
                 log.debug("rpc.retry", rpc=method.full_name, detail=str(error))

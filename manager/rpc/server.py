@@ -23,6 +23,7 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from manager.dispatcher.admission import TermEndedError
 from manager.rpc.access import Access, Authorize, Caller, access_of
 from manager.rpc.forwarding import LEADER_CHANGED, Context, Forwarder
 from manager.rpc.quota import Quota
@@ -197,7 +198,7 @@ class RpcServer:
             if method.server_streaming:  # thousands of streams end with a leader's term
                 await self.pacer.next()
             metadata = [(FROM_MANAGER_KEY, str(isinstance(error, LEADER_CHANGED)).lower())]
-            if isinstance(error, BusyError):
+            if isinstance(error, BusyError | TermEndedError) and error.retry_after is not None:
                 metadata.append((RETRY_AFTER_KEY, f"{error.retry_after:.1f}"))
             await context.abort(grpc.StatusCode[error.status], str(error), tuple(metadata))
         log.error("rpc.internal_error", rpc=method.full_name, exc_info=error)

@@ -39,7 +39,7 @@ from swarm.api.docker.swarmkit import (
     membership_pb2_grpc,
     types_pb2,
 )
-from swarm.contract import REQUEST_ID_KEY, VERSION_KEY
+from swarm.contract import REQUEST_ID_KEY, RETRY_AFTER_KEY, VERSION_KEY
 from swarm.errors import UnavailableError
 from swarm.identity.certs import Credentials, certificates_untrusted
 from swarm.identity.keystore import KeyStore, LockedError
@@ -133,8 +133,11 @@ async def back(engine: Any, session_id: str) -> Any:
 
 
 @pytest.mark.long
-async def test_a_session_moves_to_the_new_leader(three: Group) -> None:
-    """The last session message names the managers, and the new leader sends the same tasks."""
+async def test_a_session_moves_to_the_new_leader(
+    three: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a large swarm the node is told when to return, and the new leader sends the same tasks."""
+    monkeypatch.setattr("manager.dispatcher.admission.MANY_NODES", 1)
     leader, follower = three.leader(), three.followers[0]
     await leader.network("web")
     engine = follower.engine("w1", ours=True)
@@ -144,6 +147,7 @@ async def test_a_session_moves_to_the_new_leader(three: Group) -> None:
     await leader.stop()
     await session.session.until(lambda j: j.end)
     assert session.session.end.code().name in {"ABORTED", "UNAVAILABLE"}
+    assert 0 <= float(session.session.end.trailing_metadata()[RETRY_AFTER_KEY]) < 1
     again = await back(engine, session.id)
     await again.assignments.until(lambda _: task in again.known())
     await again.close()

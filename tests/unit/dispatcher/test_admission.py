@@ -5,7 +5,19 @@ from __future__ import annotations
 import asyncio
 import random
 
-from manager.dispatcher.admission import AT_ONCE, MAX_WAIT, RETRY_SECONDS, SECOND, Admission
+import pytest
+
+from manager.dispatcher.admission import (
+    AT_ONCE,
+    MANY_NODES,
+    MAX_WAIT,
+    RETRY_SECONDS,
+    SECOND,
+    Admission,
+    return_pause,
+)
+from manager.dispatcher.sessions import JITTER, MISSED_HEARTBEATS, heartbeat_period
+from manager.rpc.forwarding import MAX_STREAM_WAIT
 from swarm.errors import BusyError
 
 
@@ -87,6 +99,32 @@ async def test_later_nodes_are_told_when_to_try_again() -> None:
         group.create_task(nodes.open(200))
         await nodes.finish(1)
     assert nodes.opened[-1] == 200
+
+
+async def test_the_time_that_calls_wait_for_the_cpu_counts() -> None:
+    admission = Nodes().admission
+    async with admission.slot(MAX_WAIT):
+        pass
+    with pytest.raises(BusyError):
+        async with admission.slot(MAX_WAIT + 1):
+            pass
+
+
+def test_nodes_of_a_small_swarm_return_at_once() -> None:
+    assert return_pause(MANY_NODES - 1, random.Random(3)) is None
+
+
+@pytest.mark.parametrize("nodes", [MANY_NODES, 10_000])
+def test_nodes_of_a_large_swarm_return_one_by_one_and_in_time(nodes: int) -> None:
+    """Even if their follower is cut off, and the leader still counts their heartbeats."""
+    rng = random.Random(3)
+    pauses = [return_pause(nodes, rng) or 0 for _ in range(200)]
+    period = heartbeat_period(1, nodes) / SECOND
+    assert min(pauses) < period / 10
+    assert period / 2 < max(pauses) < period
+    left = (MISSED_HEARTBEATS - 1) * period * (1 - 1 / JITTER)
+    election, another_attempt = 2, 5
+    assert election + max(pauses) + MAX_STREAM_WAIT + another_attempt <= left
 
 
 async def test_a_node_that_gives_up_leaves_its_place() -> None:

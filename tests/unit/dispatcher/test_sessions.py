@@ -153,6 +153,19 @@ class TestTakeover:
         beat(sessions, "a", 29)
         assert sessions.expire(RECONNECT_PERIODS * 5 * SECOND) == [("b", Phase.DOWN)]
 
+    @pytest.mark.parametrize(("last_return", "absent_at"), [(8, 9), (100, MISSED_HEARTBEATS * 5)])
+    def test_no_node_is_absent_while_others_return_in_quick_succession(
+        self, last_return: int, absent_at: int
+    ) -> None:
+        sessions = table()
+        for number in range(100):
+            sessions.expect(str(number), 0)
+        for second in range(1, absent_at + 1):
+            if second <= last_return:
+                sessions.open(str(second), "", second * SECOND)
+            expired = sessions.expire(second * SECOND)
+            assert (("0", Phase.ABSENT) in expired) == (second == absent_at)
+
     def test_no_node_is_down_while_others_still_return(self) -> None:
         sessions = table()
         for number in range(100):
