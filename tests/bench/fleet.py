@@ -4,7 +4,9 @@ Real manager processes on loopback serve simulated nodes. The leader is killed a
 nodes; meanwhile another process creates networks. Compare the CPU times: everything else also depends on what the
 simulated nodes and other programs take of this machine.
 
-``python -m bench.fleet 1000 3000 --managers 3`` (in ``tests``) measures other numbers of nodes.
+``python -m bench.fleet 1000 3000 --managers 3`` (in ``tests``) measures other numbers of nodes, and ``--failover``
+only their return after the leader was killed. Its floor is the time that the same nodes need for one mutual TLS handshake
+each with a server that does nothing else.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ import signal
 import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -29,12 +31,19 @@ import uvloop
 
 from bench.allocations import _network, _request, _service
 from bench.group import Group, Managed, managers
-from bench.simulated_nodes import Fleet, SimulatedNode
+from bench.simulated_nodes import CONNECTING, Fleet, SimulatedNode
 from bench.table import Row, progress, render
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.api.overswarm.v1 import scheduler_pb2_grpc
+from swarm.identity.certs import MANAGER_NAME
+from swarm.identity.keystore import KeyStore
+from swarm.net.tls import server_context
 
 NODES: Final = (100, 1000, 3000)
+LARGE: Final = 5000
+"""Nodes that return to three managers."""
+
+RETURNED: Final = "until all nodes have a session"
 IDLE_SECONDS: Final = 30.0
 TASKS: Final = 1000
 BATCH: Final = 250
@@ -42,24 +51,27 @@ RETURN_SECONDS: Final = 180.0
 """How long the nodes may take to open their sessions."""
 
 PROBE_PAUSE: Final = 0.5
+FAILURES_SHOWN: Final = 8
 
 T = TypeVar("T")
 
 
 def run() -> list[Row]:
     """Measure."""
-    return measure(NODES, 1)
+    return measure(NODES, 1) + measure([LARGE], 3, only_failover=True)
 
 
-def measure(numbers: Sequence[int], manager_count: int) -> list[Row]:
+def measure(
+    numbers: Sequence[int], manager_count: int, *, only_failover: bool = False
+) -> list[Row]:
     """Measure with growing numbers of nodes."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    return uvloop.run(_measure(numbers, manager_count))
+    return uvloop.run(_measure(numbers, manager_count, only_failover=only_failover))
 
 
-async def _measure(numbers: Sequence[int], manager_count: int) -> list[Row]:
-    rows: list[Row] = []
+async def _measure(numbers: Sequence[int], manager_count: int, *, only_failover: bool) -> list[Row]:
+    measured: dict[int, list[Row]] = {}
     async with managers(manager_count) as group:
         clusters = await group.managers[0].control.ListClusters(control_pb2.ListClustersRequest())
         root = clusters.clusters[0].root_ca
@@ -71,9 +83,21 @@ async def _measure(numbers: Sequence[int], manager_count: int) -> list[Row]:
         async with asyncio.TaskGroup() as tasks:
             running: list[asyncio.Task[None]] = []
             for number in numbers:
-                rows += await _Step(group, fleet, number).measure(tasks, running)
+                step = _Step(group, fleet, number, only_failover)
+                measured[number] = await step.measure(tasks, running)
             for task in running:
                 task.cancel()
+        for each in group.managers:
+            await each.end(kill=True)
+        rows: list[Row] = []
+        for number, found in measured.items():
+            floor = await _bare_handshakes(group.managers[0], fleet.nodes[:number])
+            rows += (
+                replace(row, floor=floor, floor_name="one mutual TLS handshake per node")
+                if row.what.endswith(RETURNED)
+                else row
+                for row in found
+            )
     return rows
 
 
@@ -96,10 +120,11 @@ class _Step:
     group: Group
     fleet: Fleet
     number: int
+    only_failover: bool
 
     async def measure(
         self, group: asyncio.TaskGroup, running: list[asyncio.Task[None]]
-    ) -> Iterable[Row]:
+    ) -> list[Row]:
         fleet, count = self.fleet, self.number - len(self.fleet.nodes)
         leader = await self.group.leader()
         progress(f"{self.number} nodes: {count} join")
@@ -109,27 +134,30 @@ class _Step:
         joined, after = time.monotonic() - began, _usage(leader)
         rows = [self._row("nodes that join", count / joined, "/s")]
         rows += self._cpu_rows("CPU time to join", before, after, count, "ms", 1000)
-
-        progress(f"{self.number} nodes: idle for {IDLE_SECONDS:.0f} s")
-        await asyncio.sleep(3)  # what opening the sessions has caused ends first
-        before, beats = _usage(leader), fleet.heartbeats
-        await asyncio.sleep(IDLE_SECONDS)
-        after, beats = _usage(leader), fleet.heartbeats - beats
-        rows += self._cpu_rows("idle: cores", before, after, IDLE_SECONDS, "cores", 1)
-        rows += [
-            self._row("  heartbeats", beats / IDLE_SECONDS, "/s"),
-            self._row("  memory", after.memory, "MiB"),
-        ]
-
+        if not self.only_failover:
+            rows += await self._idle(leader)
         progress(f"{self.number} nodes: {TASKS} tasks")
         rows.append(
             self._row(
                 f"{TASKS} tasks, until the last node has its own", await self._deploy(leader), "s"
             )
         )
-        rows += await self._remove_node(leader)
-        rows += await self._restart(leader)
+        if not self.only_failover:
+            rows += await self._remove_node(leader)
+        rows += await self._restart(await self.group.leader())
         return rows
+
+    async def _idle(self, leader: Managed) -> list[Row]:
+        progress(f"{self.number} nodes: idle for {IDLE_SECONDS:.0f} s")
+        await asyncio.sleep(3)  # what opening the sessions has caused ends first
+        before, beats = _usage(leader), self.fleet.heartbeats
+        await asyncio.sleep(IDLE_SECONDS)
+        after, beats = _usage(leader), self.fleet.heartbeats - beats
+        return [
+            *self._cpu_rows("idle: cores", before, after, IDLE_SECONDS, "cores", 1),
+            self._row("  heartbeats", beats / IDLE_SECONDS, "/s"),
+            self._row("  memory", after.memory, "MiB"),
+        ]
 
     def _row(
         self, what: str, value: float, unit: str, goal: str = "", worst: float | None = None
@@ -147,8 +175,10 @@ class _Step:
             self._row(f"{what}, front", (after.front - before.front) / per * factor, unit),
         ]
 
-    async def _all_ready(self) -> None:
-        missing = await self.fleet.wait(lambda node: node.opened.is_set(), RETURN_SECONDS)
+    async def _all_ready(self, also: Callable[[SimulatedNode], bool] = lambda _: True) -> None:
+        missing = await self.fleet.wait(
+            lambda node: node.opened.is_set() and also(node), RETURN_SECONDS
+        )
         if missing:
             reasons = self.fleet.failures.most_common(5)
             raise RuntimeError(f"{missing} of {self.number} nodes have no session: {reasons}")
@@ -191,15 +221,27 @@ class _Step:
         """Kill the leader and start it again."""
         progress(f"{self.number} nodes: restart of the leader")
         self.fleet.failures.clear()
+        self.fleet.handshakes = 0
         async with _probe(leader) as probe:
-            began = time.monotonic()
+            before = {each: _usage(each) for each in self.group.managers}
+            before[leader] = _Usage(manager=0, front=0, memory=0)
+            sessions = {node: node.sessions for node in self.fleet.nodes}
+            began, own = time.monotonic(), time.process_time()
             await leader.end(kill=True)
             await leader.start()
             started, starting = time.monotonic(), _usage(leader)
-            leader = await self.group.leader()
-            before = _usage(leader)
-            await self._all_ready()
-            returned, after = time.monotonic(), _usage(leader)
+            before[leader] = replace(before[leader], manager=starting.manager)
+            await self._all_ready(lambda node: node.sessions > sessions[node])
+            returned, own = time.monotonic(), time.process_time() - own
+            after = {each: _usage(each) for each in self.group.managers}
+        leader = await self.group.leader()
+        followers = sum(
+            after[each].manager + after[each].front - before[each].manager - before[each].front
+            for each in self.group.managers
+            if each is not leader
+        )
+        for reason, count in self.fleet.failures.most_common(FAILURES_SHOWN):
+            progress(f"  {count} times: {reason}")
         events = [event for each in self.group.managers for event in _log(each)]
         simulated = {node.id for node in self.fleet.nodes}
         down = sum(each["event"] == "node.down" and each["node"] in simulated for each in events)
@@ -209,9 +251,14 @@ class _Step:
         return [
             self._row("leader killed, until it serves", started - began, "s"),
             self._row("  CPU time of that", starting.manager, "s"),
-            self._row("  until all nodes have a session", returned - began, "s"),
-            *self._cpu_rows("  CPU time per session", before, after, self.number, "ms", 1000),
+            self._row(f"  {RETURNED}", returned - began, "s", "<= 45" * (self.number == LARGE)),
+            *self._cpu_rows(
+                "  CPU time per session", before[leader], after[leader], self.number, "ms", 1000
+            ),
+            self._row("  CPU time per session, followers", followers / self.number * 1000, "ms"),
+            self._row("  CPU time per session, simulated node", own / self.number * 1000, "ms"),
             self._row("  failed attempts", sum(self.fleet.failures.values()), ""),
+            self._row("  TLS handshakes", self.fleet.handshakes, ""),
             self._row("  nodes declared down", down, "", goal="<= 0"),
             self._row(
                 "  network create meanwhile",
@@ -255,6 +302,66 @@ def _log(managed: Managed) -> Iterable[dict[str, Any]]:
                 yield json.loads(line)
 
 
+# The floor
+
+
+async def _bare_handshakes(managed: Managed, nodes: Sequence[SimulatedNode]) -> float:
+    """Return the seconds until each node has made a handshake with a process that has a manager's certificate."""
+    progress(f"{len(nodes)} nodes: bare handshakes")
+    async with _child("--accept", str(managed.directory / "s/certificates")) as (_, output):
+        port = int(await output.readline())
+        waiting = iter(nodes)
+
+        async def connect() -> None:
+            for node in waiting:
+                reader, writer = await asyncio.open_connection(
+                    "127.0.0.1", port, ssl=node.context, server_hostname=MANAGER_NAME
+                )
+                await reader.readexactly(1)  # the server has checked the certificate
+                writer.transport.abort()
+
+        began = time.monotonic()
+        async with asyncio.timeout(RETURN_SECONDS):
+            await asyncio.gather(*(connect() for _ in range(CONNECTING)))
+        return time.monotonic() - began
+
+
+async def _accept(certificates: Path) -> None:
+    """Print a port, and send one byte to each client that connects to it."""
+
+    class Greeter(asyncio.Protocol):
+        def connection_made(self, transport: Any) -> None:
+            transport.write(b"\0")
+
+    credentials = KeyStore(certificates).load()
+    assert credentials is not None  # the manager has run
+    server = await asyncio.get_running_loop().create_server(
+        Greeter, "127.0.0.1", 0, ssl=server_context(credentials)
+    )
+    sys.stdout.write(f"{server.sockets[0].getsockname()[1]}\n")
+    sys.stdout.flush()
+    await server.serve_forever()
+
+
+@contextlib.asynccontextmanager
+async def _child(
+    *arguments: str,
+) -> AsyncIterator[tuple[asyncio.subprocess.Process, asyncio.StreamReader]]:
+    """Run this module in another process while the block runs; yield the process and its output."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "bench.fleet", *arguments),
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+        stdout=asyncio.subprocess.PIPE,
+    )
+    assert process.stdout is not None  # it is a pipe
+    try:
+        yield process, process.stdout
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
+
+
 # Commands of users, from a process of their own
 
 
@@ -263,21 +370,11 @@ async def _probe(managed: Managed) -> AsyncIterator[list[float]]:
     """Create networks while the block runs; afterwards the list has the seconds that each took."""
     times: list[float] = []
     socket = managed.directory / "r/manager/control.sock"
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "bench.fleet", "--probe", f"unix:{socket}"),
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-        stdout=asyncio.subprocess.PIPE,
-    )
-    assert process.stdout is not None  # it is a pipe
-    try:
-        await process.stdout.readline()
+    async with _child("--probe", f"unix:{socket}") as (process, output):
+        await output.readline()
         yield times
         process.terminate()
-        times += json.loads(await process.stdout.read())
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
+        times += json.loads(await output.read())
 
 
 def _create_networks(target: str) -> None:
@@ -307,12 +404,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("nodes", nargs="*", type=int, default=NODES)
     parser.add_argument("--managers", type=int, default=1)
+    parser.add_argument(
+        "--failover", action="store_true", help="skip the idle time and the removal of a node"
+    )
     parser.add_argument("--probe", help=argparse.SUPPRESS)
+    parser.add_argument("--accept", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.probe:
         _create_networks(options.probe)
+    elif options.accept:
+        uvloop.run(_accept(options.accept))
     else:
-        render("Fleet", measure(options.nodes, options.managers))
+        render("Fleet", measure(options.nodes, options.managers, only_failover=options.failover))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ The gRPC library would take more CPU time here than in the managers, so :class:`
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import re
 import ssl
@@ -18,7 +19,7 @@ from typing import Final, TypeVar, cast
 from google.protobuf.message import Message
 
 from swarm.api.docker.swarmkit import ca_pb2, dispatcher_pb2, types_pb2
-from swarm.contract import AGENT_VERSION_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, RETRY_AFTER_KEY
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import MANAGER_NAME, ROOT_NAME
 from swarm.net.sockets import split_target
@@ -39,13 +40,19 @@ _NODE_CA: Final = "/docker.swarmkit.v1.NodeCA/"
 _WINDOW: Final = (1 << 30).to_bytes(4, "big")
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
 _ACK, _END_STREAM, _END_HEADERS = 1, 1, 4
+_CANCEL: Final = (8).to_bytes(4, "big")
 _STATUS: Final = re.compile(rb"grpc-message.([ -~]*)", re.DOTALL)
+_RETRY_AFTER: Final = re.compile(RETRY_AFTER_KEY.encode() + rb".(\d+\.\d)", re.DOTALL)
 
 T = TypeVar("T", bound=Message)
 
 
 class CallError(Exception):
-    """A call has ended, or its connection."""
+    """A call has ended, or its connection. The manager may have said when to try again."""
+
+    def __init__(self, reason: str, retry_after: float | None) -> None:
+        super().__init__(reason)
+        self.retry_after = retry_after
 
 
 @dataclass(slots=True)
@@ -103,13 +110,15 @@ class Connection(asyncio.Protocol):
                 stream.on_message(bytes(parts[5:size]))
                 del parts[:size]
         if kind == _RESET or flags & _END_STREAM:
-            reason = _STATUS.search(body) if kind == _HEADERS else None
-            self._end(number, reason[1].decode() if reason else "the call has ended")
+            trailers = body if kind == _HEADERS else b""
+            reason, pause = _STATUS.search(trailers), _RETRY_AFTER.search(trailers)
+            text = reason[1].decode() if reason else "the call has ended"
+            self._end(number, text, float(pause[1]) if pause else None)
 
-    def _end(self, number: int, reason: str) -> None:
+    def _end(self, number: int, reason: str, retry_after: float | None = None) -> None:
         ended = self._streams.pop(number).ended
         if not ended.done():
-            ended.set_exception(CallError(reason))
+            ended.set_exception(CallError(reason, retry_after))
             ended.exception()  # nobody may be waiting for it
 
     def stream(
@@ -119,6 +128,9 @@ class Connection(asyncio.Protocol):
         number, self._next_stream = self._next_stream, self._next_stream + 2
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._streams[number] = _Stream(on_message, ended)
+        if self._transport.is_closing():
+            self._end(number, "the connection was closed")
+            return ended
         body = request.SerializeToString()
         # POST and http from the static table; the rest as literals without Huffman coding.
         headers = (
@@ -146,6 +158,13 @@ class Connection(asyncio.Protocol):
                     raise
         return kind.FromString(messages[0])
 
+    def cancel_calls(self) -> None:
+        """End all calls; the connection stays open."""
+        for number in tuple(self._streams):
+            if not self._transport.is_closing():
+                self._transport.write(_frame(_RESET, 0, number, _CANCEL))
+            self._end(number, "the call was cancelled")
+
     def close(self) -> None:
         self._transport.abort()
 
@@ -163,7 +182,8 @@ class SimulatedNode:
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
-        self._context: ssl.SSLContext
+        self.context: ssl.SSLContext
+        self._connection: Connection | None = None
         self._session_id = ""
         self.id = ""
         self.opened = asyncio.Event()
@@ -178,14 +198,15 @@ class SimulatedNode:
         loop = asyncio.get_running_loop()
         host, port = split_target(random.choice(self._fleet.managers))
         _, connection = await loop.create_connection(
-            Connection, host, port, ssl=self._context, server_hostname=name
+            Connection, host, port, ssl=self.context, server_hostname=name
         )
+        self._fleet.handshakes += 1
         return connection
 
     async def join(self) -> None:
         """Get a certificate; try again if the managers are busy."""
-        self._context = ssl.create_default_context(cadata=self._fleet.root)
-        self._context.set_alpn_protocols(["h2"])
+        self.context = ssl.create_default_context(cadata=self._fleet.root)
+        self.context.set_alpn_protocols(["h2"])
         key, csr = new_key_and_csr()
         while True:
             connections: list[Connection] = []
@@ -196,7 +217,7 @@ class SimulatedNode:
                 self._fleet.failures[str(error) or type(error).__name__] += 1
                 await asyncio.sleep(random.random() * MAX_PAUSE)
             else:
-                load_cert_chain(self._context, certificate, key)
+                load_cert_chain(self.context, certificate, key)
                 return
             finally:
                 for connection in connections:
@@ -221,24 +242,35 @@ class SimulatedNode:
 
     async def run(self) -> None:
         """Keep a session until cancelled."""
-        pause = 0.0
-        while True:
-            connections: list[Connection] = []
-            try:
-                await self._hold_session(connections)
-            except (CallError, OSError) as error:  # including TimeoutError
-                self._fleet.failures[str(error) or type(error).__name__] += 1
-            finally:
-                for connection in connections:
-                    connection.close()
-            if self.opened.is_set():
-                pause = 0.0
-                self.opened.clear()
-            pause = min(0.1 + 2 * pause, MAX_PAUSE)
-            await asyncio.sleep(random.random() * pause)
+        backoff = 0.0
+        try:
+            while True:
+                pause = None
+                try:
+                    await self._hold_session()
+                except (CallError, OSError) as error:  # including TimeoutError
+                    self._fleet.failures[str(error) or type(error).__name__] += 1
+                    pause = error.retry_after if isinstance(error, CallError) else None
+                if self.opened.is_set():
+                    backoff = 0.0
+                    self.opened.clear()
+                if pause is None or self._connection is None:
+                    self._disconnect()
+                    backoff = min(0.1 + 2 * backoff, MAX_PAUSE)
+                    pause = random.random() * backoff
+                else:
+                    self._connection.cancel_calls()
+                await asyncio.sleep(pause)
+        finally:
+            self._disconnect()
 
-    async def _hold_session(self, connections: list[Connection]) -> None:
-        """Open a session and keep it until it fails; add the connection to ``connections``."""
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+
+    async def _hold_session(self) -> None:
+        """Open a session, on a new connection if there is none, and keep it until it fails."""
         opened = asyncio.Event()
         engine = types_pb2.EngineDescription(
             labels={AGENT_VERSION_LABEL: version()},
@@ -252,9 +284,9 @@ class SimulatedNode:
             self.keys = {each.key for each in message.network_bootstrap_keys}
             opened.set()
 
-        async with self._fleet.connecting, asyncio.timeout(SESSION_SECONDS):
-            connection = await self._connect(MANAGER_NAME)
-            connections.append(connection)
+        turn = contextlib.nullcontext() if self._connection else self._fleet.connecting
+        async with turn, asyncio.timeout(SESSION_SECONDS):
+            connection = self._connection = self._connection or await self._connect(MANAGER_NAME)
             request = dispatcher_pb2.SessionRequest(
                 session_id=self._session_id, description=description
             )
@@ -311,6 +343,7 @@ class Fleet:
     token: str
     nodes: list[SimulatedNode] = field(default_factory=list)
     heartbeats: int = 0
+    handshakes: int = 0
     failures: Counter[str] = field(default_factory=Counter)
     """Why sessions ended."""
     connecting: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONNECTING))
