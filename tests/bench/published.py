@@ -2,6 +2,8 @@
 
 A client outside the cluster has a veth to a node, and another to a Docker engine without swarm mode. The backend runs on that
 node, or on a second one behind another veth; the work of the client and of all hosts is counted.
+
+Two more hosts show the limit: the same paths made by hand, with no hop or rule that they can do without.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from swarmctl.lab.processes import wait_until
 
 SAME, OTHER, BRIDGE = "backend on the same node", "backend on another node", "docker run -p"
 GOALS = {SAME: ">= 0.9", OTHER: ">= 0.7"}
+BY_HAND = {SAME: "DNAT and a veth by hand", OTHER: "DNAT, masquerade and VXLAN by hand"}
 PORT = 8000
 
 
@@ -37,7 +40,7 @@ def run() -> Sequence[Row]:
         lab.build(["m1", "w1"])
         lab.add_bare("client")
         client = str(lab.state.netns("client"))
-        routes = _ours(lab, client)
+        routes = _ours(lab, client) | _by_hand(lab, client)
         docker = stack.enter_context(engines_in(lab, ("d1",), Path(folder)))["d1"]
         docker.docker(
             "run", "-d", "--name=idle", "-p", f"{PORT}:{PORT}", engine.IMAGE, "sleep", "600"
@@ -73,6 +76,41 @@ def _ours(lab: Lab, client: str) -> dict[str, Route]:
     return routes
 
 
+def _by_hand(lab: Lab, client: str) -> dict[str, Route]:
+    for host in ("h1", "h2", "task1", "task2"):
+        lab.add_bare(host)
+    entry, _ = _cable(lab, "h1", "client", 12)
+    near, far = _cable(lab, "h1", "h2", 16)
+    gateway1, task1 = _cable(lab, "h1", "task1", 20)
+    gateway2, task2 = _cable(lab, "h2", "task2", 24)
+
+    def tunnel(local: str, remote: str, end: int) -> str:
+        return f"""sysctl -qw net.ipv4.ip_forward=1
+            ip link add vx0 up type vxlan id 1 dstport 4789 local {local} remote {remote} nolearning
+            ip addr add 198.51.100.{end}/30 dev vx0"""
+
+    scripts = {
+        "h1": f"""{tunnel(near, far, 1)}
+            ip route add {task2} via 198.51.100.2
+            nft 'table ip by-hand {{
+                chain in {{
+                    type nat hook prerouting priority -100
+                    tcp dport {PORT} dnat to {task1}; tcp dport {PORT + 1} dnat to {task2}
+                }}
+                chain out {{ type nat hook postrouting priority 100; oifname vx0 masquerade; }}
+            }}'""",
+        "h2": tunnel(far, near, 2),
+        "task1": f"ip route replace default via {gateway1}",
+        "task2": f"ip route replace default via {gateway2} mtu 1450",
+    }
+    for host, script in scripts.items():
+        lab.run(host, "sh", "-ec", script).check_returncode()
+    return {
+        BY_HAND[SAME]: Route(client, str(lab.state.netns("task1")), entry, PORT),
+        BY_HAND[OTHER]: Route(client, str(lab.state.netns("task2")), entry, PORT + 1),
+    }
+
+
 def _cable(lab: Lab, one: str, other: str, subnet: int) -> tuple[str, str]:
     """Join two hosts with a veth, and return their addresses on it."""
     name, addresses = f"data{subnet}", (f"203.0.113.{subnet + 1}", f"203.0.113.{subnet + 2}")
@@ -93,3 +131,4 @@ def _rows(routes: Mapping[str, Route]) -> Iterator[Row]:
         yield from absolute(title, unit, rates)
         for name, goal in GOALS.items():
             yield ratio(title, rates, name, BRIDGE, goal)
+            yield ratio(title, rates, BY_HAND[name], BRIDGE, "")
