@@ -105,8 +105,9 @@ def _published_ports() -> Layout:
         f"leave oifgroup {legs} ip saddr 127.0.0.0/8 masquerade",
         f"leave oifgroup {legs} ip6 saddr ::1 masquerade",
         # Tasks are reached through published ports, not by other hosts that send packets to their addresses.
-        f'forward oifname "{MESH_DEVICE}" ct status dnat accept',
-        f'forward oifname "{MESH_DEVICE}" ct state new drop',
+        f'forward ct state new oifname "{MESH_DEVICE}" ct status & dnat == 0 drop',
+        # All of the host's traffic passes these chains, whose other rules look up routes and ports.
+        *(f"{chain} ct state != new accept" for chain in ("first", "input")),
         *(
             f"{chain} meta mark & {MARK_MASK:#x} == {MARK:#x} meta mark set 0"
             for chain in ("clean", "clean-output")
@@ -123,9 +124,9 @@ def _published_ports() -> Layout:
                 ip=ip, key=key, key_type=key_type, target_type=f"{address} . inet_service"
             )
             to_host = f"meta nfproto ipv{version} fib daddr type local"
-            refused = f"meta nfproto ipv{version} iif != lo ct state new"
+            refused = f"meta nfproto ipv{version} iif != lo"
             rules += [
-                f"first {to_host} {key} @known{suffix} ct state new jump user",
+                f"first {to_host} {key} @known{suffix} jump user",
                 # A neighbour can send packets to 127.0.0.1, which the kernel only drops after this.
                 f"prerouting {to_host} {ip} daddr != {loopback} {key} vmap @vips{suffix}",
                 f"output {to_host} {except_loopback}{key} vmap @vips{suffix}",
