@@ -64,7 +64,7 @@ class AttachableNetworks:
                 sent = networks
             try:
                 async for commit in watch:
-                    if _changes_networks(commit):
+                    if _changes_attachable(commit):
                         break
             except StaleError:
                 pass  # many changes at once: the comparison above finds out
@@ -73,12 +73,9 @@ class AttachableNetworks:
 
 def attachable(view: View) -> list[Network]:
     """Return the networks that containers may be attached to, in the order of their ids."""
-    found = (network for network in view.networks.all() if network.spec.attachable)
-    return sorted(
-        (each for each in found if each.ipam is not None and not each.pending_delete),
-        key=lambda network: network.id,
-    )
+    return [each for each in view.networks.attachable() if each.ipam is not None]
 
 
-def _changes_networks(commit: Commit) -> bool:
-    return any(isinstance(change.item, Network) for change in commit.changes)
+def _changes_attachable(commit: Commit) -> bool:
+    items = (item for change in commit.changes for item in (change.old, change.new))
+    return any(isinstance(item, Network) and item.spec.attachable for item in items)

@@ -251,6 +251,10 @@ class NetworkTable(Table[Network]):
         found = self._select(("ingress",))
         return found[0] if found else None
 
+    def attachable(self) -> tuple[Network, ...]:
+        """Return the visible networks that standalone containers may join."""
+        return self._select(("attachable",))
+
     def visible(self) -> tuple[Network, ...]:
         """Return the networks without those that were removed but still have tasks."""
         return tuple([each for each in self.all() if not each.pending_delete])
@@ -268,6 +272,8 @@ class NetworkTable(Table[Network]):
         yield from super()._keys(item)
         if item.spec.ingress:
             yield ("ingress",)
+        if item.spec.attachable:
+            yield ("attachable",)
 
 
 class ServiceTable(Table[Service]):

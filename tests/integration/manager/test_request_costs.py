@@ -19,7 +19,7 @@ from manager.cluster.task_lookup import running_task
 from manager.store import Table
 from swarm import model
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2
-from swarm.api.overswarm.v1 import local_pb2
+from swarm.api.overswarm.v1 import local_pb2, networks_pb2, networks_pb2_grpc
 from swarm.contract import AGENT_VERSION_LABEL, DOCKER_SOCKET, MANAGER_SOCKET
 from swarm.errors import PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED
@@ -142,7 +142,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def test_no_request_reads_a_whole_table(swarm: Any, http: Any, reads: list[Any]) -> None:
-    """Nor does the scheduler or the task reaper afterwards. The best round counts, because timers run meanwhile."""
+    """Nor does the scheduler, the task reaper or a node's watch. The best round counts, because timers run meanwhile."""
     others = 20
     largest: dict[str, int] = {}
 
@@ -166,8 +166,12 @@ async def test_no_request_reads_a_whole_table(swarm: Any, http: Any, reads: list
     for number in range(others):
         await requests.deploy(f"app{number}", replicas=1)
     await swarm.until(lambda: len(swarm.view.tasks) == 2 * others)
+    node = networks_pb2_grpc.AttachableNetworksStub((await swarm.worker()).connect())
+    watch = node.WatchNetworks(networks_pb2.WatchNetworksRequest())
+    await watch.read()
     for _ in range(3):
         await requests.send_all()
+    watch.cancel()
     assert {name: count for name, count in largest.items() if count >= others} == {}
 
 
