@@ -14,7 +14,8 @@ SYSTEMD: Final = Path("/run/systemd/resolve/resolv.conf")
 def name_servers(path: Path = RESOLV_CONF) -> tuple[str, ...]:
     """Return the first three name servers, as resolv.conf(5) limits them; none if the file is unreadable."""
     try:
-        lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
+        with path.open("rb", buffering=0) as file:  # the cheapest way: it is polled
+            lines = file.readall().decode(errors="replace").splitlines()
     except OSError:
         return ()
     words = [line.split() for line in lines]

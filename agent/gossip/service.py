@@ -36,6 +36,8 @@ from swarm.errors import HostError, InvariantError
 RECEIVE_BUFFER: Final = 4 << 20
 REPORT_INTERVAL: Final = 60.0
 LINGER: Final = 1.0  # seconds in which a node that has left still answers
+_ROUNDING: Final = 0.00049
+"""uvloop rounds delays to milliseconds. After a timer that is early, the driver would spin until its deadline."""
 
 HARMLESS: Final = {
     GossipReject.UNKNOWN_NODE,
@@ -268,7 +270,7 @@ class Gossip:
         if self._timer is not None:
             self._timer.cancel()
         if (deadline := self._node.next_deadline()) is not None:
-            self._timer = asyncio.get_running_loop().call_at(deadline, self._wake.set)
+            self._timer = asyncio.get_running_loop().call_at(deadline + _ROUNDING, self._wake.set)
 
     def _send_outputs(self) -> None:
         if self._datagrams is None:
