@@ -60,8 +60,11 @@ class Container:
             started=state["StartedAt"],
             environment=config["Env"] or [],
             # A network has a suffix in the engine if its name was taken there.
+            # Docker also lists one whose connection has failed, without an address.
             addresses={
-                name.partition(".")[0]: each["IPAddress"] for name, each in networks.items()
+                name.partition(".")[0]: each["IPAddress"]
+                for name, each in networks.items()
+                if each["IPAddress"] or state["Status"] != "running"
             },
             process=process if state["Status"] == "running" else None,
         )
