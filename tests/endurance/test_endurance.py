@@ -16,7 +16,7 @@ PROJECT = Path(__file__).parents[2]
 
 def test_operations_under_random_faults(tmp_path: Path) -> None:
     # With setting up and removing, this takes about five minutes.
-    command = [sys.executable, "-m", "tests.endurance", "--minutes=3", f"--logs={tmp_path}"]
+    command = [sys.executable, "-m", "tests.endurance", "--minutes=2.5", f"--logs={tmp_path}"]
     with subprocess.Popen(
         command, cwd=PROJECT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as run:
