@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import select
 import signal
 import subprocess
 from collections.abc import Collection, Mapping, Sequence
@@ -46,7 +47,7 @@ async def adopt(pid_path: Path) -> Process | None:
         fd = libc.pidfd_open(pid)
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    if start_time(pid) != started:
+    if start_time(pid) != started or _has_ended(fd):  # a zombie keeps its start time
         os.close(fd)
         return None
     if known.get("version") != version():
@@ -150,6 +151,12 @@ async def output(name: str, *command: str, env: Mapping[str, str], within: float
     if process.returncode:
         raise HostError(f"{name}: {errors.decode(errors='replace').strip()}")
     return printed.decode(errors="replace")
+
+
+def _has_ended(fd: int) -> bool:
+    poller = select.poll()
+    poller.register(fd, select.POLLIN)
+    return bool(poller.poll(0))
 
 
 async def _stop(fd: int) -> None:

@@ -39,6 +39,7 @@ STABLE_AFTER: Final = 30.0
 """Seconds after which a manager counts as running well, and the backoff starts over."""
 
 MAX_MESSAGE: Final = 4096
+PID_FILE: Final = "manager.pid"
 
 log = structlog.get_logger(component="manager")
 
@@ -93,6 +94,11 @@ def _address_config(addresses: Addresses) -> dict[str, str]:
     }
 
 
+async def stop_orphan(run_dir: Path) -> None:
+    """Stop a manager that has outlived both its agent and the node's state, so that no new cluster adopts it."""
+    await processes.stop(run_dir / PID_FILE)
+
+
 class ManagerProcess:
     """Keeps one manager process running while ``run()`` runs.
 
@@ -118,7 +124,7 @@ class ManagerProcess:
         self._configure = configure
         self._is_outdated = False  # the process has an earlier configuration
         self._run_dir = run_dir
-        self._pid_path = run_dir / "manager.pid"
+        self._pid_path = run_dir / PID_FILE
         self._notify_path = run_dir / "manager.notify"
         self._command = command or [
             *(sys.executable, "-P", "-m", "manager"),

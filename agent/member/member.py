@@ -21,7 +21,7 @@ from agent.member.address import Addresses
 from agent.member.certificate import is_manager, load_credentials
 from agent.member.cleanup import remove_dataplane
 from agent.member.join import manager_addresses
-from agent.member.manager import ManagerProcess, current_config, join_config
+from agent.member.manager import ManagerProcess, current_config, join_config, stop_orphan
 from agent.member.manager_client import ClusterStatus, ManagerClient
 from agent.member.name_servers import follow_name_servers
 from agent.member.running import Companion, RunningMember
@@ -177,6 +177,8 @@ class Member:
                     self.start_manager()
             elif self.damage and self.state_dir.has_manager:
                 self.start_manager()  # the other managers may need its vote
+            else:
+                await stop_orphan(self.settings.run_dir)
             self.ready.set()
             await follow_host(self)
 

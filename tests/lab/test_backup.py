@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -11,7 +13,7 @@ from support.labs import clean_lab
 from support.mixed import engine_lab
 
 from swarmctl.lab.engine import IMAGE, start_engines
-from swarmctl.lab.processes import wait_until
+from swarmctl.lab.processes import find_module, start_time, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
@@ -53,7 +55,7 @@ def test_a_restored_swarm_gets_its_workers_back(tmp_path: Path) -> None:
 
 @pytest.mark.interop
 def test_a_restore_on_the_same_host_replaces_its_old_tasks(tmp_path: Path) -> None:
-    """Only the state directory is lost. The host becomes a new node, and the old one's containers still run."""
+    """Only the state directory is lost. The host becomes a new node, and the old one's manager and containers still run."""
     backup, passphrase = tmp_path / "swarm.backup", tmp_path / "passphrase"
     passphrase.write_text("correct horse battery\n")
     secret = (str(backup), "--passphrase-file", str(passphrase))
@@ -71,7 +73,9 @@ def test_a_restore_on_the_same_host_replaces_its_old_tasks(tmp_path: Path) -> No
             wait_until(lambda: bool(engine.docker("ps", "-q")), seconds=60, what="no task runs")
             (old,) = engine.docker("ps", "-q").split()
             cluster.swarm("m1", "backup", *secret)
-            lab.kill("m1")
+            (agent,) = find_module(lab.state, "m1", "agent")
+            os.kill(agent, signal.SIGKILL)
+            wait_until(lambda: not start_time(agent), seconds=30, what="the agent does not end")
             shutil.rmtree(lab.state.state_dir("m1"))
             lab.start("m1")
             cluster.swarm("m1", "restore", *secret)

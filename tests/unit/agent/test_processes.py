@@ -23,3 +23,13 @@ async def test_only_processes_of_this_version_are_adopted(
     assert await processes.adopt(pid_path) is None
     assert await processes.wait(left, pid_path) == -15
     assert await processes.wait(adopted, pid_path) is None
+
+
+async def test_a_process_that_has_ended_is_not_adopted(tmp_path: Path) -> None:
+    """It keeps its id and start time until its parent has collected it, which an init process may do late."""
+    pid_path = tmp_path / "pid"
+    left = processes.start(["true"], pid_path)
+    await processes.readable(left.fd)
+    adopted = await processes.adopt(pid_path)
+    assert await processes.wait(left, pid_path) == 0
+    assert adopted is None
