@@ -111,8 +111,19 @@ class LocalNetworks:
                     await self._update_network(local, network)
                 yield local
             finally:
-                if not local.attachments and not local.ingress:
+                if not local.attachments and not local.ingress and not local.awaited:
                     await self._remove_network(local)
+
+    async def keep(self, network: Network, until: asyncio.Event) -> None:
+        """Have a network on this node until an event is set, even without endpoints."""
+        try:
+            async with self.use(network) as local:
+                local.awaited += 1
+        except SwarmError:
+            return  # the first endpoint tries again, and fails with the reason
+        await until.wait()
+        async with self.use(local.network):
+            local.awaited -= 1
 
     async def _update_network(self, local: LocalNetwork, network: Network) -> None:
         """Adapt to a network that has got more subnets."""

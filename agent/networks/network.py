@@ -52,6 +52,7 @@ class LocalNetwork:
         endpoints: those of all nodes; ``remote`` is a part of it.
         routes: who holds its floating addresses and gateways' prefixes; calls ``routes_changed``.
         ingress: this node stays on the network even without endpoints.
+        awaited: the number of starting containers that keep it on this node until they have their endpoints.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class LocalNetwork:
         self.routes = Routes(self.endpoints, routes_changed)
         self.cache = cache
         self.ingress = False
+        self.awaited = 0
 
     @property
     def id(self) -> str:

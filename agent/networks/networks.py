@@ -6,8 +6,8 @@ import asyncio
 import dataclasses
 import functools
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
@@ -47,7 +47,7 @@ from swarm.facts import PolicyFacts
 from swarm.ip import IPAddress
 from swarm.linux.netns import netns_exists
 from swarm.lookup import lookup
-from swarm.model import NetworkAttachment, Node, NodeAvailability, Task, TaskState
+from swarm.model import Network, NetworkAttachment, Node, NodeAvailability, Task, TaskState
 from swarm.policy import OUTBOUND
 
 NAMESPACE_CHECK: Final = 60.0
@@ -253,6 +253,17 @@ class Networks:
                 if attachment.network_id == assigned.network.id:
                     return attachment
             return await self._connect(request, task_id, assigned)
+
+    @contextmanager
+    def preparing(self, networks: Iterable[Network]) -> Iterator[None]:
+        """Create networks while an engine starts a container in the block, so that they are ready when it connects it."""
+        ended = asyncio.Event()
+        for network in networks:
+            self._operations.start(self._local.keep(network, ended))
+        try:
+            yield
+        finally:
+            ended.set()
 
     async def attach_expected(self, container_id: str) -> None:
         """Connect the endpoints of a starting task that bypass its engine, once the engine has connected the others."""

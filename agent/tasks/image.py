@@ -20,6 +20,7 @@ from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
 from agent.tasks.container import Command, ContainerLostError, LogOptions, Observed
 from agent.tasks.devices import check_offered
+from agent.tasks.endpoints import overlays
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
@@ -274,8 +275,9 @@ class ImageContainer:
     async def _start(self) -> None:
         # An earlier agent, with other settings, may have created the container.
         await check_offered(self._host.settings, self._task)
-        async with self._wiring.starting(self._id, self._spec):
-            await self._call("POST", "start", timeout=CREATE_TIMEOUT)
+        with self._host.networks.preparing(each.network for each in overlays(self._task)):
+            async with self._wiring.starting(self._id, self._spec):
+                await self._call("POST", "start", timeout=CREATE_TIMEOUT)
 
     async def resume(self) -> None:
         await self._wiring.refresh()

@@ -72,6 +72,37 @@ async def test_a_service_endpoint_is_announced_when_it_serves_and_when_it_drains
         assert world.names.lookup(ids, "web", "A") == (VIP,)
 
 
+async def test_a_network_is_ready_before_the_engine_connects_a_task(world: World) -> None:
+    async with world.start() as networks:
+        with networks.preparing([network(1), network(2)]):
+            await until(lambda: len(world.dataplane.networks) == 2)
+            await service_endpoint(networks)
+        await until(lambda: list(world.dataplane.networks) == [network(1).id])
+        assert world.log.count(("put_network", network(1).id)) == 1
+        await networks.detach_container(CONTAINER)
+        assert world.dataplane.networks == {}
+
+
+async def test_a_prepared_network_stays_until_the_last_start_has_ended(world: World) -> None:
+    async with world.start() as networks:
+        with networks.preparing([network(1)]):
+            with networks.preparing([network(1)]):
+                await until(lambda: world.dataplane.networks)
+            await service_endpoint(networks)
+            await networks.detach_container(CONTAINER)
+            assert ("remove_network", network(1).id) not in world.log
+        await until(lambda: not world.dataplane.networks)
+        assert world.run.networks() == []
+
+
+async def test_a_network_that_cannot_be_prepared_fails_its_endpoint(world: World) -> None:
+    world.dataplane.errors["put_network"] = [HostError("no VXLAN"), HostError("no VXLAN")]
+    async with world.start() as networks:
+        with networks.preparing([network(1)]), pytest.raises(HostError, match="no VXLAN"):
+            await service_endpoint(networks)
+        await until(lambda: not world.dataplane.errors["put_network"] and not networks.in_use())
+
+
 async def test_managers_get_no_requests_for_service_endpoints(world: World) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
