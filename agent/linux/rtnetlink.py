@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import struct
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -474,20 +474,38 @@ class RouteSocket(NetlinkSocket):
             raise NetlinkError(f"there is no interface {name}", errno.ENODEV)
         return index
 
-    def links(self) -> list[Link]:
+    def links(self, indexes: Container[int] | None = None) -> list[Link]:
+        """Return all links, or those with these indexes. Decoding takes most of the time, and each container adds a link."""
         body = _ifinfo() + attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
-        return [parse_link(found) for found in self.dump(Message(_GETLINK, 0, body))]
+        return [
+            parse_link(found)
+            for found in self.dump(Message(_GETLINK, 0, body))
+            if indexes is None or _IFINFO.unpack_from(found)[2] in indexes
+        ]
+
+    def find_address(self, ip: IPAddress) -> int:
+        """Return the index of the first link that has an address, 0 if there is none."""
+        request = Message(_GETADDR, 0, _IFADDR.pack(FAMILY[ip.version], 0, 0, 0, 0))
+        found = (parse_address(body) for body in self._dump_family(request) if ip.packed in body)
+        return next((index for index, address in found if address.ip == ip), 0)
 
     def addresses(self) -> list[tuple[int, IPInterface]]:
         """Return all addresses, each with the index of its link."""
         request = Message(_GETADDR, 0, _IFADDR.pack(0, 0, 0, 0, 0))
         return [parse_address(body) for body in self.dump(request)]
 
-    def routes(self, version: int) -> list[RouteEntry]:
-        """Return the routes of all tables, without those that the kernel has cached after a redirect or a smaller MTU."""
+    def routes(self, version: int, kind: int | None = None) -> list[RouteEntry]:
+        """Return the routes of all tables, without those that the kernel has cached after a redirect or a smaller MTU.
+
+        With a ``kind``, such as :data:`RTN_UNICAST`, the others are left out.
+        """
         request = Message(_GETROUTE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
-        bodies = self._dump_family(request)
-        return [parse_route(b) for b in bodies if not _RTMSG.unpack_from(b)[-1] & _RTM_F_CLONED]
+        routes = []
+        for body in self._dump_family(request):
+            *_, found_kind, flags = _RTMSG.unpack_from(body)
+            if kind in {None, found_kind} and not flags & _RTM_F_CLONED:
+                routes.append(parse_route(body))
+        return routes
 
     def rules(self, version: int) -> list[Rule]:
         """Return the routing rules of an IP version."""

@@ -19,9 +19,7 @@ def is_ours(link: Link) -> bool:
 
 def host_routes() -> tuple[HostRoute, ...]:
     """Return the routes of all tables, except for ours, default routes and link-local ones."""
-    with RouteSocket() as netlink:
-        links = {link.index: link for link in netlink.links()}
-        routes = _foreign_routes(netlink, links)
+    routes, links = _foreign_routes()
     return tuple(
         HostRoute(route.target, getattr(links.get(route.ifindex), "name", ""), route.direct)
         for route in routes
@@ -36,22 +34,23 @@ def routes_label() -> str:
 
 def uplink() -> Link | None:
     """Return the interface of the widest route, usually the default route; None without any."""
-    with RouteSocket() as netlink:
-        links = {link.index: link for link in netlink.links()}
-        routes = _foreign_routes(netlink, links)
+    routes, links = _foreign_routes()
     routes = [each for each in routes if each.ifindex in links and each.ifindex != LOOPBACK]
     widest = min(routes, key=lambda each: (each.target.prefixlen, each.direct), default=None)
     return None if widest is None else links[widest.ifindex]
 
 
-def _foreign_routes(netlink: RouteSocket, links: dict[int, Link]) -> list[RouteEntry]:
-    ours = {index for index, link in links.items() if is_ours(link)}
-    return [
-        route
-        for route in (*netlink.routes(4), *netlink.routes(6))
-        if route.kind == RTN_UNICAST
-        and route.ifindex not in ours
-        and not (
-            route.target.is_link_local or route.target.is_multicast or route.target.is_loopback
-        )
-    ]
+def _foreign_routes() -> tuple[list[RouteEntry], dict[int, Link]]:
+    """Return the routes of other programs, and their links by index."""
+    with RouteSocket() as netlink:
+        routes = [
+            route
+            for route in (*netlink.routes(4, RTN_UNICAST), *netlink.routes(6, RTN_UNICAST))
+            if not (
+                route.target.is_link_local or route.target.is_multicast or route.target.is_loopback
+            )
+        ]
+        links = {link.index: link for link in netlink.links({each.ifindex for each in routes})}
+    # A link that is missing has just been removed, with its routes.
+    foreign = {0, *(index for index, link in links.items() if not is_ours(link))}
+    return [route for route in routes if route.ifindex in foreign], links

@@ -252,9 +252,8 @@ class Kernel:
         If ``lo`` has it, as is usual with BGP to the host, packets leave through the uplink.
         """
         with self._inside(HOST), RouteSocket() as netlink:
-            links = {link.index: link for link in netlink.links()}
-            source = self._settings.source
-            index = next((i for i, address in netlink.addresses() if address.ip == source), 0)
+            index = netlink.find_address(self._settings.source)
+            links = {link.index: link for link in netlink.links({index})}
             if index == LOOPBACK:
                 return host_routes.uplink() or replace(links[index], mtu=ETHERNET_MTU)
         return links.get(index)

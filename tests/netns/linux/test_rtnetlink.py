@@ -53,6 +53,19 @@ def fields(message: Any, *names: str) -> tuple[Any, ...]:
     return tuple(message.get(name) for name in names)
 
 
+@pytest.mark.parametrize("text", ["198.51.100.7/24", "2001:db8::7/64"])
+def test_reading_only_some_links_addresses_and_routes(both: Both, text: str) -> None:
+    address = ip_interface(text)
+    both.ours.request(rtnetlink.put_address(both.b, address, prefix_route=True))
+    assert both.ours.find_address(address.ip) == both.b
+    assert both.ours.find_address(address.network.broadcast_address) == 0
+    assert [link.name for link in both.ours.links({both.b, 999})] == ["b"]
+    assert both.ours.links(()) == []
+    routes = both.ours.routes(address.version, rtnetlink.RTN_UNICAST)
+    assert {each.kind for each in routes} == {rtnetlink.RTN_UNICAST}
+    assert address.network in {each.target for each in routes}
+
+
 def test_links(both: Both) -> None:
     both.ours.request(rtnetlink.set_link(both.a, mtu=1300, alias="mine"))
     a, b, vx = (both.theirs.link("get", index=each)[0] for each in (both.a, both.b, both.vx))
