@@ -33,6 +33,8 @@ class _Pull:
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     error: str | None = None
+    has_older: bool = False
+    """After a failure: whether the engine has the image already."""
 
 
 class Adapter(ABC):
@@ -108,10 +110,12 @@ class Adapter(ABC):
             pull = self._pulls[image, login] = _Pull()
         async with pull.lock:
             if pull.error is None:
-                pull.error = await self._download(image, login)
+                error = await self._download(image, login)
+                pull.has_older = bool(error) and await self._has_image(image)
+                pull.error = error
         if not pull.error:
             return
-        if not await self._has_image(image):
+        if not pull.has_older:
             raise PreconditionError(f"cannot pull the image {image}: {pull.error}")
         log.warning("image.not_updated", image=image, reason=pull.error)
 

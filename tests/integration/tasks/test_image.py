@@ -45,6 +45,7 @@ class FakeEngine:
         self.images = {"nginx:latest"}
         self.pulled: list[tuple[str, str]] = []
         self.pull_error = ""
+        self.image_inspections = 0
         self.start_error = ""
         self.container: dict[str, Any] = {}
         self.started_at = datetime.now(UTC)
@@ -114,6 +115,7 @@ class FakeEngine:
         return response
 
     async def inspect_image(self, request: web.Request) -> web.Response:
+        self.image_inspections += 1
         known = request.match_info["name"] in self.images
         return web.json_response({}, status=200 if known else 404)
 
@@ -295,7 +297,8 @@ async def test_an_older_image_is_used_if_the_registry_fails(
     engine: FakeEngine, images: ImageHost
 ) -> None:
     engine.pull_error = "registry is down"
-    await ImageContainer(images, task()).fetch()
+    await asyncio.gather(*(ImageContainer(images, task()).fetch() for _ in range(5)))
+    assert engine.image_inspections == 1, "tasks that start together share the answer"
     with pytest.raises(PreconditionError, match="cannot pull the image other:1: registry is down"):
         await ImageContainer(images, task("other:1")).fetch()
     engine.images.add("sha256:abc")
