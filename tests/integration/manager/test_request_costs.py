@@ -13,14 +13,17 @@ import aiohttp
 import pytest
 from support.common_requests import Requests
 
+from manager.cluster.homes import set_homes
 from manager.cluster.networks import create_network
+from manager.cluster.policy import set_policy
 from manager.cluster.services import create_service
 from manager.cluster.task_lookup import running_task
-from manager.store import Table
+from manager.scheduler.scheduler import Scheduler
+from manager.store import Change, StoreAction, Table
 from swarm import model
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2, networks_pb2_grpc
-from swarm.contract import AGENT_VERSION_LABEL, DOCKER_SOCKET, MANAGER_SOCKET
+from swarm.contract import AGENT_VERSION_LABEL, DOCKER_SOCKET, MANAGER_SOCKET, STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.ids import new_id
@@ -142,7 +145,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 async def test_no_request_reads_a_whole_table(swarm: Any, http: Any, reads: list[Any]) -> None:
-    """Nor does the scheduler, the task reaper or a node's watch. The best round counts, because timers run meanwhile."""
+    """Nor does a node's watch. The best round counts, because timers run meanwhile."""
     others = 20
     largest: dict[str, int] = {}
 
@@ -173,6 +176,36 @@ async def test_no_request_reads_a_whole_table(swarm: Any, http: Any, reads: list
         await requests.send_all()
     watch.cancel()
     assert {name: count for name, count in largest.items() if count >= others} == {}
+
+
+async def test_the_scheduler_plans_only_the_services_that_a_change_concerns(swarm: Any) -> None:
+    store, task = swarm.manager.store, model.TaskSpec(container=b"")
+
+    def add(tx: Any) -> None:
+        add_application(tx, "other")
+        spec = model.NetworkSpec(annotations=model.Annotations(name="blue"))
+        create_network(tx, spec, network_id="blue")
+        attached = replace(task, networks=(model.NetworkAttachmentConfig(target="blue"),))
+        for name, labels, own in (("web", {}, attached), ("db", {STICKY_LABEL: "true"}, task)):
+            annotations = model.Annotations(name=name, labels=labels)
+            mode = model.ReplicatedService()
+            service = model.ServiceSpec(annotations=annotations, task=own, replicated=mode)
+            tx.create(model.Service(id=name, spec=service))
+
+    async def planned(table: Any, key: str, build: Any) -> set[str]:
+        old = table.get(key)
+        await store.transact(build)
+        scheduler = Scheduler(store, swarm.clock)
+        scheduler._note(
+            [Change(kind=StoreAction.UPDATE, table=table.id, old=old, new=table.get(key))]
+        )
+        return set(scheduler._due)
+
+    await store.transact(add)
+    enforce = partial(set_policy, network_id="blue", mode="enforce", targets={})
+    assert await planned(swarm.view.networks, "blue", enforce) == {"web"}
+    move = partial(set_homes, service=swarm.view.services.get("db"), node_ids={1: ""})
+    assert await planned(swarm.view.clusters, swarm.cluster.id, move) == {"db"}
 
 
 async def test_nodes_and_tasks_are_found_directly(swarm: Any, http: Any, reads: list[Any]) -> None:
