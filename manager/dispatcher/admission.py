@@ -36,7 +36,7 @@ leader, and to reach another one. In smaller swarms, nodes choose another manage
 
 
 class TermEndedError(StaleError):
-    """A call has ended with a leader's term; ``retry_after`` is from :func:`return_pause`."""
+    """A call has ended with a leader's term, or the next leader does not serve yet; ``retry_after`` is from :func:`return_pause`."""
 
     def __init__(self, text: str, *, retry_after: float | None = None) -> None:
         super().__init__(text)

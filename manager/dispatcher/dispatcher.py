@@ -193,7 +193,7 @@ class Dispatcher:
             for streams in open_streams.values():
                 streams.lost_leadership = True
             async for streams in _slowly(open_streams.values()):
-                streams.close(_stopped(self.return_pause()))
+                streams.close(self._stopped())
             log.info("dispatcher.stopped")
 
     # Calls of the nodes
@@ -397,7 +397,11 @@ class Dispatcher:
 
     def _check_running(self) -> None:
         if not self._running:
-            raise _stopped()
+            raise self._stopped()
+
+    def _stopped(self) -> TermEndedError:
+        # Engines know this text.
+        return TermEndedError("dispatcher is stopped", retry_after=self.return_pause())
 
     def _open_streams(
         self, node_id: str, session_id: str, description: NodeDescription
@@ -616,11 +620,6 @@ async def _slowly(streams: Iterable[_Streams]) -> AsyncIterator[_Streams]:
         yield each
         if number % WOKEN_AT_ONCE == 0:
             await asyncio.sleep(0)
-
-
-def _stopped(retry_after: float | None = None) -> StaleError:
-    # Engines know this text.
-    return TermEndedError("dispatcher is stopped", retry_after=retry_after)
 
 
 def _removed(node_id: str) -> NotFoundError:

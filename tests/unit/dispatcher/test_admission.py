@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from manager.clock import Clock as ManagerClock
 from manager.dispatcher.admission import (
     AT_ONCE,
     MANY_NODES,
@@ -14,11 +15,15 @@ from manager.dispatcher.admission import (
     RETRY_SECONDS,
     SECOND,
     Admission,
+    TermEndedError,
     return_pause,
 )
+from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.sessions import JITTER, MISSED_HEARTBEATS, heartbeat_period
 from manager.rpc.forwarding import MAX_STREAM_WAIT
+from manager.store import Store
 from swarm.errors import BusyError
+from swarm.model import NodeDescription
 
 
 class Clock:
@@ -125,6 +130,16 @@ def test_nodes_of_a_large_swarm_return_one_by_one_and_in_time(nodes: int) -> Non
     left = (MISSED_HEARTBEATS - 1) * period * (1 - 1 / JITTER)
     election, another_attempt = 2, 5
     assert election + max(pauses) + MAX_STREAM_WAIT + another_attempt <= left
+
+
+async def test_a_node_that_calls_before_the_new_leader_serves_is_told_when_to_return(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("manager.dispatcher.admission.MANY_NODES", 0)
+    dispatcher = Dispatcher(Store(clock_ns=lambda: 1), dict, ManagerClock(), random.Random(3))
+    with pytest.raises(TermEndedError, match="dispatcher is stopped") as refused:
+        await anext(dispatcher.session("n1", "", NodeDescription(), "192.0.2.1"))
+    assert refused.value.retry_after is not None
 
 
 async def test_a_node_that_gives_up_leaves_its_place() -> None:
