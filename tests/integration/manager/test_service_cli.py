@@ -222,6 +222,7 @@ ACCEPTED = (
     (f"{IDLE} -l overswarm.srv.name=web true", "not a port number"),
     (f"{IDLE} -l overswarm.publisher=acme -p 80 true", "overswarm.publisher has no effect"),
     (f"{IDLE} -l overswarm.publish=yes true", "publishes no port"),
+    (f"{IDLE} -l overswarm.schedule.timezone=UTC true", "has no schedule"),
     (f"{IDLE} -l overswarm.policy=gold true", "no such setting"),
     (f"{IDLE} --image a --container-label overswarm.vip=10.0.0.9", "the container label"),
     (f"{IDLE} --mount type=tmpfs,target=/a,volume-nocopy true", "volume-* options have no effect"),
