@@ -89,6 +89,11 @@ class Dataplane:
         return self._worker.kernel.fast_path_status if self._worker.reconciler else ""
 
     @property
+    def intact_networks(self) -> set[str]:
+        """The ids of the networks in which the last check has left nothing to repair."""
+        return self._repairs.intact
+
+    @property
     def table_repairs(self) -> Counter[str]:
         """How often the keeper has restored an nftables table, by its owner."""
         return self._worker.reconciler.tables.repairs if self._worker.reconciler else Counter()

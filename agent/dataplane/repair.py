@@ -67,12 +67,17 @@ class Events(NamedTuple):
 
 
 class Repairs:
-    """Repairs what other programs change, and counts ``checks`` and the operations that they need (``drift``)."""
+    """Repairs what other programs change, and counts ``checks`` and the operations that they need (``drift``).
+
+    Attributes:
+        intact: the ids of the networks in which the last check has left nothing to repair.
+    """
 
     def __init__(self, settings: DataplaneSettings, worker: Worker, events: Events) -> None:
         self._settings, self._worker, self._events = settings, worker, events
         self.watchers: list[Callable[[str], None]] = []
         self.checks = self.drift = 0
+        self.intact: set[str] = set()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -84,16 +89,24 @@ class Repairs:
         """Compare the kernel with the wanted state, repair it, and return what was wrong."""
         await self._follow_host()
         steps = [await self._check(Reconciler.check_encryption, time.monotonic())]
-        for network_id in await self._worker.call(Reconciler.network_ids):
-            steps.append(await self._check_place(network_id, force=False))
-            for batch in _batches(await self._worker.call(Reconciler.endpoint_ids, network_id)):
-                steps += [await self._check(Reconciler.check_containers, network_id, batch)]
+        networks = {
+            network_id: await self._check_network(network_id)
+            for network_id in await self._worker.call(Reconciler.network_ids)
+        }
+        self.intact = {network_id for network_id, each in networks.items() if not each.failures}
+        steps += networks.values()
         steps.append(await self._check(lambda _: self._worker.kernel.check_fast_path()))
         steps.append(await self._check_place(HOST, force=False))
         steps.append(await self._check(Reconciler.check_mesh))  # once the tables protect the host
         result = sum(steps, CheckResult())
         self._report(result)
         await self._update_problem()
+        return result
+
+    async def _check_network(self, network_id: str) -> CheckResult:
+        result = await self._check_place(network_id, force=False)
+        for batch in _batches(await self._worker.call(Reconciler.endpoint_ids, network_id)):
+            result += await self._check(Reconciler.check_containers, network_id, batch)
         return result
 
     async def _check_place(self, place: str, *, force: bool = True) -> CheckResult:
@@ -107,9 +120,8 @@ class Repairs:
         def check_tables(reconciler: Reconciler) -> tuple[int, list[str]]:
             result = reconciler.tables.check(place, force=force or own.drift > 0)
             if not force:
-                with contextlib.suppress(
-                    SwarmError
-                ):  # the network is gone, or ``own`` has the error
+                # After an error the network is gone, or ``own`` has the same error.
+                with contextlib.suppress(SwarmError):
                     reconciler.run_in_router(place, Nftables.drop_cache)
             return result
 

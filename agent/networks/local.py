@@ -42,7 +42,6 @@ class LocalNetworks:
 
     Attributes:
         by_id: the networks.
-        error: what could not be restored.
     """
 
     def __init__(
@@ -61,12 +60,21 @@ class LocalNetworks:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
         self._changed = Wakeup()
-        self.error = ""
+        self._unrestored: dict[str, str] = {}  # the reasons, by network id
         self.policy = Policies(session, dataplane, files.policies)
         self.service_names = ServiceNames(session, names, files.service_names)
         self.exchange = EndpointExchange(self.by_id, vtep, dataplane)
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
         self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
+
+    @property
+    def error(self) -> str:
+        """Which networks of the earlier agent could not be restored, and have not been repaired since."""
+        return "; ".join(
+            f"network {self.by_id[network_id].name} could not be restored: {reason}"
+            for network_id, reason in self._unrestored.items()
+            if network_id not in self._dataplane.intact_networks
+        )
 
     async def run(self) -> None:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
@@ -158,6 +166,7 @@ class LocalNetworks:
     async def _remove_network(self, network: LocalNetwork) -> None:
         await self.policy.remove_network(network.id)
         del self.by_id[network.id]
+        self._unrestored.pop(network.id, None)
         self.exchange.leave(network.id)
         self.service_names.remove_network(network.id)
         self._names.remove_network(network.id)
@@ -250,8 +259,7 @@ class LocalNetworks:
             self._balancer.add_network(network.id, vips[network.id])
         for failure in report.failed:
             log.error("reconcile.failed", kind=failure.kind, id=failure.id, reason=failure.text)
-        if broken := sum(failure.kind == "network" for failure in report.failed):
-            self.error = f"{broken} networks could not be restored"
+        self._unrestored = {each.id: each.text for each in report.failed if each.kind == "network"}
         return {*report.gone, *(each.id for each in report.failed if each.kind == "endpoint")}
 
     def attachments(self) -> list[Attachment]:

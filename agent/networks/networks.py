@@ -118,7 +118,7 @@ class Networks:
         self.leases = Leases(self._allocations)
         self.expected = ExpectedEndpoints()
         self._availability = NodeAvailability.ACTIVE
-        self._restore_error = ""
+        self._lost_ports: dict[str, str] = {}  # why they were not restored, by endpoint id
         self._operations = Operations()
         self._ready = asyncio.Event()
 
@@ -578,7 +578,7 @@ class Networks:
                 try:
                     await self._publish_ports(attachment, attachment.published)
                 except SwarmError as error:
-                    self._restore_error = f"published ports: {error}"
+                    self._lost_ports[attachment.endpoint_id] = f"published ports: {error}"
                     log.warning("ports.lost", endpoint=attachment.endpoint_id, reason=str(error))
             if attachment.service is None:
                 self._allocations.report(
@@ -664,7 +664,8 @@ class Networks:
     @property
     def error(self) -> str:
         """What does not work, for the user."""
-        errors = (self._restore_error or self._local.error, self._ingress.error, self.policy.error)
+        ports = {self._lost_ports.get(each.endpoint_id) for each in self._local.attachments()}
+        errors = (*ports, self._local.error, self._ingress.error, self.policy.error)
         return "; ".join(filter(None, (*errors, self._dataplane.unrepaired)))
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:

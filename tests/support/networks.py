@@ -203,6 +203,8 @@ class FakeDataplane:
     kernel: set[str] = field(default_factory=set)
     wanted: WantedState | None = None
     unrepaired: str = ""
+    failed: tuple[ReconcileFailure, ...] = ()
+    intact_networks: set[str] = field(default_factory=set)
     alive: set[IPAddress] = field(default_factory=set)
     """The nodes whose kernels answer."""
     roll_calls: int = 0
@@ -270,7 +272,7 @@ class FakeDataplane:
         gone = tuple(each.id for each in wanted.endpoints if each.id not in self.kernel)
         self.endpoints = {each.id: each for each in wanted.endpoints if each.id in self.kernel}
         self.peers = {(each.network_id, each.ip): each for each in wanted.peers}
-        return ReconcileReport(adopted=tuple(self.endpoints), gone=gone)
+        return ReconcileReport(adopted=tuple(self.endpoints), gone=gone, failed=self.failed)
 
     async def counters(self, network_id: str) -> VxlanCounters:
         raise NotFoundError(network_id)

@@ -497,6 +497,10 @@ def plane_problem() -> str:
     return _planes[-1].plane.problem
 
 
+def plane_intact_networks() -> set[str]:
+    return _planes[-1].plane.intact_networks
+
+
 def plane_fast_path() -> str:
     return _planes[-1].plane.fast_path
 

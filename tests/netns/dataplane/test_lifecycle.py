@@ -161,6 +161,7 @@ def test_a_check_repairs_a_router(world: Any, network: Any) -> None:
     world.attach(two, net, "10.0.1.3/24", "fd00:1::3/64")
     world.gossip()
     assert one.plane("check").drift == 0
+    assert one.call("plane_intact_networks") == {net.id}
     for what, damage in DAMAGE.items():
         before = one.plane("stats").drift
         one.in_router(net, damage)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
+import pytest
 from support.networks import CONTAINER, World, name_change, network, peer_change, request
+from support.ports import free_port
 from support.waiting import until
 
+from agent.dataplane.model import ReconcileFailure
 from swarm.model import (
     TaskState,
 )
@@ -41,6 +45,32 @@ async def test_a_container_that_has_exited_meanwhile_is_detached(world: World) -
         await until(lambda: ("release", "task2") in fresh.log)
         assert networks.attachments() == []
     assert fresh.run.networks() == []
+
+
+@pytest.mark.parametrize("end", ["repaired", "removed"])
+async def test_a_network_that_was_not_restored_is_reported_until_it_is(world: World, end) -> None:
+    async with world.start() as networks:
+        attachment = await networks.attach(request())
+    fresh, name = world.restarted(), network().spec.annotations.name
+    fresh.dataplane.failed = (ReconcileFailure(kind="network", id=network().id, text="no eth0"),)
+    async with fresh.start() as networks:
+        assert networks.error == f"network {name} could not be restored: no eth0"
+        if end == "repaired":
+            fresh.dataplane.intact_networks.add(network().id)
+        else:
+            await networks.detach(attachment.endpoint_id)
+        assert networks.error == ""
+
+
+async def test_a_lost_port_is_reported_while_its_container_runs(world: World) -> None:
+    port = free_port()
+    async with world.start() as networks:
+        attachment = await networks.attach(request(publish=(f"{port}:80/tcp",)))
+    with socket.create_server(("", port)):
+        async with world.restarted().start() as networks:
+            assert networks.error.startswith("published ports: ")
+            await networks.detach(attachment.endpoint_id)
+            assert networks.error == ""
 
 
 async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: World) -> None:
