@@ -67,9 +67,7 @@ class NetworkFiles:
 
     def save_attachment(self, attachment: Attachment) -> None:
         path = self._attachments / f"{attachment.endpoint_id}.json"
-        write_json(
-            path, attachment, indent=None
-        )  # with indentation, the encoder is not the one in C
+        write_json(path, attachment, indent=None)  # only then does json use its C encoder
 
     def delete_attachment(self, endpoint_id: str) -> None:
         (self._attachments / f"{endpoint_id}.json").unlink(missing_ok=True)
