@@ -142,9 +142,8 @@ class Keeper:
     def _restore(self, nft: Nftables, place: str, kept: _Kept) -> bool:
         """Write a table again if it differs; return whether it did."""
         table = kept.table
-        for _ in range(
-            2
-        ):  # a listing is not atomic, so another program's transaction can distort it
+        # A listing is not atomic, so another program's transaction can distort it.
+        for _ in range(2):
             if not (changed := compare.difference(table, compare.read(nft, table), kept.elements)):
                 return False
         _replace(nft, table, kept.elements)
