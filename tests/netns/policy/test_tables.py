@@ -66,9 +66,7 @@ def test_an_edited_a_removed_and_an_added_rule_are_undone_in_every_table(tmp_pat
                 for edit in EDITS:
                     restores(node, netns, table, edit)
 
-        repairs = node.call("table_repairs")
-        assert Counter(repairs) >= Counter(
-            len(EDITS) * (5 * ["balancer"] + 2 * ["policy"] + ["dns"])
-        )
+        least = Counter(len(EDITS) * (5 * ["balancer"] + 2 * ["policy"] + ["dns"]))
+        repairs = eventually(lambda: Counter(node.call("table_repairs")), lambda it: it >= least)
         assert node.plane("check").drift == 0
         assert node.call("table_repairs") == repairs
