@@ -27,6 +27,7 @@ SHARED_LABS = ("cluster", "joined", "guests")
 LONGEST = (
     *("kernel", "package", "cluster", "tests/conformance/test_scenarios.py", "joined"),
     *("tests/interop/test_migrate.py", "tests/lab/test_managers.py", "tests/lab/test_gossip.py"),
+    "tests/endurance/test_endurance.py",
 )
 """The groups of tests that start first, so that no worker ends long after the others."""
 
