@@ -122,7 +122,7 @@ async def test_the_keyboard_alone_is_enough(browser: Browser) -> None:
     await page.keyboard.press("/")
     await page.keyboard.type("api.2")
     await page.keyboard.press("Enter")
-    await expect(page.locator(".side h2")).to_contain_text("api.2")
+    await expect(page.locator(".side h2", has_text="api.2")).to_be_visible()
     await page.locator("#map .go[tabindex='0']").focus()
     await page.keyboard.press("ArrowDown")
     await page.keyboard.press("Enter")
