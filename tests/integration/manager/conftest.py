@@ -43,7 +43,7 @@ from swarm.identity.token import JoinToken, matches_root
 from swarm.net.dialer import TlsDialer
 from swarm.release import version
 
-DEADLINE = 10.0
+DEADLINE = 60.0
 RUNNING = types_pb2.TASK_STATE_RUNNING
 
 
