@@ -21,7 +21,7 @@ from endurance.faults import NoProcessError
 from endurance.journal import Journal
 from endurance.plan import PlannedFault, PlannedOperation, Planner, Round
 from endurance.resources import Resources
-from endurance.snapshot import Outage, Snapshot
+from endurance.snapshot import Container, Outage, Snapshot
 from endurance.testbed import COMMAND_SECONDS, Testbed
 from endurance.workload import Command, docker
 from swarm.errors import DeadlineError, SwarmError
@@ -170,6 +170,9 @@ class Run:
             try:
                 result = self._bed.run(host or manager, *words)
             except subprocess.TimeoutExpired:
+                if self._has_missed_end(words, host):
+                    self._journal.step(f"{text} hangs, because Docker has missed its end")
+                    return [text]
                 raise ViolationError(f"{text} has not ended in {COMMAND_SECONDS} s") from None
             if result.returncode:
                 text += f" failed: {' '.join(result.stderr.split())}"
@@ -177,6 +180,16 @@ class Run:
             if result.returncode:
                 return [text]
         return []
+
+    def _has_missed_end(self, words: Sequence[str], host: str) -> bool:
+        """Return whether ``docker run`` waits for a container without a process, as it does after a crash of containerd."""
+        if tuple(words[:2]) != ("docker", "run"):
+            return False
+        try:
+            process = Container.read(self._bed, host, workload.VISITOR).process
+        except (OSError, HTTPException):
+            return False
+        return process is not None and not process.exists()
 
     # Checks
 
