@@ -1,4 +1,4 @@
-"""Decides when a task is lost because its container engine does not answer."""
+"""Decides when a task is lost because its container engine does not answer, or has missed its end."""
 
 from __future__ import annotations
 
@@ -22,6 +22,10 @@ MIN_OUTAGE: Final = 12.0
 
 POLL: Final = 0.25
 
+LOOK_INTERVAL: Final = 15.0
+MAX_LOOKS: Final = 3
+"""An engine that is up has missed the end of a process if that is still unreported after this many looks."""
+
 
 class OutageGuard:
     """Watches one task while the engine cannot say what becomes of its container."""
@@ -33,9 +37,10 @@ class OutageGuard:
 
     def note_process(self, root: Path, pid: int, container_id: str) -> None:
         """Remember the container's first process; ``pid`` counts in the namespace of the engine with this root."""
-        if self._process is None:
+        if self._process is None or self._has_ended():  # a user may have restarted the container
             with contextlib.suppress(OSError), (root / f"proc/{pid}/cgroup").open("rb") as file:
                 if container_id.encode() in file.read():
+                    self.forget_process()
                     self._process = os.dup(file.fileno())
 
     def forget_process(self) -> None:
@@ -44,10 +49,10 @@ class OutageGuard:
             self._process = None
 
     async def run(self) -> None:
-        """Raise ContainerLostError when the container ends during an outage, or the outage has taken too long."""
+        """Raise ContainerLostError when the container ends without the engine's report, or an outage has taken too long."""
         engine, session, loop = self._host.engine, self._host.session, asyncio.get_running_loop()
         while True:
-            await engine.state.until(lambda: not engine.is_up)
+            await self._await_outage()
             await asyncio.sleep(POLL)  # there is no notification for another namespace's process
             if not engine.is_up and self._has_ended() and not self._needs_exit_code():
                 raise ContainerLostError("the container ended while its engine was down")
@@ -58,6 +63,17 @@ class OutageGuard:
                     f"the container engine did not answer for {limit:.0f} s: the container was "
                     "disconnected, and is stopped when the engine returns"
                 )
+
+    async def _await_outage(self) -> None:
+        """Meanwhile look at the process: if it ends while containerd restarts, Docker shows it as running for ever."""
+        engine, looks = self._host.engine, 0
+        while looks < MAX_LOOKS:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_INTERVAL):
+                    await engine.state.until(lambda: not engine.is_up)
+                return
+            looks = looks + 1 if self._has_ended() else 0
+        raise ContainerLostError("the container has ended, but its engine has not noticed")
 
     def _has_ended(self) -> bool:
         try:

@@ -467,6 +467,26 @@ async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
         guard.forget_process()
 
 
+async def test_a_task_is_lost_if_its_engine_misses_the_end_of_its_process(
+    engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.tasks.outage.LOOK_INTERVAL", 0.001)
+    await images.engine.up()
+    guard = OutageGuard(images, task())
+    first, restarted = [
+        await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE) for _ in range(2)
+    ]
+    guard.note_process(Path("/"), first.pid, "")
+    await first.communicate(b"\n")
+    guard.note_process(Path("/"), restarted.pid, "")
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(guard.run(), 0.1)
+    await restarted.communicate(b"\n")
+    with pytest.raises(ContainerLostError, match="its engine has not noticed"):
+        await guard.run()
+    guard.forget_process()
+
+
 @pytest.mark.parametrize("ended_with", ["engine", "host"])
 async def test_an_exit_code_of_zero_is_no_success_after_a_restart(
     engine: FakeEngine, images: ImageHost, ended_with: str
