@@ -1,7 +1,7 @@
 """The TLS connections of port 2377.
 
 - ``listener`` is the server side and ``dialer`` the client side. Both use ``relay`` to copy bytes between TLS and the
-  unix socket that gRPC uses.
+  unix socket that gRPC uses. ``channel`` tells the dialer when a channel is closed.
 - ``tls`` has the TLS settings, and ``sockets`` opens TCP and unix sockets.
 - ``grpc_errors`` puts gRPC's own failures into plain words.
 - ``grpc_options`` has the options of all gRPC channels and servers.

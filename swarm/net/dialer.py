@@ -2,8 +2,11 @@
 
 gRPC's own TLS rejects servers that do not select ALPN, which Docker engines stop doing after they renew their
 certificate. It also says little about why a handshake failed, and cannot skip the verification for the first contact with
-a cluster. So for each manager the dialer listens on a unix socket in a private directory, and relays each connection that
+a cluster. So for each channel the dialer listens on a unix socket in a private directory, and relays each connection that
 gRPC makes to it over TLS. gRPC only sees a closed socket when TLS fails; :meth:`TlsDialer.last_error` has the reason.
+
+Closing a channel does not make gRPC disconnect while one of its calls still exists, and the traceback of an error keeps a
+call until the next full garbage collection. So the dialer ends the connections of a closed channel itself.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import itertools
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -28,6 +31,7 @@ from swarm.errors import ExhaustedError, PreconditionError, UnavailableError
 from swarm.files import private_directory
 from swarm.identity.certs import MANAGER_NAME, CertificateError, Credentials
 from swarm.net import grpc_options
+from swarm.net.channel import ClosingChannel
 from swarm.net.relay import RelayConnection, TlsConnection, relay
 from swarm.net.sockets import listen_unix, serve, set_ack_timeout, split_target
 from swarm.net.tls import (
@@ -41,7 +45,7 @@ from swarm.net.tls import (
 )
 
 MAX_ROUTES: Final = 256
-"""Managers at the same time; the least recently used one without connections makes room for a new one."""
+"""Open channels; the oldest one without connections makes room for a new one."""
 
 MAX_CONNECTIONS: Final = 64
 """TLS connections to one manager; gRPC makes one per channel."""
@@ -54,8 +58,8 @@ the 5 seconds that callers wait, so that these learn the reason."""
 HANDSHAKE_TIMEOUT: Final = 10.0
 
 IDLE_SECONDS: Final = 30
-"""A channel without calls disconnects after this time. Closing it is not enough: while the traceback of an error refers
-to one of its calls, gRPC keeps connecting, so every call that failed during a partition would leave a connection."""
+"""A channel without calls disconnects after this time. It also stops a closed channel, which keeps trying to connect to
+its removed socket while one of its calls still exists."""
 
 CHANNEL_OPTIONS: Final[dict[str, int | str]] = dict(
     (
@@ -83,14 +87,16 @@ class DialError(UnavailableError):
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class _Route:
-    """A manager and the unix socket that leads to it; without a server name it is not verified."""
+    """A manager and the unix socket that leads one channel to it; without a server name it is not verified."""
 
     target: str
     server_name: str | None
     path: Path
     listener: socket.socket
-    last_used: int = 0
-    connections: int = 0
+    connections: set[RelayConnection] = field(default_factory=set)
+    """Those from gRPC."""
+    released: bool = False
+    """The channel is closed."""
     server: asyncio.Task[None] | None = None
 
 
@@ -117,7 +123,7 @@ class TlsDialer:
         self._redirects = redirects or {}
         self._credentials = credentials
         self._context = None if credentials is None else client_context(credentials)
-        self._routes: dict[tuple[str, str | None], _Route] = {}
+        self._routes: dict[Path, _Route] = {}
         self._errors: dict[str, DialError] = {}
         self._group: asyncio.TaskGroup | None = None
         self._stopped = False
@@ -145,10 +151,10 @@ class TlsDialer:
             UnavailableError: :meth:`run` has ended.
             InvalidArgumentError: the target is not ``host:port``.
             PreconditionError: there are no roots to verify a manager with.
-            ExhaustedError: too many managers are in use.
+            ExhaustedError: too many channels are in use.
             HostError: the socket cannot be created.
         """
-        return _channel(self.route(target, server_name=server_name), server_name, options)
+        return self._channel(self._open(target, server_name), server_name, options)
 
     def unverified_channel(self, target: str) -> grpc.aio.Channel:
         """Open a channel to any server, without verifying it or sending a certificate.
@@ -156,29 +162,44 @@ class TlsDialer:
         Only for fetching the root CA, whose digest the caller must compare with the join token. Raises as
         :meth:`channel`.
         """
-        return _channel(self.route(target, server_name=None), target, ())
+        return self._channel(self._open(target, None), target, ())
 
     def route(self, target: str, *, server_name: str | None = MANAGER_NAME) -> str:
-        """Return the gRPC target of the unix socket that leads to a manager. Raises as :meth:`channel`."""
+        """Return the gRPC target of a new unix socket that leads to a manager. Raises as :meth:`channel`."""
+        return f"unix:{self._open(target, server_name).path}"
+
+    def _channel(
+        self, route: _Route, authority: str, options: Sequence[ChannelOption]
+    ) -> grpc.aio.Channel:
+        own = {"grpc.default_authority": authority, **dict(grpc_options.idle(IDLE_SECONDS))}
+        merged = {**CHANNEL_OPTIONS, **own, **dict(options)}
+        channel = grpc.aio.insecure_channel(f"unix:{route.path}", options=list(merged.items()))
+        return ClosingChannel(channel, functools.partial(self._release, route))
+
+    def _open(self, target: str, server_name: str | None) -> _Route:
         if self._stopped:
             raise UnavailableError(f"not connecting to {target}: this process is stopping")
         if server_name is not None and self._context is None:
             raise PreconditionError(_NO_ROOT)
         split_target(target)
-        route = self._routes.get((target, server_name))
-        if route is None:
-            if not self._routes:
-                self._remove_stale_sockets()
-            self._make_room()
-            path = private_directory(self.directory) / f"{next(self._counter)}.sock"
-            route = _Route(
-                target=target, server_name=server_name, path=path, listener=listen_unix(path)
-            )
-            self._routes[target, server_name] = route
-            if self._group is not None:
-                self._start(self._group, route)
-        route.last_used = next(self._counter)
-        return f"unix:{route.path}"
+        if not self._routes:
+            self._remove_stale_sockets()
+        self._make_room()
+        path = private_directory(self.directory) / f"{next(self._counter)}.sock"
+        route = self._routes[path] = _Route(
+            target=target, server_name=server_name, path=path, listener=listen_unix(path)
+        )
+        if self._group is not None:
+            self._start(self._group, route)
+        return route
+
+    def _release(self, route: _Route) -> None:
+        """Disconnect a closed channel. An attempt to connect goes on, because its error explains the next failure."""
+        route.released = True
+        for local in tuple(route.connections):
+            local.abort()
+        if not route.connections:
+            self._close(route)
 
     async def connect(self, target: str, protocol: str) -> TlsConnection:
         """Connect to a manager without gRPC, and offer it an ALPN protocol. Any thread may call this.
@@ -196,8 +217,8 @@ class TlsDialer:
     def forget(self, target: str) -> None:
         """Close all connections to a manager, and the sockets that lead to it."""
         self._errors.pop(target, None)
-        for key in [key for key in self._routes if key[0] == target]:
-            self._close(self._routes.pop(key))
+        for route in [each for each in self._routes.values() if each.target == target]:
+            self._close(route)
 
     async def run(self) -> None:
         """Serve channels until cancelled, then close all connections and sockets."""
@@ -216,17 +237,16 @@ class TlsDialer:
 
     def close(self) -> None:
         """Close all connections and sockets; :meth:`run` also does this when it ends."""
-        for route in self._routes.values():
+        for route in tuple(self._routes.values()):
             self._close(route)
-        self._routes.clear()
 
     def _make_room(self) -> None:
         if len(self._routes) < MAX_ROUTES:
             return
-        idle = [key for key, route in self._routes.items() if not route.connections]
+        idle = [route for route in self._routes.values() if not route.connections]
         if not idle:
-            raise ExhaustedError(f"already connected to {MAX_ROUTES} managers")
-        self._close(self._routes.pop(min(idle, key=lambda key: self._routes[key].last_used)))
+            raise ExhaustedError(f"already has {MAX_ROUTES} channels to managers")
+        self._close(idle[0])
 
     def _start(self, group: asyncio.TaskGroup, route: _Route) -> None:
         handle = functools.partial(self._serve, route)
@@ -247,8 +267,9 @@ class TlsDialer:
                 with contextlib.suppress(OSError):
                     path.unlink()
 
-    @staticmethod
-    def _close(route: _Route) -> None:
+    def _close(self, route: _Route) -> None:
+        if self._routes.pop(route.path, None) is None:
+            return
         if route.server is None:
             route.listener.close()
         else:
@@ -256,17 +277,21 @@ class TlsDialer:
         with contextlib.suppress(OSError):
             route.path.unlink()
 
+    def _may_connect(self, route: _Route) -> bool:
+        same = [each for each in self._routes.values() if each.target == route.target]
+        return not route.released and sum(len(each.connections) for each in same) < MAX_CONNECTIONS
+
     async def _serve(self, route: _Route, sock: socket.socket, _: object) -> None:
         """Relay one gRPC connection."""
-        if route.connections >= MAX_CONNECTIONS:
+        if not self._may_connect(route):
             return
-        route.connections += 1
         local = RelayConnection()
+        route.connections.add(local)
         remote = None
         try:
             await local.adopt(sock)
             remote = await self._dial(route)
-            if remote is None:
+            if remote is None or route.released:
                 return
             remote.first_byte.add_done_callback(lambda _: self._errors.pop(route.target, None))
             remote.on_closed = functools.partial(self._check_rejected, route, remote, local)
@@ -275,10 +300,12 @@ class TlsDialer:
             log.exception("dialer.connection.failed", target=route.target)
             self._failed(route, error)
         finally:
-            route.connections -= 1
+            route.connections.remove(local)
             local.abort()
             if remote is not None:
                 remote.abort()
+            if route.released and not route.connections:
+                self._close(route)
 
     def _check_rejected(self, route: _Route, remote: TlsConnection, local: RelayConnection) -> None:
         """Record that the server closed the connection before it sent anything.
@@ -335,14 +362,6 @@ class TlsDialer:
             del self._errors[next(iter(self._errors))]
         if previous is None or previous.fault is not fault:
             log.warning("dialer.connection.refused", target=route.target, reason=fault.value)
-
-
-def _channel(
-    unix_target: str, authority: str, options: Sequence[ChannelOption]
-) -> grpc.aio.Channel:
-    own = {"grpc.default_authority": authority, "grpc.client_idle_timeout_ms": 1000 * IDLE_SECONDS}
-    merged = {**CHANNEL_OPTIONS, **own, **dict(options)}
-    return grpc.aio.insecure_channel(unix_target, options=list(merged.items()))
 
 
 async def _connect_tls(

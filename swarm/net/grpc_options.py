@@ -50,6 +50,11 @@ def keepalive(interval: float, timeout: float) -> Options:
     )
 
 
+def idle(seconds: int) -> Options:
+    """Disconnect, and stop connecting, after this time without calls. By default gRPC waits 30 minutes."""
+    return (("grpc.client_idle_timeout_ms", 1000 * seconds),)
+
+
 def client(limit: int = MAX_MESSAGE) -> Options:
     """Return the options of a channel to one of our servers, which reconnects quickly and ignores HTTP proxies."""
     return (*message_limits(limit, limit), *reconnect(), ("grpc.enable_http_proxy", 0))

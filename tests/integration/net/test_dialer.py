@@ -19,6 +19,7 @@ import pytest
 import structlog.testing
 from support.certificates import MANAGER, WORKER, Cluster
 from support.ports import free_port
+from support.waiting import until
 
 from swarm.errors import (
     ExhaustedError,
@@ -52,6 +53,12 @@ async def failure(dialer: TlsDialer, target: str, server_name: str = MANAGER_NAM
 
 def unused_target() -> str:
     return f"127.0.0.1:{free_port()}"
+
+
+def connections_to(port: int) -> int:
+    """Count the established TCP connections to a port on loopback."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+    return len({row[1] for row in rows if row[2:4] == [f"0100007F:{port:04X}", "01"]})
 
 
 # Verification
@@ -328,7 +335,63 @@ async def test_a_closed_channel_stops_connecting_although_its_error_is_still_hel
         assert held.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_number_of_managers_is_limited(
+async def test_a_closed_channel_disconnects_although_its_calls_are_still_held(
+    serve: Serve, dial: Dial, manager: Credentials, worker: Credentials
+) -> None:
+    """Tracebacks hold calls until the next full garbage collection, and gRPC keeps their connection."""
+    async with serve(manager) as served, dial(worker) as dialer:
+        async with dialer.channel(served.target) as other:
+            assert await who(other) == WORKER
+            async with dialer.channel(served.target) as channel:
+                held: Any = channel.unary_stream("/t/Hang")(b"")
+                assert await held.read() == b"started"
+                assert connections_to(served.port) == 2
+            await until(lambda: connections_to(served.port) == 1)
+            assert await who(other) == WORKER
+        await until(lambda: connections_to(served.port) == 0)
+        assert held.cancelled()
+        await until(lambda: not any(dialer.directory.iterdir()))
+        assert dialer.last_error(served.target) is None
+
+
+async def test_an_attempt_that_outlasts_its_channel_still_gives_the_reason(
+    dial: Dial, worker: Credentials
+) -> None:
+    arrived, closed = asyncio.Event(), asyncio.Event()
+
+    async def hang_up_later(reader: asyncio.StreamReader, _: object) -> None:
+        await reader.read(10)
+        arrived.set()
+        await closed.wait()
+
+    async with plain_server(hang_up_later) as target, dial(worker) as dialer:
+        async with dialer.channel(target) as channel:
+            channel.get_state(try_to_connect=True)
+            await asyncio.wait_for(arrived.wait(), 20)
+        closed.set()
+        await until(lambda: dialer.last_error(target) is not None)
+
+
+async def test_closed_channels_do_not_count_towards_the_limit(
+    serve: Serve,
+    dial: Dial,
+    manager: Credentials,
+    worker: Credentials,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(dialer_module, "MAX_CONNECTIONS", 1)
+    async with serve(manager) as served, dial(worker) as dialer:
+        async with dialer.channel(served.target) as channel:
+            held: Any = channel.unary_stream("/t/Hang")(b"")
+            assert await held.read() == b"started"
+            with pytest.raises(grpc.aio.AioRpcError):
+                await call(dialer, served.target)
+        async with dialer.channel(served.target) as channel:
+            reply: Any = channel.unary_unary("/t/Who")(b"", timeout=20, wait_for_ready=True)
+            assert await reply == WORKER.encode()
+
+
+async def test_number_of_channels_is_limited(
     serve: Serve,
     dial: Dial,
     manager: Credentials,
@@ -368,11 +431,10 @@ async def test_a_route_that_is_opened_while_the_dialer_stops_leads_nowhere(
         dialer.route("127.0.0.1:3")
 
 
-async def test_each_manager_has_one_socket(dial: Dial, worker: Credentials) -> None:
+async def test_each_route_has_its_own_private_socket(dial: Dial, worker: Credentials) -> None:
     async with dial(worker) as dialer:
         path = dialer.route("192.0.2.1:2377")
-        assert dialer.route("192.0.2.1:2377") == path
-        assert dialer.route("192.0.2.1:2377", server_name=ROOT_NAME) != path
+        assert dialer.route("192.0.2.1:2377") != path
         assert dialer.directory.stat().st_mode & 0o777 == 0o700
 
 
