@@ -49,6 +49,10 @@ TIMEOUT: Final = 60.0
 CLOSE_GRACE: Final = 1.0
 """Seconds for calls on a failed channel to learn of the failure."""
 
+IDLE_SECONDS: Final = 30
+"""A channel without calls disconnects after this time. So does a replaced one, which goes on connecting while the
+traceback of an error refers to one of its calls."""
+
 
 class ManagerProxy(grpc.GenericRpcHandler):
     """Forwards requests and responses as bytes.
@@ -120,7 +124,11 @@ class ManagerProxy(grpc.GenericRpcHandler):
         old = self._channel
         if old is not None and old.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             return old
-        options = (*grpc_options.client(), *grpc_options.OWN_CONNECTIONS)
+        options = (
+            *grpc_options.client(),
+            *grpc_options.OWN_CONNECTIONS,
+            *grpc_options.idle(IDLE_SECONDS),
+        )
         new = self._channel = grpc.aio.insecure_channel(self._target, options=options)
         if old is not None:
             await old.close(CLOSE_GRACE)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+
 import grpc
 import grpc.aio
 import pytest
@@ -54,3 +57,40 @@ async def test_calls_and_streams_name_the_problem_of_the_manager(tmp_path):
     finally:
         await proxy.close()
         await agent.stop(None)
+
+
+@pytest.mark.long
+async def test_replaced_channels_stop_connecting_without_a_garbage_collection(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("agent.api.proxy.IDLE_SECONDS", 1)
+    attempts = []
+
+    def hang_up(_, writer):
+        attempts.append(None)
+        writer.close()
+
+    (tmp_path / MANAGER_SOCKET).parent.mkdir(exist_ok=True)
+    manager = await asyncio.start_unix_server(hang_up, tmp_path / MANAGER_SOCKET)
+    proxy = ManagerProxy(tmp_path, lambda: None, str)
+    agent = grpc.aio.server(handlers=[proxy])
+    agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
+    await agent.start()
+    gc.disable()
+    try:
+        async with grpc.aio.insecure_channel(f"unix:{tmp_path}/agent.sock") as channel:
+            for _ in range(3):
+                with pytest.raises(grpc.aio.AioRpcError, match="is not answering"):
+                    await channel.unary_unary(f"/{SERVICE}/{METHOD}")(b"")
+        await proxy.close()
+        for _ in range(20):
+            attempts.clear()
+            await asyncio.sleep(1)  # twice the longest pause between attempts
+            if not attempts:
+                break
+        assert not attempts
+    finally:
+        gc.enable()
+        await proxy.close()
+        await agent.stop(None)
+        manager.close()
