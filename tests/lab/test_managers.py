@@ -85,8 +85,11 @@ def test_one_to_three_to_five_to_three_managers_under_load(managers: Cluster) ->
             lab.join(host, lab.state.require("m2").address, token)
         await_managers(lab, "m1", 5)
         first = managers.serve("w1", "before", "load")
-        managers.swarm("m3", "node", "demote", node_id(managers, leader_of(lab, "m1")))
+        leader = node_id(managers, leader_of(lab, "m1"))
+        await_writes(ledger, 3)
+        managers.swarm("m3", "node", "demote", leader)
         await_managers_anywhere(managers, 4)
+        await_writes(ledger, 3)
         managers.swarm("m5", "leave")
         second = managers.serve("w1", "after", "load")
         await_managers_anywhere(managers, 3)
@@ -229,6 +232,7 @@ def test_a_bridge_node_keeps_the_swarm_going(managers: Cluster) -> None:
     def has_settled() -> bool:
         """One manager has led for 40 writes, and for two of the longest election timeouts."""
         nonlocal since, written
+        ledger.burst()
         found = ""
         with contextlib.suppress(SwarmError, StopIteration):  # a stall has caused an election
             found = leader_of(lab, bridge)

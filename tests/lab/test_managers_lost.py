@@ -104,6 +104,7 @@ def test_a_manager_with_a_full_disk_says_so_and_recovers(managers: Cluster) -> N
             await_writes(ledger, 5)
 
             def full() -> bool:
+                ledger.burst()
                 fill_up(fill)  # again and again: a file that is replaced leaves room
                 return "disk is full" in info_error(managers, host)
 

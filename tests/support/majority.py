@@ -86,10 +86,15 @@ def leader_of(lab: Lab, host: str) -> str:
 
 
 def await_writes(ledger: Ledger, count: int) -> None:
-    """Wait for so many more acknowledgements."""
+    """Wait for so many more acknowledgements. They come in a burst, which outlasts this call."""
     seen = len(ledger.times)
+
+    def has_written() -> bool:
+        ledger.burst()
+        return len(ledger.times) >= seen + count
+
     wait_until(
-        lambda: len(ledger.times) >= seen + count,
+        has_written,
         seconds=90,
         what=lambda: f"{len(ledger.times) - seen} of {count} writes: {ledger.failures[-3:]}",
     )

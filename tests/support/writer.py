@@ -15,8 +15,9 @@ from swarm.errors import NotFoundError, SwarmError
 from swarmctl.lab.cluster import Lab
 
 CALL_SECONDS = 20.0
-PAUSE = 0.02
-"""Without it, the writer and the managers would use all CPU time."""
+PAUSE, BURST_PAUSE = 0.25, 0.02
+"""A burst takes most of a core, which managers that start need."""
+BURST_SECONDS = 2.0
 
 
 @dataclass(slots=True)
@@ -28,12 +29,18 @@ class Ledger:
         removed: names whose removal was acknowledged.
         times: when each write was acknowledged (monotonic seconds).
         failures: writes that ended in an error; they may have taken effect or not.
+        burst_end: until when writes follow each other closely.
     """
 
     created: dict[str, str] = field(default_factory=dict)
     removed: set[str] = field(default_factory=set)
     times: list[float] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
+    burst_end: float = 0.0
+
+    def burst(self) -> None:
+        """Ask for many writes, so that what the test does next meets some of them in flight."""
+        self.burst_end = time.monotonic() + BURST_SECONDS
 
 
 @dataclass(slots=True)
@@ -56,6 +63,7 @@ class Writer:
     def running(self) -> Iterator[Ledger]:
         """Write while the block runs."""
         thread = threading.Thread(target=self._run, daemon=True)
+        self.ledger.burst()
         thread.start()
         try:
             yield self.ledger
@@ -65,7 +73,7 @@ class Writer:
 
     def _run(self) -> None:
         for number, host in zip(itertools.count(), itertools.cycle(self.hosts)):
-            if self._stop.wait(PAUSE):
+            if self._stop.wait(BURST_PAUSE if time.monotonic() < self.ledger.burst_end else PAUSE):
                 return
             name = f"{self.prefix}{number}"
             try:
