@@ -206,13 +206,14 @@ def test_a_stack(hosts, tmp_path):
     assert "127.0.0.1:9000->80/tcp" in cluster.swarm("m1", "service", "ps", "shop_admin")
     assert "->" not in hosts.docker("m1", "ps", "--format", "{{.Ports}}")
 
-    hosts.docker("m1", "service", "scale", "-d", "shop_db=1")
+    cluster.serve("m1", "client", "shop_back")
+    assert "shop_db.1." in cluster.attempt("m1", "trace", "client", "db.1").stdout
+
+    hosts.docker("m1", "service", "scale", "-d", "shop_db=1")  # db.1 is unhealthy without its peer
     error = hosts.refusal(
         "m1", "run", "--network", "shop_back", "--ip", "10.50.0.12", "busybox", "ls"
     )
     assert "shop_db" in error
-    cluster.serve("m1", "client", "shop_back")
-    assert "shop_db.1." in cluster.attempt("m1", "trace", "client", "db.1").stdout
     explanation = "slot 2 of service shop_db has no running task"
     eventually(lambda: explanation in cluster.attempt("m1", "trace", "client", "db.2").stdout, True)
     cluster.remove("m1", "client")
