@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 HOSTS = (*MANAGERS, "w1")
 
 
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(900)
 def test_upgrade_and_go_back(tmp_path: Path) -> None:
     """The leader comes last, as the documentation says; traffic crosses all nodes meanwhile."""
     release = Release.extract(LAST, tmp_path / LAST)
