@@ -89,8 +89,9 @@ test-tools: $(STAMP) $(PROGRAMS)
 test-all: test-tools
 	$(WITH_ENGINES) $(PYTEST) -m "long or hypothesis" --hypothesis-profile all --costs 60 $(ARGS)
 
+# Collecting all files would take a third of the time.
 test-distribution: test-tools
-	$(PYTEST) -m distribution --costs 10 $(ARGS)
+	$(PYTEST) -o testpaths="$$(grep -rl --include='test_*.py' 'mark\.distribution' tests)" -m distribution --costs 10 $(ARGS)
 
 test-migration-kernel: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test kernel
