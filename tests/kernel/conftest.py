@@ -23,7 +23,7 @@ from netns.dataplane.conftest import Child, Node, World, network_of
 from support.labs import ForkingLab
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
-TIMEOUT = 2000
+TIMEOUT = 3000
 """Seconds after which a guest counts as hung."""
 LAST = ("test_demo", "test_engine")
 """These start gRPC's threads in pytest, which the other tests fork."""
@@ -111,6 +111,7 @@ def _boot(session: pytest.Session) -> Results:
         share=share,
         environment={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OVERSWARM_GUEST": "1"},
         timeout=TIMEOUT,
+        slow_clock=True,
     )
     figures = [f"guest: {result.seconds:.0f} s"]
     if os.environ.get("OVERSWARM_GUEST_OUTPUT"):

@@ -27,8 +27,11 @@ PACKAGES = ("agent", "manager", "swarm", "swarmctl", "tests")
 PREPARE_SECONDS = 300
 MEMORY = 2048
 """MiB."""
-PATIENCE = 15
-"""How many times slower than usual things may be in the guest."""
+PATIENCE, REAL_TIME_PATIENCE = 8, 15
+"""How many times slower than usual things may be in the guest, by a slow clock and by the real one."""
+
+SLOW_CLOCK = ("tsc_early_khz=12000000", "pmtmr=0", "nohpet", "noapictimer")
+"""Kernel options that overstate the processor's frequency about five times, and hide the timers that would correct it."""
 
 KERNEL_OPTIONS = (
     *("console=ttyS0", "loglevel=5", "panic=-1"),
@@ -52,19 +55,21 @@ BOOT_MODULES = (
     "9pnet",
     "9pnet_virtio",
     "9p",
+    "overlay",
 )
 """What reaches the root file system, in the order of their needs; the rest loads itself."""
 
 _INIT = """#!/bin/busybox sh
 b=/bin/busybox
-$b mkdir -p /proc /sys /dev /new /host
+$b mkdir -p /proc /sys /dev /new /host /empty
 $b mount -t proc proc /proc
 $b mount -t sysfs sys /sys
 $b mount -t devtmpfs dev /dev
 for m in {modules}; do [ ! -e /$m.ko ] || $b insmod /$m.ko || echo "no module $m"; done
 opts=trans=virtio,version=9p2000.L,msize=512000
-$b mount -t 9p -o ro,cache=loose,$opts root /new || $b poweroff -f
-$b mount -o bind /new /host
+$b mount -t 9p -o ro,cache=loose,$opts root /host || $b poweroff -f
+# Unlike 9p, an overlay remembers directories and missing files. Without an upper layer, it needs two lower ones.
+$b mount -t overlay -o lowerdir=/host:/empty root /new || $b poweroff -f
 for d in /tmp /run /var/lib; do $b mount -t tmpfs tmpfs /new$d; done
 $b mkdir -p /new/run/out /new/run/netns
 for d in {keep}; do  # what the checkout needs of what tmpfs has just hidden
@@ -161,6 +166,7 @@ def run(
     environment: Mapping[str, str] | None = None,
     timeout: float = 600,
     cores: int = 1,
+    slow_clock: bool = False,
     say: Callable[[str], None] | None = None,
 ) -> Result:
     """Boot, run a command in the checkout, and power off.
@@ -172,6 +178,7 @@ def run(
         environment: further variables for the command.
         timeout: seconds; then the emulator is killed.
         cores: more than one only on an idle host. On a busy one, each waits for the others in a busy loop.
+        slow_clock: only with one core. In real time, the timers of a few idle daemons can take nearly all of it.
         say: called with what the command prints, while it does.
     """
     for package in PACKAGES:  # the guest cannot write them, and compiles slowly
@@ -183,7 +190,7 @@ def run(
         "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}",
         "PYTHONDONTWRITEBYTECODE": "1",
         "PYTHONUNBUFFERED": "1",
-        "SWARM_LAB_TIMEOUT_FACTOR": str(PATIENCE),
+        "SWARM_LAB_TIMEOUT_FACTOR": str(PATIENCE if slow_clock else REAL_TIME_PATIENCE),
         **(environment or {}),
     }
     exports = "\n".join(f"export {key}={shlex.quote(value)}" for key, value in environment.items())
@@ -198,7 +205,7 @@ def run(
         *("-smp", str(cores), "-m", str(MEMORY)),
         *("-serial", f"file:{console}", "-initrd", str(share / "initramfs")),
         *("-kernel", str(next((cache / "root/boot").glob("vmlinuz-*")))),
-        *("-append", " ".join(KERNEL_OPTIONS)),
+        *("-append", " ".join(KERNEL_OPTIONS + (SLOW_CLOCK if slow_clock else ()))),
         *("-fsdev", "local,id=root,path=/,security_model=none,multidevs=remap,readonly=on"),
         *("-device", "virtio-9p-pci,fsdev=root,mount_tag=root"),
         *("-fsdev", f"local,id=out,path={share},security_model=none"),
