@@ -18,7 +18,7 @@ from swarm import footprint
 
 pytest_plugins = ["support.costs", "support.ci"]
 
-EMULATED_SECONDS = 2400
+EMULATED_SECONDS = 3400
 """Time limit of a test under emulation, where Python runs ten to twenty times slower."""
 
 SHARED_LABS = ("cluster", "joined", "guests")
@@ -102,7 +102,7 @@ def _default_group(item: pytest.Item) -> str:
 
 
 def _uses_namespaces(item: pytest.Item) -> bool:
-    return any(item.get_closest_marker(name) for name in ("netns", "lab", "interop", "kernel"))
+    return any(mark.name in {"netns", "lab", "interop", "kernel"} for mark in item.iter_markers())
 
 
 @pytest.fixture

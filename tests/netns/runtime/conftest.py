@@ -19,9 +19,9 @@ MakeSpec = Callable[..., ContainerSpec]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    here = Path(__file__).parent
+    here = f"{Path(__file__).parent}/"
     for item in items:
-        if here in item.path.parents:
+        if str(item.path).startswith(here):  # Path.parents takes half a second for all items
             item.add_marker(pytest.mark.netns)
             item.add_marker(pytest.mark.skipif(os.geteuid() != 0, reason="needs root"))
 
