@@ -18,7 +18,7 @@ help:
 	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
-	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (40 minutes)"
+	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (45 to 55 minutes)"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
