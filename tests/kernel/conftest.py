@@ -27,6 +27,8 @@ TIMEOUT = 3000
 """Seconds after which a guest counts as hung."""
 LAST = ("test_demo", "test_engine")
 """These start gRPC's threads in pytest, which the other tests fork."""
+REAL_TIME = ("half_migrated",)
+"""These have their timeouts and heartbeat period for the real clock."""
 
 Results = dict[str, list[tuple[str, str]]]
 _RESULTS = pytest.StashKey[Results | BaseException]()
@@ -111,7 +113,7 @@ def _boot(session: pytest.Session) -> Results:
         share=share,
         environment={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OVERSWARM_GUEST": "1"},
         timeout=TIMEOUT,
-        slow_clock=True,
+        slow_clock=not any(item.path.stem in REAL_TIME for item in items),
     )
     figures = [f"guest: {result.seconds:.0f} s"]
     if os.environ.get("OVERSWARM_GUEST_OUTPUT"):

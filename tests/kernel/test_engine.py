@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from kernel.machine import PATIENCE
 from support.cluster import Cluster
 from support.mixed import engine_lab, engines_in
 from support.services import Service, make, process, scheduler
@@ -28,11 +27,11 @@ from swarm.errors import NotFoundError
 from swarmctl.lab.capture import Capture
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import BUSYBOX, IMAGE, DockerEngine
-from swarmctl.lab.processes import wait_until
+from swarmctl.lab.processes import TIMEOUT_FACTOR, wait_until
 
 pytestmark = pytest.mark.timeout(1200)
 
-CALL_SECONDS = 20 * PATIENCE
+CALL_SECONDS = 20 * TIMEOUT_FACTOR
 CGROUPS = Path("/sys/fs/cgroup")
 MODPROBE = Path("/proc/sys/kernel/modprobe")
 IPVS = ("ip_vs", "ip_vs_rr", "xt_ipvs")
@@ -155,7 +154,9 @@ def ours(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sides]:
     address = lab.state.require("m1").address
     listen = f"{address}:2377"
     request = local_pb2.InitRequest(
-        listen_addr=listen, advertise_addr=address, dispatcher_heartbeat_ns=int(5e9 * PATIENCE)
+        listen_addr=listen,
+        advertise_addr=address,
+        dispatcher_heartbeat_ns=int(5e9 * TIMEOUT_FACTOR),
     )
     with lab.client("m1") as client:
         client.local.Init(request, timeout=CALL_SECONDS)
@@ -321,7 +322,7 @@ def theirs(ours: Sides) -> Sides:
         "init",
         "--advertise-addr",
         boss.address,
-        f"--dispatcher-heartbeat={5 * PATIENCE:g}s",
+        f"--dispatcher-heartbeat={5 * TIMEOUT_FACTOR:g}s",
         timeout=CALL_SECONDS,
     )
     token = boss.docker("swarm", "join-token", "-q", "worker").strip()
