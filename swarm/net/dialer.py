@@ -95,6 +95,8 @@ class _Route:
     listener: socket.socket
     connections: set[RelayConnection] = field(default_factory=set)
     """Those from gRPC."""
+    shared: bool = False
+    """It is from :meth:`TlsDialer.route`, so no channel owns it."""
     released: bool = False
     """The channel is closed."""
     server: asyncio.Task[None] | None = None
@@ -165,8 +167,16 @@ class TlsDialer:
         return self._channel(self._open(target, None), target, ())
 
     def route(self, target: str, *, server_name: str | None = MANAGER_NAME) -> str:
-        """Return the gRPC target of a new unix socket that leads to a manager. Raises as :meth:`channel`."""
-        return f"unix:{self._open(target, server_name).path}"
+        """Return the gRPC target of a unix socket that leads to a manager, for the caller's own channels.
+
+        Repeated calls return the same one. Raises as :meth:`channel`.
+        """
+        same = (each for each in self._routes.values() if each.shared and each.target == target)
+        route = next((each for each in same if each.server_name == server_name), None)
+        if route is None:
+            route = self._open(target, server_name)
+            route.shared = True
+        return f"unix:{route.path}"
 
     def _channel(
         self, route: _Route, authority: str, options: Sequence[ChannelOption]

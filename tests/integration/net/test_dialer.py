@@ -431,10 +431,13 @@ async def test_a_route_that_is_opened_while_the_dialer_stops_leads_nowhere(
         dialer.route("127.0.0.1:3")
 
 
-async def test_each_route_has_its_own_private_socket(dial: Dial, worker: Credentials) -> None:
+async def test_each_manager_has_one_socket(dial: Dial, worker: Credentials) -> None:
     async with dial(worker) as dialer:
         path = dialer.route("192.0.2.1:2377")
-        assert dialer.route("192.0.2.1:2377") != path
+        await dialer.channel("192.0.2.1:2377").close()
+        assert [f"unix:{each}" for each in dialer.directory.iterdir()] == [path]
+        assert dialer.route("192.0.2.1:2377") == path
+        assert dialer.route("192.0.2.1:2377", server_name=ROOT_NAME) != path
         assert dialer.directory.stat().st_mode & 0o777 == 0o700
 
 
