@@ -18,7 +18,7 @@ help:
 	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
-	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (45 to 55 minutes)"
+	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (50 minutes)"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
@@ -89,9 +89,8 @@ test-tools: $(STAMP) $(PROGRAMS)
 test-all: test-tools
 	$(WITH_ENGINES) $(PYTEST) -m "long or hypothesis" --hypothesis-profile all --costs 60 $(ARGS)
 
-# Collecting all files would take a third of the time.
 test-distribution: test-tools
-	$(PYTEST) -o testpaths="$$(grep -rl --include='test_*.py' 'mark\.distribution' tests)" -m distribution --costs 10 $(ARGS)
+	$(PYTEST) -m distribution --costs 10 $(ARGS)
 
 test-migration-kernel: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test kernel
