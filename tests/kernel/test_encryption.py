@@ -108,6 +108,8 @@ def test_keys_rotate_under_traffic_without_loss(
         for node in (site.one, site.two):
             node.plane("set_keys", KEYS[first : first + 3])
             assert site.c.ping("10.0.2.3", count=20, timeout=SLOW) == 20
+            for container in (site.a, site.b):
+                container.call("ping_await", 3, 30.0)
     results = [site.a.call("ping_stop"), site.b.call("ping_stop")]
     record_property("pings sent and answered", results)
     for sent, answered in results:

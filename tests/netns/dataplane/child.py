@@ -176,6 +176,7 @@ class Background:
 
 _background: dict[str, Background] = {}
 _servers: list[Any] = []
+_pinged = threading.Event()
 
 
 def finish(name: str) -> Any:
@@ -201,10 +202,18 @@ def ping_start(
             while not stop.is_set() or sent < MIN_PINGS:
                 sent += 1
                 answered += pinger.ping(timeout)
+                _pinged.set()
                 stop.wait(interval)
         return sent, answered
 
     _background["ping"] = Background(work)
+
+
+def ping_await(count: int, timeout: float) -> None:
+    """Wait until :func:`ping_start` has finished this many more requests."""
+    for _ in range(count):
+        _pinged.clear()
+        assert _pinged.wait(timeout), "the pings have stopped"
 
 
 def ping_stop() -> tuple[int, int]:
