@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.caching import bytes_cache
 from swarm.errors import WireError
 from swarm.model import GenericResource, Platform, Resources, ServiceSpec, Task, TaskSpec
 
@@ -111,7 +111,7 @@ def serialize_resources(resources: Iterable[GenericResource]) -> tuple[bytes, ..
     return tuple(map(codec.dumps, resources))
 
 
-@lru_cache(maxsize=1024)
+@bytes_cache(maxsize=1024)
 def parse_placement(data: bytes | None) -> Placement:
     """Return the placement rules in ``TaskSpec.placement``."""
     message = parse(specs_pb2.Placement(), data)
@@ -123,7 +123,7 @@ def parse_placement(data: bytes | None) -> Placement:
     )
 
 
-@lru_cache(maxsize=1024)
+@bytes_cache(maxsize=1024)
 def _resources(data: bytes | None) -> ResourceRequirements:
     message = parse(types_pb2.ResourceRequirements(), data)
     has_swappiness = message.HasField("memory_swappiness")
@@ -138,7 +138,7 @@ def _resources(data: bytes | None) -> ResourceRequirements:
     )
 
 
-@lru_cache(maxsize=1024)
+@bytes_cache(maxsize=1024)
 def _restart_policy(data: bytes | None) -> RestartPolicy:
     if data is None:
         return RestartPolicy()
@@ -153,7 +153,7 @@ def _restart_policy(data: bytes | None) -> RestartPolicy:
     )
 
 
-@lru_cache(maxsize=1024)
+@bytes_cache(maxsize=1024)
 def _update_config(data: bytes | None) -> UpdateConfig:
     if data is None:
         return UpdateConfig()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import lru_cache
 from typing import Final, NamedTuple
 
 from google.protobuf import any_pb2
 
 from manager.cluster.annotations import DNS_LABEL, MAX_NAME
 from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.caching import bytes_cache
 from swarm.contract import PROCESS_KIND
 from swarm.errors import InvalidArgumentError
 from swarm.model import GenericRuntimeSpec, TaskSpec
@@ -32,7 +32,7 @@ def files_of(task: TaskSpec) -> tuple[FileReference, ...]:
     return () if task.container is None else _files_of(task.container)
 
 
-@lru_cache(maxsize=4096)
+@bytes_cache(maxsize=4096)
 def _files_of(container: bytes) -> tuple[FileReference, ...]:
     spec = container_of(TaskSpec(container=container))
     return (

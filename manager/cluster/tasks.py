@@ -9,7 +9,6 @@ Source: SwarmKit ``manager/resourceapi/allocator.go`` and ``manager/orchestrator
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import lru_cache
 from typing import Final
 
 from manager.cluster.addresses import (
@@ -23,6 +22,7 @@ from manager.cluster.nodes import has_overlay_driver
 from manager.cluster.policy import check_node_policy, escapes_limits
 from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
+from swarm.caching import bytes_cache
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -173,7 +173,7 @@ def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
     return actual == wanted
 
 
-@lru_cache(maxsize=256)
+@bytes_cache(maxsize=256)
 def _without_login(container: bytes | None) -> bytes:
     message = container_of(TaskSpec(container=container))
     message.ClearField("pull_options")

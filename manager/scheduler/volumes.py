@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 
 from manager.cluster.tasks import is_assigned
 from manager.scheduler.slots import Slot
 from manager.store import View, name_of
+from swarm.caching import bytes_cache
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskSpec
 from swarm.specs import container_of
 
@@ -55,7 +55,7 @@ def why_not_home(view: View, service: Service, slot: Slot, explain: Callable[[No
     )
 
 
-@lru_cache(maxsize=256)
+@bytes_cache(maxsize=256)
 def _writable_sources(container: bytes | None) -> frozenset[str]:
     mounts = container_of(TaskSpec(container=container)).mounts
     return frozenset(mount.source for mount in mounts if mount.source and not mount.read_only)

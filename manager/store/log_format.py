@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
@@ -25,6 +24,7 @@ from manager.store.tables import StoreObject, TableId
 from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.api.overswarm.v1 import store_pb2
+from swarm.caching import bytes_cache
 from swarm.errors import InvariantError, WireError
 from swarm.model import (
     Annotations,
@@ -476,7 +476,7 @@ def _parse(message: Any, data: bytes) -> Any:
     return message
 
 
-@lru_cache(maxsize=1024)
+@bytes_cache(maxsize=1024)
 def _read_part(data: bytes) -> dict[str, Any]:
     task = _parse(objects_pb2.Task(), data)
     return {
@@ -498,6 +498,6 @@ def _read_attachments(
     return tuple(attachments)
 
 
-@lru_cache(maxsize=1024)
+@bytes_cache(maxsize=1024)
 def _read_network(data: bytes) -> Network:
     return codec.loads(Network, data)

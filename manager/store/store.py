@@ -274,7 +274,9 @@ class Store:
         result = self._machine.apply(index, data)
         self._generation += 1
         if result.changes:
-            self._history.record(Commit(index=index, changes=result.changes, time=result.time))
+            self._history.record(
+                Commit(index=index, changes=result.changes, time=result.time, size=len(data))
+            )
         return result.errors
 
     def snapshot(self) -> bytes:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Collection, Hashable, Iterator, Mapping
 from enum import IntEnum
-from functools import lru_cache
 from typing import Generic, TypeAlias, TypeVar
 
 from swarm import addressing
+from swarm.caching import bytes_cache
 from swarm.errors import NotFoundError, WireError
 from swarm.ip import IPAddress
 from swarm.local_data import is_sticky
@@ -427,7 +427,7 @@ def _stack_keys(*labels: Mapping[str, str]) -> list[IndexKey]:
     return [("stack", each[STACK_LABEL]) for each in labels if STACK_LABEL in each]
 
 
-@lru_cache(maxsize=4096)
+@bytes_cache(maxsize=4096)
 def _container_keys(container: bytes | None) -> tuple[IndexKey, ...]:
     """Return the keys for a container's secrets, configs and writable mounts."""
     try:

@@ -20,6 +20,8 @@ from swarm.errors import StaleError
 HISTORY_COMMITS = 4096
 HISTORY_CHANGES = 65536
 """Changes in all kept commits together. The last commit is kept whatever its size."""
+HISTORY_BYTES = 64 * 1024 * 1024
+"""Size of their log entries together."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +49,8 @@ class Commit:
     changes: tuple[Change, ...]
     time: int = 0
     """The proposer's clock at its last transaction, in nanoseconds since the epoch."""
+    size: int = 0
+    """Bytes of the log entry."""
 
 
 class CommitHistory:
@@ -59,7 +63,7 @@ class CommitHistory:
     def __init__(self) -> None:
         self.end = 0
         self._commits: deque[Commit] = deque()
-        self._changes = 0
+        self._changes = self._bytes = 0
         self._dropped = 0
         """Index of the last commit that is no longer kept."""
         self._recorded = asyncio.Event()
@@ -75,19 +79,23 @@ class CommitHistory:
         """Add a commit and wake the watchers."""
         self._commits.append(commit)
         self._changes += len(commit.changes)
+        self._bytes += commit.size
         self.end += 1
         while len(self._commits) > 1 and (
-            len(self._commits) > HISTORY_COMMITS or self._changes > HISTORY_CHANGES
+            len(self._commits) > HISTORY_COMMITS
+            or self._changes > HISTORY_CHANGES
+            or self._bytes > HISTORY_BYTES
         ):
             dropped = self._commits.popleft()
             self._changes -= len(dropped.changes)
+            self._bytes -= dropped.size
             self._dropped = dropped.index
         self._wake()
 
     def reset(self, index: int) -> None:
         """Drop everything up to ``index``, because a snapshot replaced the state."""
         self._commits.clear()
-        self._changes = 0
+        self._changes = self._bytes = 0
         self._dropped = index
         self.end += 1  # so that all present watchers notice that they missed something
         self._wake()

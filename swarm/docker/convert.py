@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError, Message
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.caching import bytes_cache
 from swarm.contract import PROCESS_KIND
 from swarm.docker.jobs import job_size, take_literally
 from swarm.docker.json_fields import FORMS, OTHER_KEYS
@@ -57,7 +58,7 @@ def to_text(message: Message) -> str:
     return _text(message.DESCRIPTOR.name, message.SerializeToString())
 
 
-@functools.lru_cache(maxsize=8192)
+@bytes_cache(maxsize=8192)
 def _text(name: str, data: bytes) -> str:
     message = _message_class(_find(name))()
     message.ParseFromString(data)

@@ -10,7 +10,7 @@ import pytest
 from manager.store import Change, Commit, Store, StoreAction, TableId, Watch, watch
 from manager.store.watch import CommitHistory
 from swarm.errors import StaleError
-from swarm.model import Task
+from swarm.model import Annotations, Task
 
 from .conftest import Running
 
@@ -117,6 +117,17 @@ def test_the_history_is_limited_by_its_changes_too(monkeypatch: pytest.MonkeyPat
     assert history.start == 3
     with pytest.raises(StaleError):
         history.position_after(2)
+
+
+async def test_the_history_is_limited_by_its_bytes_too(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "HISTORY_BYTES", 25_000)
+    async with running() as (store, _):
+        for name in "abcd":
+            task = Task(id=name, annotations=Annotations(labels={"large": "x" * 10_000}))
+            await store.transact(lambda tx, task=task: tx.create(task))
+        assert [ids(each) for each in iter(store.history().next_nowait, None)] == [["c"], ["d"]]
 
 
 async def test_restoring_a_snapshot_ends_every_watch(running: Running) -> None:

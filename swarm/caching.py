@@ -1,0 +1,38 @@
+"""A cache for functions of encoded objects, whose size the user chooses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, wraps
+from typing import Final, ParamSpec, TypeVar, cast
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+MAX_CACHED_BYTES: Final = 32 * 1024 * 1024
+"""Bytes in the arguments of one function's cached calls."""
+
+
+def bytes_cache(maxsize: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Like ``lru_cache``, but the cache is emptied whenever it has taken in ``MAX_CACHED_BYTES``.
+
+    A limit on the number of entries alone would let a few thousand large specs take gigabytes.
+    """
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        taken = 0
+
+        @wraps(function)
+        def on_miss(*args: P.args, **kwargs: P.kwargs) -> T:
+            nonlocal taken
+            size = sum(len(each) for each in (*args, *kwargs.values()) if isinstance(each, bytes))
+            taken += size
+            if taken > MAX_CACHED_BYTES:
+                cached.cache_clear()
+                taken = size
+            return function(*args, **kwargs)
+
+        cached = lru_cache(maxsize)(on_miss)
+        return cast("Callable[P, T]", cached)
+
+    return decorate
