@@ -84,7 +84,7 @@ class Control(FileCalls):
         self._managers = managers
         self._quorum = quorum
         self._apply_autolock = apply_autolock
-        self._encoder = Encoder()
+        self._encoder = Encoder(client.store)
 
     # Networks
 

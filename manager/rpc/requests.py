@@ -17,7 +17,7 @@ from manager.rpc import audit
 from manager.rpc.access import Caller
 from manager.store import RepeatedError, Store, StoreObject, Transaction, View
 from swarm.api import codec
-from swarm.errors import InvalidArgumentError, SwarmError
+from swarm.errors import InvalidArgumentError, StaleError, SwarmError
 
 MAX_ID: Final = 128
 """Longest id or name in a request. Our ids have 25 characters, container ids 64."""
@@ -97,16 +97,22 @@ def required_field(request: Message, field: str) -> Any:
 
 
 class Encoder:
-    """Converts objects to messages and caches them, because clients request the same lists repeatedly."""
+    """Converts objects to messages and caches them, because clients request the same lists repeatedly.
 
-    def __init__(self) -> None:
+    With a ``store``, it forgets the objects that are changed or deleted there.
+    """
+
+    def __init__(self, store: Store | None = None) -> None:
         self._known: dict[str, tuple[StoreObject, Any]] = {}
+        self._store = store
+        self._commits = store.watch() if store else None
 
     async def encode(self, items: Iterable[StoreObject]) -> list[Any]:
         """Return messages, which the caller must not change.
 
         Raft and other calls continue meanwhile, because there may be thousands.
         """
+        self._forget_changed()
         messages, converted = [], 0
         for item in items:
             known = self._known.get(item.id)
@@ -119,6 +125,17 @@ class Encoder:
                     await asyncio.sleep(0)
             messages.append(known[1])
         return messages
+
+    def _forget_changed(self) -> None:
+        if self._store is None or self._commits is None:
+            return
+        try:
+            while self._known and (commit := self._commits.next_nowait()):
+                for change in commit.changes:
+                    self._known.pop(change.item.id, None)
+        except StaleError:
+            self._known.clear()
+        self._commits = self._store.watch()
 
 
 def check_version(item: StoreObject, index: int) -> None:

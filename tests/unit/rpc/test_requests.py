@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import pytest
+from unit.store.conftest import MemoryLog
+
 from manager.rpc.requests import ENCODED_AT_ONCE, Encoder
-from swarm.model import Meta, Node, Version
+from swarm.model import Meta, Node, Task, Version
 
 
 async def test_others_run_while_a_long_list_is_converted() -> None:
@@ -34,3 +37,20 @@ async def test_an_object_is_converted_again_only_after_a_change() -> None:
     (changed,) = await encoder.encode([replace(node, meta=Meta(version=Version(index=2)))])
     assert again is first
     assert changed.meta.version.index == 2
+
+
+@pytest.mark.parametrize("history", [1, 10], ids=["history overflows", "history suffices"])
+async def test_a_deleted_object_is_forgotten(history, monkeypatch) -> None:
+    monkeypatch.setattr("manager.store.watch.HISTORY_COMMITS", history)
+    log = MemoryLog(1)
+    store = log.stores[0]
+    running = asyncio.create_task(store.run(log))
+    await store.transact(lambda tx: [tx.create(Task(id=each)) for each in "abc"])
+    encoder, tasks = Encoder(store), store.view.tasks.all()
+    before = await encoder.encode(tasks)
+    for each in "ab":
+        await store.transact(lambda tx, each=each: tx.delete(each))
+    running.cancel()
+    after = await encoder.encode(tasks)
+    kept = [old.id for old, new in zip(before, after, strict=True) if old is new]
+    assert kept == (["c"] if history > 1 else [])
