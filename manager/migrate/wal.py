@@ -35,7 +35,6 @@ _RECORD_HEAD: Final = re.compile(
     rb"\x08.\x10[\x80-\xff]*.\x1a([\x80-\xff]{0,8}[\x01-\x7f])", re.DOTALL
 )
 """Type, checksum and, as a varint, the length of the data."""
-_NOT_ZERO: Final = re.compile(rb"[^\0]")
 
 
 class Wal:
@@ -108,7 +107,7 @@ class Wal:
                 raise WireError(f"the record at byte {offset} is damaged ({error})") from error
             yield record
             offset = end
-        if _NOT_ZERO.search(data, offset):
+        if not _is_zero(data, offset, len(data)):
             raise WireError(f"records are missing at byte {offset}")
         self.cut_short = last and offset == len(data) < SEGMENT_BYTES
 
@@ -125,7 +124,7 @@ class Wal:
 
 def _is_torn(data: bytes, start: int, end: int) -> bool:
     """Return whether an invalid record is the last one, and a part of it never reached the disk."""
-    if _NOT_ZERO.search(data, end):
+    if not _is_zero(data, end, len(data)):
         return False
     if head := _RECORD_HEAD.match(data, start):
         size = sum((byte & 0x7F) << 7 * place for place, byte in enumerate(head[1]))
@@ -133,4 +132,8 @@ def _is_torn(data: bytes, start: int, end: int) -> bool:
             return False  # a damaged frame length has swallowed the records after this one
     boundaries = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, end, SECTOR_BYTES)]
     parts = zip(boundaries, [*boundaries[1:], end], strict=True)
-    return any(not _NOT_ZERO.search(data, low, high) for low, high in parts)
+    return any(_is_zero(data, low, high) for low, high in parts)
+
+
+def _is_zero(data: bytes, start: int, end: int) -> bool:
+    return data.count(0, start, end) == end - start
