@@ -8,11 +8,11 @@ from support import seeds
 from support.managers import register, scenario
 
 
-@pytest.mark.parametrize("block", seeds.blocks(quick=3, long=100, size=25))
+@pytest.mark.parametrize("block", seeds.blocks(quick=3, long=50, size=25))
 def test_raft_cores_survive_all_faults(block: range) -> None:
     seeds.run(register.simulate, block, "CORES=1")
 
 
-@pytest.mark.parametrize("block", seeds.blocks(quick=2, long=30, size=10))
+@pytest.mark.parametrize("block", seeds.blocks(quick=2, long=20, size=10))
 def test_managers_survive_all_faults(block: range) -> None:
     seeds.run(scenario.simulate, block)

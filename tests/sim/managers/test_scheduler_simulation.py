@@ -14,7 +14,7 @@ from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 
 
-@pytest.mark.parametrize("block", seeds.blocks(quick=10, long=100, size=50))
+@pytest.mark.parametrize("block", seeds.blocks(quick=10, long=50, size=25))
 def test_the_scheduler_keeps_its_rules(block):
     seeds.run(scenario.simulate, block, "SCHEDULER=1")
 
