@@ -35,10 +35,7 @@ mkdir -p "$downloads" "$cache/pip"
 exec 9> "$base.lock"
 flock 9
 if [ ! -e "$base.complete" ]; then
-  command -v debootstrap >/dev/null || {
-    apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends debootstrap >/dev/null
-  }
+  bash "$project/deploy/packages.sh" fresh
   printf '==> creating a bare %s system in %s (once)\n' "$VERSION_CODENAME" "$base"
   rm -rf --one-file-system "$base"
   mkdir -p "$base/etc/dpkg/dpkg.cfg.d"

@@ -8,6 +8,7 @@
 #   podman  Podman and containerd, for their tests
 #   firewalld  what firewalld needs, for its test (firewalld itself is not installed)
 #   fetch   what prepare-programs.sh needs
+#   fresh   what fresh.sh needs
 #   package what is needed to build the packages
 #   package-x86_64, package-aarch64  the same for one architecture, which need not be this machine's
 #   test    tools that the tests call
@@ -74,6 +75,7 @@ for group in "$@"; do
       need curl program curl
       need zstd program zstd
       ;;
+    fresh) need debootstrap program debootstrap ;;
     package)
       need binutils program readelf
       need rpm program rpmbuild
@@ -122,6 +124,10 @@ done
 command -v apt-get >/dev/null || die "missing: ${missing[*]}. Install them with this system's package manager."
 [ "$(id -u)" = 0 ] || die "missing: ${missing[*]}. Run this as root, or: apt-get install ${missing[*]}"
 printf '==> installing %s\n' "${missing[*]}"
+
+# apt fails while another one runs, so calls of this script take turns.
+exec 8< /var/lib/dpkg
+flock 8
 
 # docker.io and etcd-server would start services for the whole machine.
 policy=/usr/sbin/policy-rc.d
