@@ -38,6 +38,7 @@ KERNEL_OPTIONS = (
     # Hardening and self-tests only cost time here.
     *("mitigations=off", "init_on_alloc=0", "hardened_usercopy=off", "randomize_kstack_offset=off"),
     *("cryptomgr.notests", "nowatchdog", "audit=0", "psi=0", "transparent_hugepage=never"),
+    "cgroup_disable=memory,io",  # no test here sets such limits, and every page fault would be accounted
     # Otherwise the kernel takes an emulator on a busy host for broken hardware.
     *("no_timer_check", "tsc=reliable"),
     # The emulator translates a program again whenever it is loaded at another address.

@@ -139,9 +139,9 @@ SYSCTLS = (
 )
 
 
-def restores(read: Any, run: Any, damage: str) -> None:
+def restores(read: Any, run: Any, damage: str, listings: str | None = None) -> None:
     """Do some damage, and wait until the listings are as before."""
-    before = sorted(read().splitlines())
+    before = sorted((listings or read()).splitlines())
     run(damage)
 
     def difference() -> str:
@@ -171,11 +171,13 @@ def test_each_kind_of_object_returns(nodes: Any) -> None:
         return one.sh(LISTINGS + SYSCTLS) + in_router(LISTINGS + SYSCTLS) + inside
 
     lasting: list[str] = []
+    listings = everything()
     for run, damages in ((one.sh, ON_HOST), (in_router, IN_ROUTER), (tasks[0].sh, IN_CONTAINER)):
         for damage in damages:
             try:
-                restores(everything, run, damage)
+                restores(everything, run, damage, listings)
             except DeadlineError as error:
+                listings = everything()
                 lasting.append(str(error))
                 assert len(lasting) < 5, "\n".join(lasting)
     assert not lasting, "\n".join(lasting)
