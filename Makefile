@@ -90,7 +90,7 @@ test-all: test-tools
 	$(WITH_ENGINES) $(PYTEST) -m "long or hypothesis" --hypothesis-profile all --costs 60 $(ARGS)
 
 test-distribution: test-tools
-	$(PYTEST) -m distribution --costs 10 $(ARGS)
+	$(PYTEST) --numprocesses 2 -m distribution --costs 10 $(ARGS)
 
 test-migration-kernel: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test kernel

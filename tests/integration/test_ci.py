@@ -1,4 +1,4 @@
-"""CI passes only if every test ran: ``.ci/tests`` and the plugin ``support.ci``, on a small project."""
+"""CI passes only if every test ran: ``.ci/run``, ``.ci/tests`` and the plugin ``support.ci``, on a small project."""
 
 import os
 import shutil
@@ -19,19 +19,66 @@ def test_flaky(name):
     pathlib.Path(name).touch()
     assert ran
 """
+RECORDED = """
+import os
+def test_{0}():
+    with open("ran", "a") as file:
+        file.write("{0}\\n")
+    assert os.environ["BROKEN"] != "{0}"
+"""
+MAKEFILE = f"""
+PYTEST = {sys.executable} -m pytest -p xdist.plugin -p pytest_randomly -p pytest_timeout -p support.ci --import-mode=importlib
+demo test-tools check:
+\techo $@ >> ran; [ "$$BROKEN" != $@ ]
+test:
+\t$(PYTEST) -k "not distribution and not long" $(ARGS)
+test-distribution:
+\t$(PYTEST) -k distribution $(ARGS)
+test-all:
+\t$(PYTEST) -k long $(ARGS)
+"""
+FOLDERS = {
+    "short": "lab",
+    "distribution": "lab",
+    "long_lab": "lab",
+    "long_sim": "sim",
+    "long_unit": "unit",
+}
 
 
 def ci(root: Path, source: str, reruns: int = 2, folder: str = "lab") -> tuple[int, str]:
+    create(root, {f"{folder}/test_it.py": source})
+    return run(root / ".ci/tests", str(reruns), "test")
+
+
+def whole_ci(
+    root: Path, broken: str = "", flaky: dict[str, list[str]] | None = None
+) -> tuple[int, str]:
+    files = {f"{folder}/test_{name}.py": RECORDED.format(name) for name, folder in FOLDERS.items()}
+    for kind, names in (flaky or {}).items():
+        files[f"lab/test_flaky_{kind}.py"] = FLAKY.format(names=names)
+    create(root, files)
+    (root / "deploy").mkdir()
+    # The small project needs no bare system, and the other tests leave no idle time.
+    for wrapper in ("deploy/fresh.sh", ".ci/when-idle"):
+        (root / wrapper).write_text('#!/bin/sh\nexec "$@"\n')
+        (root / wrapper).chmod(0o755)
+    return run(root / ".ci/run", BROKEN=broken)
+
+
+def create(root: Path, tests: dict[str, str]) -> None:
     shutil.copytree(PROJECT / ".ci", root / ".ci")
-    (root / "tests" / folder).mkdir(parents=True)
-    (root / "tests" / folder / "test_it.py").write_text(source)
+    for name, source in tests.items():
+        (root / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / "tests" / name).write_text(source)
     (root / "pytest.ini").touch()
-    (root / "Makefile").write_text(
-        f"test:\n\t{sys.executable} -m pytest -p xdist.plugin -p pytest_randomly -p support.ci $(ARGS)\n"
-    )
-    variables = {"CI": "true", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
+    (root / "Makefile").write_text(MAKEFILE)
+
+
+def run(*command: Path | str, **variables: str) -> tuple[int, str]:
+    variables |= {"CI": "true", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
     done = subprocess.run(
-        [root / ".ci/tests", str(reruns), "test"],
+        command,
         env={**os.environ, **variables, "PYTHONPATH": str(PROJECT / "tests")},
         capture_output=True,
         text=True,
@@ -74,3 +121,27 @@ def test_anything_else_fails(tmp_path, source, options, error):
 def test_a_listed_skip_passes(tmp_path):
     source = "import pytest\ndef test_skip(): pytest.skip('this kernel has ESP')"
     assert ci(tmp_path, source)[0] == 0
+
+
+def test_a_whole_run_does_everything_once(tmp_path):
+    status, output = whole_ci(tmp_path)
+    assert status == 0, output
+    assert output.endswith(": passed\n")
+    ran = (tmp_path / "ran").read_text().split()
+    assert sorted(ran) == sorted(["demo", "test-tools", "check", *FOLDERS])
+
+
+@pytest.mark.parametrize(
+    "broken", ["test-tools", "check", "distribution", "short", "long_lab", "long_sim"]
+)
+def test_a_failure_in_any_job_fails_the_run(tmp_path, broken):
+    status, output = whole_ci(tmp_path, broken)
+    assert broken in (tmp_path / "ran").read_text().split(), output
+    assert status != 0
+    assert not output.endswith(": passed\n")
+
+
+def test_jobs_that_run_side_by_side_share_the_two_reruns(tmp_path):
+    status, output = whole_ci(tmp_path, flaky={"short": ["a", "b"], "distribution": ["c"]})
+    assert status != 0
+    assert "more than 2 tests needed a second run" in output
