@@ -169,13 +169,16 @@ class EtcdClient:
         return await self._call(renew, within)
 
     async def revoke(self, lease: int, within: float) -> None:
-        """End a lease, and delete its keys. Raises as transact."""
-        await self._call(
-            lambda member, timeout: member.lease.LeaseRevoke(
-                pb.LeaseRevokeRequest(ID=lease), timeout=timeout
-            ),
-            within,
-        )
+        """End a lease unless it has ended, and delete its keys. Raises as transact."""
+
+        async def revoke(member: _Member, seconds: float) -> None:
+            try:
+                await member.lease.LeaseRevoke(pb.LeaseRevokeRequest(ID=lease), timeout=seconds)
+            except grpc.aio.AioRpcError as error:
+                if error.code() is not grpc.StatusCode.NOT_FOUND:
+                    raise
+
+        await self._call(revoke, within)
 
     async def watch(self, prefix: bytes, revision: int) -> AsyncIterator[pb.WatchResponse]:
         """Yield the changes of all keys with a prefix from a revision on, until the watch ends."""

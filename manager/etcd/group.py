@@ -266,8 +266,10 @@ class Group:
                 succeeded = (await self._client.transact(request, CALL_SECONDS)).succeeded
             except EtcdRefusedError:  # its lease has just ended
                 continue
-            if not succeeded:
-                raise NotLeaderError
+            if not succeeded:  # perhaps because an earlier attempt did
+                leader = (await self._read()).leader
+                if leader is None or leader.raft_id != raft_id:
+                    raise NotLeaderError
             self.term = None
             self.refresh()
             return raft_id

@@ -6,7 +6,7 @@ All keys begin with ``<prefix>/<cluster id>/<log id>/``:
 ``log/<index>``          an entry, sealed; the index has 16 hexadecimal digits
 ``head``                 tag of the last entry: the end of its seal, which identifies it
 ``snapshot/<index>/<n>`` parts of the state at an index, sealed
-``ctl/created``          exists if the log does
+``ctl/created``          exists if the log does; only its creator reads the value
 ``ctl/snapshot``         describes the valid snapshot, sealed
 ``ctl/writing``          tag of the last entry in the snapshot that is being written
 ``ctl/leader``           raft id of the leader; deleted when the leader's lease ends
@@ -223,13 +223,18 @@ class Layout:
         return pb.TxnRequest(success=[_put(self.alive(raft_id), b"", lease)])
 
     def create(
-        self, members: Iterable[LogMember], position: Position, snapshot: bytes
+        self, members: Iterable[LogMember], position: Position, snapshot: bytes, nonce: bytes = b""
     ) -> pb.TxnRequest:
         """Create the log with its managers; it begins after a snapshot if there is one."""
-        changes = [_put(self._created, b""), *map(self.put_member, members)]
+        changes = [_put(self._created, nonce), *map(self.put_member, members)]
         if snapshot:
             changes += [_put(self._snapshot, snapshot), _put(self._head, position.tag)]
         return self._if_new(*changes)
+
+    def is_created_with(self, nonce: bytes) -> pb.TxnRequest:
+        """Succeed if the request that created the log had this nonce."""
+        same = pb.Compare(target=pb.Compare.VALUE, key=self._created, value=nonce)
+        return pb.TxnRequest(compare=[same])
 
     def _if_new(self, *changes: pb.RequestOp) -> pb.TxnRequest:
         is_new = pb.Compare(target=pb.Compare.VERSION, key=self._created, version=0)

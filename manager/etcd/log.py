@@ -336,8 +336,10 @@ async def create_log(
             about = await write_parts(
                 client, layout, state.access.key, 0, position, saved.snapshot, within=CREATE_SECONDS
             )
-        request = layout.create(members, position, about)
-        created = (await client.transact(request, CREATE_SECONDS)).succeeded
+        # The request also fails if the client has repeated it, and the first attempt took effect.
+        nonce = secrets.token_bytes(TAG_BYTES)
+        await client.transact(layout.create(members, position, about, nonce), CREATE_SECONDS)
+        created = (await client.transact(layout.is_created_with(nonce), CREATE_SECONDS)).succeeded
     except NotLeaderError:
         created = False
     finally:

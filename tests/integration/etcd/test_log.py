@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -11,11 +12,13 @@ import pytest
 from support.etcd_logs import Group
 from support.waiting import until
 
-from manager.etcd.client import end_of
+from manager.etcd import EtcdState, check_etcd, create_log, log_exists
+from manager.etcd.client import EtcdClient, end_of
 from manager.etcd.group import LEASE_SECONDS
-from manager.replication import NotLeaderError, RemovedError
+from manager.replication import LogIdentity, LogMember, NotLeaderError, RemovedError
 from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.api.overswarm.etcd import rpc_pb2_grpc
+from swarm.errors import PreconditionError, UnavailableError
 
 
 async def stored(group: Group) -> dict[bytes, bytes]:
@@ -74,3 +77,47 @@ async def test_swarms_in_one_etcd_do_not_meet(group: Group) -> None:
     await (await group.start(1)).log.propose(b"a")
     prefix = f"test/{group._directory.name}/".encode()
     assert {key for key in await stored(group) if prefix <= key < end_of(prefix)}
+
+
+@pytest.fixture
+def lost_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every call takes effect, but is answered too late, so that the client repeats it."""
+    original = EtcdClient._call
+
+    async def call_twice(client, call, within):
+        attempts = itertools.count()
+
+        async def attempt(member, seconds):
+            answer = await call(member, seconds)
+            if next(attempts) == 0:
+                raise UnavailableError("no answer in time")
+            return answer
+
+        return await original(client, attempt, within)
+
+    monkeypatch.setattr(EtcdClient, "_call", call_twice)
+
+
+async def test_a_slow_etcd_passes_the_check(group: Group, lost_answers: None) -> None:
+    await check_etcd(group.access)
+    assert not any(b"/check/" in key for key in await stored(group))
+
+
+async def test_a_log_is_created_once_in_a_slow_etcd(group: Group, lost_answers: None) -> None:
+    identity = LogIdentity(cluster_id="slow", raft_id=1, node_id="n1")
+    state = EtcdState(identity=identity, access=group.access)
+    members = [LogMember(raft_id=1, node_id="n1", addr="host1:1")]
+    await create_log(state, members)
+    assert await log_exists(state)
+    with pytest.raises(PreconditionError, match="already has the log"):
+        await create_log(state, members)
+
+
+async def test_leadership_is_transferred_in_a_slow_etcd(
+    group: Group, request: pytest.FixtureRequest
+) -> None:
+    first, second = await group.start(1), await group.start(2)
+    await until(lambda: first.leads and 2 in first.log.status.active)
+    request.getfixturevalue("lost_answers")
+    assert await first.log.transfer_leadership() == 2
+    await until(lambda: second.leads)
