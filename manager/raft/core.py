@@ -101,6 +101,7 @@ class RaftCore:
         """Set exactly while this member is the leader."""
         self.removed = False
         """This member was removed from the group; it never campaigns again."""
+        self._known_removals = self.log.committed_membership.removed
         self.events: list[RaftEvent] = []
         self.incarnation = stored.incarnation
         self.incarnations: dict[int, int] = {}
@@ -427,8 +428,16 @@ class RaftCore:
             self._send_read_requests(self._reads)
 
     def _check_removal(self) -> None:
-        """React if this member's removal is now committed. A leader then steps down."""
-        if self.id in self.log.committed_membership.removed:
+        """React to removals that are now committed. A leader steps down after its own.
+
+        The leader tells the others: they no longer get the log, and may no longer be allowed to ask.
+        """
+        removed = self.log.committed_membership.removed
+        if self.leader is not None and len(removed) > len(self._known_removals):
+            for raft_id in sorted(removed - self._known_removals - {self.id}):
+                self._send(raft_id, Removed())
+        self._known_removals = removed
+        if self.id in removed:
             self._note_removed()
             if self.leader is not None:
                 self.leader.resign()

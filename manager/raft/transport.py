@@ -171,7 +171,11 @@ class RaftTransport:
                 self._unreachable(message.to)
 
     def update_members(self, members: Mapping[int, LogMember]) -> None:
-        """Connect to new members, disconnect from removed ones, and follow changed addresses."""
+        """Connect to new members, and follow changed addresses.
+
+        The stream to a member that is being removed stays until the next call, to tell it of the commit.
+        """
+        leaving = self._members.keys() - members.keys()
         self._moved = {
             i: addr
             for i, addr in self._moved.items()
@@ -182,7 +186,7 @@ class RaftTransport:
             i: self._moved.get(i, m.addr) for i, m in members.items() if i != self._raft_id
         }
         for raft_id, peer in list(self._peers.items()):
-            if members and addresses.get(raft_id) != peer.addr:
+            if members and raft_id not in leaving and addresses.get(raft_id) != peer.addr:
                 del self._peers[raft_id]
                 self._incoming.pop(raft_id, None)
                 if peer.task is not None:

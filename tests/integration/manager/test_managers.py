@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import json
 import time
@@ -203,6 +202,13 @@ async def test_a_repeated_request_is_carried_out_once(three: Group) -> None:
     assert len(made) == 3
 
 
+@pytest.fixture
+def old_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raft accepts a demoted manager only while its certificate is new, which it rarely is outside of tests."""
+    monkeypatch.setattr("manager.rpc.access.CLOCK_SKEW", 0)
+
+
+@pytest.mark.usefixtures("old_certificates")
 class TestRoles:
     async def test_a_demoted_manager_leaves_the_raft_group_and_exits(self, three: Group) -> None:
         demoted = three.followers[0]
@@ -212,6 +218,14 @@ class TestRoles:
         leader = three.leader()
         await until(lambda: leader.view.nodes.require(node).role is NodeRole.WORKER)
         assert node not in leader.manager.managers()
+
+    @pytest.mark.long
+    async def test_managers_that_are_demoted_together_both_exit(self, three: Group) -> None:
+        leader, demoted = three.leader(), three.followers
+        nodes = [node_id(each) for each in demoted]
+        await asyncio.gather(*(set_role(leader, node, NodeRole.WORKER) for node in nodes))
+        for each in demoted:
+            assert isinstance(await each.failure(), RemovedError)
 
     @pytest.mark.long
     async def test_a_demoted_leader_transfers_its_leadership_first(self, three: Group) -> None:
@@ -393,10 +407,7 @@ async def test_only_managers_reach_raft(group: Group, role: str) -> None:
 
 @pytest.mark.long
 @only_raft
-async def test_a_demoted_manager_does_not_reach_raft(
-    three: Group, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("manager.rpc.access.CLOCK_SKEW", 0)  # its certificate is new
+async def test_a_demoted_manager_does_not_reach_raft(three: Group, old_certificates: None) -> None:
     leader, demoted = three.leader(), three.followers[0]
     node = node_id(demoted)
     credentials = KeyStore(demoted.state_dir / "certificates").load()
@@ -417,8 +428,7 @@ async def test_a_demoted_manager_does_not_reach_raft(
     await set_role(leader, node, NodeRole.WORKER)
     await until(lambda: leader.view.nodes.require(node).role is NodeRole.WORKER)
     assert not await reaches_raft()
-    with contextlib.suppress(RemovedError):  # it may have learned of its removal
-        await demoted.stop()
+    assert isinstance(await demoted.failure(), RemovedError)
 
 
 @pytest.mark.long

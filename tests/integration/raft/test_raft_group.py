@@ -17,7 +17,7 @@ from manager.raft import transport as transport_module
 from manager.raft.codec import to_wire
 from manager.raft.config import RaftNodeConfig
 from manager.raft.events import RaftRole
-from manager.raft.messages import Heartbeat, RaftMessage
+from manager.raft.messages import Heartbeat, RaftMessage, Removed
 from manager.raft.node import RaftNode
 from manager.raft.storage import RaftStorage
 from manager.raft.streams import MAX_MESSAGE_BYTES, frame, read_untrusted
@@ -372,6 +372,31 @@ async def test_the_first_message_after_a_restart_arrives(
             await opened[-1].closed  # until this side knows that the stream has ended
         for task in running:
             task.cancel()
+
+
+async def test_the_stream_to_a_removed_member_stays_until_the_next_change(tmp_path: Path) -> None:
+    """The next change could come before a new stream is open, and the member would not hear of its removal."""
+    heard, opened = asyncio.Queue[RaftMessage](), list[RelayConnection]()
+    ignore, addr = _Reports().ignore, f"unix:{tmp_path}/there.sock"
+    here = RaftTransport(raft_id=1, addr="unix:none", connect=partial(_dial, opened=opened))
+    there = RaftTransport(raft_id=2, addr=addr, connect=_dial)
+    members = [LogMember(raft_id=i, node_id=f"n{i}", addr=addr) for i in (1, 3, 2)]
+    async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+        close = await _listen(there, addr)
+        running = [
+            tasks.create_task(here.run(ignore, ignore, ignore)),
+            tasks.create_task(there.run(heard.put_nowait, ignore, ignore)),
+        ]
+        for count, body in ((3, Heartbeat(commit=0)), (2, Removed())):
+            here.update_members({each.raft_id: each for each in members[:count]})
+            here.send([RaftMessage(cluster="c1", sender=1, to=2, term=1, incarnation=1, body=body)])
+            assert (await heard.get()).body == body
+        assert len(opened) == 1
+        here.update_members({1: members[0]})
+        await opened[0].closed
+        for task in running:
+            task.cancel()
+        await close()
 
 
 async def test_a_dead_leader_is_replaced_within_an_election_timeout(
