@@ -351,14 +351,12 @@ class Lab:
             raise PreconditionError(f"no {what} is running on {host}")
         processes.send_signal(found, number)
         if number == signal.SIGKILL:
-
-            def have_ended() -> bool:
-                processes.reap_children()
-                return not any(map(processes.start_time, found))
-
             processes.wait_until(
-                have_ended, seconds=10, what=f"processes of {host} cannot be killed"
+                lambda: not any(map(processes.start_time, found)),
+                seconds=10,
+                what=f"processes of {host} cannot be killed",
             )
+            processes.reap_children()
         return found
 
     def pause(self, host: str) -> None:

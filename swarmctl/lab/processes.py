@@ -29,6 +29,9 @@ KILL_TIMEOUT: Final = 5.0
 MIN_PAUSE: Final = 0.02
 MAX_PAUSE: Final = 0.5
 
+_daemons: Final[set[int]] = set()
+"""The daemons that this process has started and not yet collected."""
+
 
 def environment(lab: LabState, host: str) -> dict[str, str]:
     """Return the environment for commands on a host."""
@@ -85,7 +88,7 @@ def start_daemon(lab: LabState, host: str) -> int:
     argv = command(lab, host, [sys.executable, "-P", "-m", "agent", *options])
     argv = ["setsid", *argv]  # not every build of Python can ask posix_spawn for that
     with lab.log(host).open("ab") as log, Path(os.devnull).open("rb") as null:
-        return os.posix_spawnp(
+        pid = os.posix_spawnp(
             argv[0],
             argv,
             environment(lab, host),
@@ -95,6 +98,8 @@ def start_daemon(lab: LabState, host: str) -> int:
                 (os.POSIX_SPAWN_DUP2, log.fileno(), 2),
             ],
         )
+    _daemons.add(pid)
+    return pid
 
 
 def start_time(pid: int) -> int:
@@ -196,8 +201,8 @@ def kill_all(lab: LabState, host: str) -> None:
         if time.monotonic() > deadline:
             raise HostError(f"processes of host {host} cannot be killed: {remaining}")
         send_signal(remaining, signal.SIGKILL)
-        reap_children()
         time.sleep(0.05)
+    reap_children()
 
 
 def _remove_containers(run_dir: Path) -> None:
@@ -224,12 +229,15 @@ def _remove_docker_containers(engine: Path) -> None:
 
 
 def reap_children() -> None:
-    """Collect the exit status of children that have ended, so that they do not stay as zombies."""
-    try:
-        while os.waitpid(-1, os.WNOHANG)[0]:
-            pass
-    except ChildProcessError:
-        pass
+    """Collect the exit status of daemons that have ended, so that they do not stay as zombies.
+
+    Other children are left to whoever started them: ``subprocess`` reports 0 for one whose status is gone.
+    """
+    for pid in _daemons.copy():
+        with contextlib.suppress(ChildProcessError):
+            if not os.waitpid(pid, os.WNOHANG)[0]:
+                continue
+        _daemons.discard(pid)
 
 
 def wait_until(

@@ -59,12 +59,11 @@ class Shop:
     def stop(self, host: str, number: int) -> None:
         daemon = self.lab.state.require(host)
         self.lab.kill(host, number=number)
-
-        def has_ended() -> bool:
-            processes.reap_children()
-            return not processes.is_running(daemon.pid, daemon.started)
-
-        wait_until(has_ended, seconds=30, what=f"the daemon of {host} does not end")
+        wait_until(
+            lambda: not processes.is_running(daemon.pid, daemon.started),
+            seconds=30,
+            what=f"the daemon of {host} does not end",
+        )
 
     def container(self, host: str, service: str) -> str:
         return self.hosts.docker(host, "ps", "-q", "--filter", f"name=shop_{service}")

@@ -144,7 +144,7 @@ def test_kill_nine_of_all_managers_loses_nothing(managers: Cluster) -> None:
         ]
         processes.send_signal(found, 9)
         wait_until(
-            lambda: processes.reap_children() is None and not any(map(processes.start_time, found)),
+            lambda: not any(map(processes.start_time, found)),
             seconds=10,
             what=lambda: "processes stay",
         )
