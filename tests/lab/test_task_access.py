@@ -259,8 +259,10 @@ def test_devices_and_privileges_from_a_stack_file(swarm: Swarm) -> None:
 
     def is_privileged(task: str) -> bool | None:
         """Return whether it has CAP_SYS_ADMIN; None while it is being replaced."""
-        words = swarm.exec(task, "grep", "CapEff", "/proc/self/status").stdout.split()
-        return bool(int(words[1], 16) >> 21 & 1) if words else None
+        result = swarm.exec(task, "grep", "CapEff", "/proc/self/status")
+        if result.returncode:  # the engine writes its error to the command's output
+            return None
+        return bool(int(result.stdout.split()[1], 16) >> 21 & 1)
 
     swarm.docker("stack", "deploy", "--resolve-image=never", "-c", "-", "hw", stdin=DEVICE_STACK)
     try:
