@@ -11,5 +11,5 @@
 - ``linux``: netlink, sysctls and other interfaces of the kernel;
 - ``diagnostics``: answers diagnostic queries; ``processes``: tracks processes that outlive the agent.
 
-``docs/architecture.md`` follows a command through these packages.
+``docs/internals/architecture.md`` follows a command through these packages.
 """

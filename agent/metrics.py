@@ -1,4 +1,4 @@
-"""Prometheus metrics of this node, served only if an address is given. ``docs/metrics.md`` explains them.
+"""Prometheus metrics of this node, served only if an address is given. ``docs/reference/metrics.md`` explains them.
 
 prometheus_client serves HTTP in its own threads. Each scrape has the event loop read all metrics at once.
 """

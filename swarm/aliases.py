@@ -99,7 +99,7 @@ def _lost_name(module: str, name: str) -> Any:
         names := import_module("swarmctl.compat").NAMES.get(module, ())
     ):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
-    _warn(f"{module}.{name} is deprecated; see docs/compatibility.md")
+    _warn(f"{module}.{name} is deprecated; see docs/reference/compatibility.md")
     home, _, current = names[name].partition(":")
     return getattr(import_module(home or module), current)
 

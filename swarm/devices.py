@@ -1,6 +1,6 @@
 """The labels that give a service's tasks devices or all privileges of their node. Pure.
 
-A node reports what it offers in engine labels with the same keys. See ``docs/devices.md``.
+A node reports what it offers in engine labels with the same keys. See ``docs/services/devices.md``.
 """
 
 from __future__ import annotations

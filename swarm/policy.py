@@ -1,4 +1,4 @@
-"""The language of network policies: parse, format and match. See ``docs/policy.md``.
+"""The language of network policies: parse, format and match. See ``docs/networking/policy.md``.
 
 =============================  ===========================  =========================================
 label                          of                           value

@@ -1,6 +1,6 @@
 """Warnings about the parts of a spec that managers accept, but that have no effect.
 
-Managers refuse only what cannot run, and restrictions that would protect nothing; see ``docs/compatibility.md``.
+Managers refuse only what cannot run, and restrictions that would protect nothing; see ``docs/reference/compatibility.md``.
 """
 
 from __future__ import annotations

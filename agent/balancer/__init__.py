@@ -14,7 +14,7 @@ A connection keeps its backend, and the backend sees the client's own address.
 - :mod:`agent.balancer.host_listeners`: ports that host processes listen on.
 - :mod:`agent.balancer.stale_connections`: tracked connections that outlive a change of a service.
 
-More: ``docs/load-balancing.md`` and ``docs/ports.md``.
+More: ``docs/networking/load-balancing.md`` and ``docs/networking/ports.md``.
 """
 
 from agent.balancer.backends import Backend

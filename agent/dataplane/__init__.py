@@ -35,7 +35,7 @@ container. There is no bridge: each container has a host route, so there is no p
 - ``drivers``: a container's interface, IPsec, the host's routes and forwarding, iptables and firewalld.
 - ``watch``: the kernel's notifications.
 
-More in ``docs/dataplane.md``.
+More in ``docs/internals/dataplane.md``.
 """
 
 from agent.dataplane.dataplane import Dataplane

@@ -11,5 +11,5 @@
 - :mod:`agent.dns.forwarder`: queries upstream DNS servers.
 - :mod:`agent.dns.resolvconf`: the DNS servers of the host.
 
-More: ``docs/dns.md``.
+More: ``docs/networking/dns.md``.
 """

@@ -11,7 +11,7 @@ attaches the programs, and empties the cache after every change (:mod:`agent.dat
 - :mod:`~agent.fastpath.tc`: the qdiscs and filters that run them; :mod:`~agent.fastpath.underlay`: their place on the
   host's interface.
 
-More in ``docs/fast-path.md``.
+More in ``docs/internals/fast-path.md``.
 """
 
 from agent.fastpath.fastpath import UPLINK, FastPath, uplink_name

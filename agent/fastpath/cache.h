@@ -1,4 +1,4 @@
-/* The cache of connections, and what host.c and router.c need to use it. See docs/fast-path.md.
+/* The cache of connections, and what host.c and router.c need to use it. See docs/internals/fast-path.md.
  *
  * A slot holds one connection for one period. Within that period it records only what the ordinary path has done with
  * packets that entered it after the period began: these carry the slot's ticket in skb->tc_index, and are recognised by

@@ -1,4 +1,4 @@
-"""Records who connects to whom, for ``swarm flows``, the web page and metrics. See ``docs/flows.md``.
+"""Records who connects to whom, for ``swarm flows``, the web page and metrics. See ``docs/networking/flows.md``.
 
 The tables of :mod:`agent.policy` count connections by address. :class:`FlowRecorder` reads them while each address
 still has the same owner, and keeps the counts by service or container.

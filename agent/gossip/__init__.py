@@ -20,7 +20,7 @@ clock of its own. :class:`~agent.gossip.node.GossipNode` combines them, and :cla
 - ``records``: the values stored in the tables; ``config``: settings.
 - ``status``, ``rejects``: what operators see, and why input is rejected.
 
-See ``docs/gossip.md``.
+See ``docs/internals/gossip.md``.
 """
 
 from __future__ import annotations

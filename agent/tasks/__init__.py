@@ -22,5 +22,5 @@ each, which runs the task's command or image as a container on the task's networ
 
 Containers are labelled with the id of their task, so a restarted agent finds running tasks.
 
-More: ``docs/services.md``.
+More: ``docs/services/services.md``.
 """

@@ -17,5 +17,5 @@ and changes the objects; nothing takes effect until the transaction is committed
 - ``network_keys``: the keys of gossip and IPsec;
 - ``changes``: helpers for loops that watch the store; ``errors``: errors that Docker engines expect.
 
-``docs/allocation.md`` lists the rules of allocation.
+``docs/internals/allocation.md`` lists the rules of allocation.
 """

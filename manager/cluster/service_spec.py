@@ -1,7 +1,7 @@
 """Validation of service and task specs. Nothing here reads the store.
 
 Source: SwarmKit ``manager/controlapi/service.go``; the size limits are ours. What SwarmKit refuses, but an earlier release
-ran, is accepted (``docs/compatibility.md``), and :mod:`swarmctl.spec_warnings` warns if it has no effect.
+ran, is accepted (``docs/reference/compatibility.md``), and :mod:`swarmctl.spec_warnings` warns if it has no effect.
 """
 
 from __future__ import annotations

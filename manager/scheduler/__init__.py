@@ -11,7 +11,7 @@ gRPC API (``manager.rpc.scheduler``).
 - ``starts``: when a task may start; ``volumes``: why it waits for its data;
 - ``nodes``, ``capacity``: which node gets a task, and why none does.
 
-``docs/scheduler.md`` states the rules.
+``docs/reference/scheduler.md`` states the rules.
 """
 
 from manager.scheduler.scheduler import Scheduler

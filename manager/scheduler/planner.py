@@ -1,4 +1,4 @@
-"""Plans what happens to the slots of a service. No I/O; ``docs/scheduler.md`` states the rules.
+"""Plans what happens to the slots of a service. No I/O; ``docs/reference/scheduler.md`` states the rules.
 
 Source: SwarmKit ``manager/orchestrator``.
 """

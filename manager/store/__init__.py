@@ -20,7 +20,7 @@ How to use it::
 
 Writes that arrive while a log entry is being committed form the next one together. Names, VNIs, ports,
 subnets and addresses are checked when a transaction is built, and again on every manager when it is
-applied. ``docs/store.md`` explains the guarantees.
+applied. ``docs/internals/store.md`` explains the guarantees.
 
 The modules, from top to bottom: ``store`` (writes), ``watch``, ``machine`` (what the log drives),
 ``transaction``, ``state`` (all objects), ``log_format``, ``claims``, ``addresses``, ``tables``, ``undo``.

@@ -15,7 +15,7 @@ the node, and explain what they refuse::
 ``client`` connects to the managers, ``model`` defines the messages, and ``codec`` converts them. ``state`` keeps a
 local copy of the cluster's objects, and ``constraints`` evaluates placement constraints.
 ``deploy/examples/spread.py`` is a complete scheduler. The managers have one of their own (``manager.scheduler``), which can be
-turned off. See ``docs/scheduler.md``.
+turned off. See ``docs/reference/scheduler.md``.
 """
 
 from swarm.scheduler.client import (

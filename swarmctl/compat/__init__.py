@@ -5,7 +5,7 @@
 - ``wrappers`` has the old forms of classes and functions whose signatures have changed.
 - ``command`` is ``swarm scheduler run``.
 
-See ``docs/compatibility.md``.
+See ``docs/reference/compatibility.md``.
 """
 
 from typing import Final

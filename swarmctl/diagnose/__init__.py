@@ -13,5 +13,5 @@ questions on, so only users of a manager get answers about other nodes. Pure fun
 
 ``nodes`` queries the nodes, ``check`` defines a result, and ``output`` prints results.
 
-See ``docs/troubleshoot.md``.
+See ``docs/operations/troubleshoot.md``.
 """

@@ -92,7 +92,9 @@ def examine(
         if text.startswith(ENGINE_PROBLEM_PREFIX):
             yield judge_engine("this node", text)
     if nodes.limit and info.manager:
-        yield failed("cluster", nodes.limit, "start the other managers, or see docs/managers.md")
+        yield failed(
+            "cluster", nodes.limit, "start the other managers, or see docs/operations/managers.md"
+        )
     elif nodes.limit:
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")

@@ -1,6 +1,6 @@
 """Lists the public surface of the Overswarm that this interpreter imports, one item per line.
 
-``docs/compatibility.md`` says what is public. To add a release to the recorded list, install it in a virtual environment and run::
+``docs/reference/compatibility.md`` says what is public. To add a release to the recorded list, install it in a virtual environment and run::
 
     VENV/bin/python tests/compat/surface.py --record
 

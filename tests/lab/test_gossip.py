@@ -1,6 +1,6 @@
 """Gossip of real daemons: names and traffic are correct again soon after every fault.
 
-``OVERSWARM_PARTITION_SECONDS=60 OVERSWARM_CHURN_CONTAINERS=200`` measures what ``docs/measurements.md`` reports.
+``OVERSWARM_PARTITION_SECONDS=60 OVERSWARM_CHURN_CONTAINERS=200`` measures what ``docs/reference/measurements.md`` reports.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The diagnostic commands on hosts with only IPv6 or behind NAT, and docs/wireguard.md."""
+"""The diagnostic commands on hosts with only IPv6 or behind NAT, and docs/networking/wireguard.md."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
-PAGE = (Path(__file__).parents[2] / "docs/wireguard.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/networking/wireguard.md").read_text()
 
 
 def test_hosts_with_only_ipv6():

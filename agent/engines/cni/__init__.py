@@ -9,7 +9,7 @@
 - ``server``: handles the plugin's requests; ``restarts`` starts Podman's containers that it had to refuse.
 - ``files``: installs the plugin, and writes a configuration for each network; ``service`` keeps these up to date.
 
-The user guide is ``docs/podman.md``.
+The user guide is ``docs/networking/podman.md``.
 
 Source: the CNI specification 1.1; netavark ``src/network/plugin.rs`` and ``types.rs``.
 """

@@ -1,4 +1,4 @@
-"""Simulates managers in virtual time, with all kinds of faults; see ``docs/simulation.md``.
+"""Simulates managers in virtual time, with all kinds of faults; see ``docs/internals/simulation.md``.
 
 - ``clock``, ``loop``, ``disk``: virtual time, event loops that use it, and disks.
 - ``world``, ``faults``: network, processes, and what happens to them.
