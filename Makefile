@@ -70,7 +70,7 @@ check: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/codespell README.md CHANGELOG.md docs proto swarm swarmctl manager agent deploy tests
-	@bash deploy/interpreters.sh
+	@bash deploy/testing/interpreters.sh
 
 ARGS ?=
 

@@ -103,22 +103,22 @@ add_shared_files() {
   "${with_overswarm[@]}" -m swarmctl.cli.main completion bash > "$share/bash-completion/completions/swarm"
   "${with_overswarm[@]}" -m swarmctl.cli.main completion fish > "$share/fish/vendor_completions.d/swarm.fish"
   "${with_overswarm[@]}" -m swarmctl.cli.main completion zsh | tee "$share/zsh/site-functions/_swarm" > "$share/zsh/vendor-completions/_swarm"
-  "${with_overswarm[@]}" deploy/manual.py "$share/man/man1"
-  "${with_overswarm[@]}" deploy/bundled.py "$conda/conda-meta" "$tree"
+  "${with_overswarm[@]}" deploy/packaging/manual.py "$share/man/man1"
+  "${with_overswarm[@]}" deploy/packaging/bundled.py "$conda/conda-meta" "$tree"
   find "$root" -path "$tree" -prune -o ! -type d -printf '/%P\n' | sort > "$tree/FILES"
 }
 
 script() { # FILE: print it with the functions that it uses
   printf '#!/bin/sh\nset -e\n'
-  cat deploy/formats/hooks.sh "$1"
+  cat deploy/packaging/hooks.sh "$1"
 }
 
 build_deb() {
   local file=$output/overswarm_${version}_$debian_arch.deb
   mkdir "$root/DEBIAN"
-  for name in postinst prerm postrm; do script deploy/formats/debian/$name | install /dev/stdin "$root/DEBIAN/$name"; done
+  for name in postinst prerm postrm; do script deploy/packaging/debian/$name | install /dev/stdin "$root/DEBIAN/$name"; done
   sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$debian_arch/" -e "s/@SIZE@/$(du -sk "$root" | cut -f1)/" \
-    deploy/formats/debian/control > "$root/DEBIAN/control"
+    deploy/packaging/debian/control > "$root/DEBIAN/control"
   dpkg-deb --root-owner-group -Zzstd -z"$level" --build "$root" "$file" >/dev/null
   rm -r "$root/DEBIAN"
   echo "$file"
@@ -130,13 +130,13 @@ build_rpm() {
   rpmbuild -bb --quiet --target "$arch-linux" --buildroot "$work/buildroot" --dbpath "$work/rpmdb" --define "_topdir $work/rpm" \
     --define "_rpmdir $output" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' \
     --define "_binary_payload w$level.zstdio" --define "overswarm_version $version" --define "file_list $work/files" \
-    --define "hooks $PWD/deploy/formats/hooks.sh" deploy/formats/rpm/overswarm.spec >/dev/null
+    --define "hooks $PWD/deploy/packaging/hooks.sh" deploy/packaging/rpm/overswarm.spec >/dev/null
   echo "$output/overswarm-$version-1.$arch.rpm"
 }
 
 build_tar() {
   local file=$output/overswarm-$version-linux-$arch.tar.gz
-  script deploy/formats/tarball/install.sh | sed "s/@ARCHITECTURE@/$arch/" | install /dev/stdin "$root/install.sh"
+  script deploy/packaging/tarball/install.sh | sed "s/@ARCHITECTURE@/$arch/" | install /dev/stdin "$root/install.sh"
   tar --create --directory "$root" --owner 0 --group 0 --sort name --transform "s#^#overswarm-$version/#S" install.sh usr \
     | gzip "-$level" > "$file"
   rm "$root/install.sh"
@@ -148,6 +148,6 @@ add_python
 add_libraries >&2
 add_overswarm
 add_shared_files
-"$python" -B deploy/portability.py "$tree"
+"$python" -B deploy/packaging/portability.py "$tree"
 mkdir -p "$output"
 for format in $formats; do "build_$format"; done

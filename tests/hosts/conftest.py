@@ -35,7 +35,7 @@ def output_of(*command, **options):
 def image_run(tmp_path_factory):
     share = tmp_path_factory.mktemp("package")
     done = subprocess.run(
-        [PROJECT / "deploy/fresh.sh", "bash", "tests/support/image.sh"],
+        [PROJECT / "deploy/testing/fresh.sh", "bash", "tests/support/image.sh"],
         env=os.environ | {"FRESH_SHARE": str(share)},
         capture_output=True,
         text=True,
@@ -78,4 +78,4 @@ def last_package(tmp_path_factory):
 @pytest.fixture(scope="session")
 def host_image():
     """The root file system of a host with systemd and Docker."""
-    return Path(output_of("bash", PROJECT / "deploy/prepare-hosts.sh").splitlines()[-1])
+    return Path(output_of("bash", PROJECT / "deploy/testing/prepare-hosts.sh").splitlines()[-1])

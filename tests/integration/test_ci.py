@@ -58,9 +58,9 @@ def whole_ci(
     for kind, names in (flaky or {}).items():
         files[f"lab/test_flaky_{kind}.py"] = FLAKY.format(names=names)
     create(root, files)
-    (root / "deploy").mkdir()
+    (root / "deploy/testing").mkdir(parents=True)
     # The small project needs no bare system, and the other tests leave no idle time.
-    for wrapper in ("deploy/fresh.sh", ".ci/when-idle"):
+    for wrapper in ("deploy/testing/fresh.sh", ".ci/when-idle"):
         (root / wrapper).write_text('#!/bin/sh\nexec "$@"\n')
         (root / wrapper).chmod(0o755)
     return run(root / ".ci/run", BROKEN=broken)

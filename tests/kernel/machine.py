@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PREPARE = ROOT / "deploy" / "prepare-kernel.sh"
+PREPARE = ROOT / "deploy/testing/prepare-kernel.sh"
 PACKAGES = ("agent", "manager", "swarm", "swarmctl", "tests")
 PREPARE_SECONDS = 300
 MEMORY = 2048

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# image.sh: build the container image and use it on a bare system, for use in deploy/fresh.sh.
+# image.sh: build the container image and use it on a bare system, for use in deploy/testing/fresh.sh.
 # The image is made from the Debian package, which is left in /mnt with the other formats, for the other tests.
 set -euo pipefail
 say() { printf '==> %s\n' "$*"; }

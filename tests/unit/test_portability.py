@@ -10,7 +10,9 @@ import pytest
 
 pytestmark = pytest.mark.long  # needs binutils
 
-problems = runpy.run_path(str(Path(__file__).parents[2] / "deploy/portability.py"))["problems"]
+problems = runpy.run_path(str(Path(__file__).parents[2] / "deploy/packaging/portability.py"))[
+    "problems"
+]
 
 
 def test_a_newer_c_library_is_found(tmp_path):

@@ -1,4 +1,4 @@
-"""Lists the software that the packages bundle, with versions and licences: ``python deploy/bundled.py CONDA_META TREE``.
+"""Lists the software that the packages bundle, with versions and licences: ``python deploy/packaging/bundled.py CONDA_META TREE``.
 
 Writes ``TREE/BUNDLED``, and copies the licences of the conda packages to ``TREE/share/licenses``.
 """

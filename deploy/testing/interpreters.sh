@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Imports every module with each supported Python version that is installed, each in its own virtual environment.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 VENV=${VENV:-.venv}
 
 # pyenv installs interpreters without putting them on PATH.

@@ -1,4 +1,4 @@
-"""Checks that all binaries in a directory run on RHEL 9 and Ubuntu 22.04: ``python deploy/portability.py DIRECTORY``."""
+"""Checks that all binaries in a directory run on RHEL 9 and Ubuntu 22.04: ``python deploy/packaging/portability.py DIRECTORY``."""
 
 from __future__ import annotations
 
