@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-distribution test-migration-kernel record check soak combinations endure bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-release test-distribution test-migration-kernel record check soak combinations endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -20,6 +20,7 @@ help:
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
 	@echo "  make test-all        all other tests: failures, long partitions, the current Docker and Podman, stock kernel (50 minutes)"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
+	@echo "  make test-release    expensive variants, to run before a release; not part of CI"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
 	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
@@ -81,16 +82,19 @@ WITH_ENGINES = engines=$$(bash deploy/prepare-programs.sh engines) && PATH=$$eng
 
 test: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test
-	$(PYTEST) -m "not long" --costs 10 $(ARGS)
+	$(PYTEST) -m "not long and not release" --costs 10 $(ARGS)
 
 test-tools: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
 
 test-all: test-tools
-	$(WITH_ENGINES) $(PYTEST) -m "long or hypothesis" --hypothesis-profile all --costs 60 $(ARGS)
+	$(WITH_ENGINES) $(PYTEST) -m "(long or hypothesis) and not release" --hypothesis-profile all --costs 60 $(ARGS)
+
+test-release: test-tools
+	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --costs 60 $(ARGS)
 
 test-distribution: test-tools
-	$(PYTEST) --numprocesses 2 -m distribution --costs 10 $(ARGS)
+	$(PYTEST) --numprocesses 2 -m "distribution and not release" --costs 10 $(ARGS)
 
 test-migration-kernel: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test kernel
