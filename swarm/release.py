@@ -12,11 +12,11 @@ import re
 
 from swarm.errors import PreconditionError
 
-VERSION = "0.3.0"
+VERSION = "0.4.0"
 """The package gets its version from here. Reading it from the package would cost every process 1 MiB."""
 
-_OLDEST = {(0, 3): 1}
-"""The oldest minor release that a release accepts, where that is not the one before it. 0.3 has the protocol of 0.2."""
+_OLDEST = {(0, 3): 1, (0, 4): 1}
+"""The oldest minor release that a release accepts, where that is not the one before it."""
 
 
 def version() -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.cluster import Cluster
 from support.labs import clean_lab
-from support.releases import FIRST, LAST, SECOND, Release, source_of, upgrade
+from support.releases import FIRST, LAST, SECOND, THIRD, Release, source_of, upgrade
 
 from swarmctl.lab.processes import processes_of, wait_until
 
@@ -116,7 +116,7 @@ def populate(release: Release, lab) -> dict:
         "x=y",
         *SERVER,
     )
-    if release.commit == LAST:  # these settings change the log to format 1
+    if release.commit in {THIRD, LAST}:  # these settings change the log to format 1
         old("network", "update", "--policy", "audit", "blue")
         old("service", "update", "--detach", "--allow-add", "8000 from any", "web")
     release.swarm(
@@ -187,7 +187,7 @@ def shims(lab) -> list[int]:
     return [pid for host in ("m1", "w1") for pid in processes_of(lab.state, host) if is_shim(pid)]
 
 
-@pytest.mark.parametrize("commit", [SECOND, LAST])
+@pytest.mark.parametrize("commit", [SECOND, THIRD, LAST])
 def test_state_and_backup(commit, tmp_path):
     release = Release.extract(commit, tmp_path / commit)
     (tmp_path / "passphrase").write_text("correct horse battery\n")
