@@ -23,6 +23,7 @@ LINKED = {
     "cffi": "libffi (MIT)",
     "cryptography": f"OpenSSL {backend.openssl_version_text().split()[1]} (Apache-2.0)",
     "google-crc32c": "crc32c (BSD-3-Clause)",
+    "google-re2": "RE2 and pybind11 (BSD-3-Clause), Abseil (Apache-2.0)",
     "grpcio": "BoringSSL and Abseil (Apache-2.0), c-ares (MIT), RE2 and upb (BSD-3-Clause), zlib (Zlib)",
     "aiohttp": "llhttp (MIT)",
     "pynacl": "libsodium (ISC)",
