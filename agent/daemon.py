@@ -38,10 +38,10 @@ from agent.engines.detect import DOCKER, PODMAN
 from agent.linux.descriptors import allow_many
 from agent.member.addressing import follow_host
 from agent.member.member import Member
+from agent.member.state import RunDirectory
 from agent.runtime.runtime import Runtime
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
-from swarm.files import private_directory
 from swarm.footprint import imported
 from swarm.log import configure
 from swarm.net.sockets import split_target
@@ -205,7 +205,7 @@ def _locked(run_dir: Path) -> Iterator[None]:
         PreconditionError: another daemon holds the lock.
         HostError: the directory cannot be used.
     """
-    private_directory(run_dir).chmod(0o711)  # the API socket in it has its own permissions
+    RunDirectory(run_dir).prepare()
     path = run_dir / "daemon.lock"
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

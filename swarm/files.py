@@ -184,8 +184,8 @@ def memory_dir(run_dir: Path) -> Path:
     return Path("/dev/shm") / str(run_dir).strip("/").replace("/", "-")  # noqa: S108  # root creates it
 
 
-def private_directory(path: Path) -> Path:
-    """Create a directory with mode 0700, or set the mode of an existing one.
+def private_directory(path: Path, *, mode: int = 0o700) -> Path:
+    """Create a directory that belongs to this user, or set the mode of an existing one.
 
     Raises:
         HostError: it cannot be created, or belongs to another user.
@@ -195,8 +195,8 @@ def private_directory(path: Path) -> Path:
         status = path.stat(follow_symlinks=False)
         if status.st_uid != os.geteuid():
             raise HostError(f"{path} belongs to user {status.st_uid}, not to the user running this")
-        if status.st_mode & 0o777 != 0o700:
-            path.chmod(0o700)
+        if status.st_mode & 0o777 != mode:
+            path.chmod(mode)
     except OSError as error:
         raise HostError(f"cannot prepare the directory {path}: {error.strerror}") from error
     return path

@@ -259,8 +259,11 @@ class RunDirectory:
         self.path = path
 
     def prepare(self) -> None:
-        """Create the directory. Raises HostError."""
-        private_directory(self.path)
+        """Create the directory. Any user may reach the sockets, whose own modes decide on access.
+
+        Raises HostError.
+        """
+        private_directory(self.path, mode=0o711)
 
     @property
     def has_routers(self) -> bool:

@@ -81,6 +81,12 @@ def test_session_with_its_keys_is_readable_only_by_root(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "session.json").stat().st_mode) == 0o600
 
 
+def test_other_users_can_pass_through_the_run_directory(tmp_path: Path) -> None:
+    tmp_path.chmod(0o700)
+    RunDirectory(tmp_path).prepare()
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o711
+
+
 def test_saved_gossip_members_are_loaded(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path)
     run.prepare()
