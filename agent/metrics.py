@@ -260,7 +260,7 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
     packets: dict[tuple[str, ...], float] = {}
     octets: dict[tuple[str, ...], float] = {}
     dropped: dict[tuple[str, ...], float] = {}
-    for network in [each.id for each in networks.in_use()]:
+    for network in [each.id for each in networks.local.in_use()]:
         try:
             traffic = await dataplane.counters(network)
         except NotFoundError:

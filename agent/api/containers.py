@@ -114,7 +114,7 @@ class Containers:
         """Detach a container, or a namespace attached under that name, from a network."""
         container_id = self._container_id(reference)
         networks = self._member.networks()
-        network_id = networks.find(network).network.id
+        network_id = networks.local.find(network).network.id
         for attachment in networks.attachments(container_id):
             if attachment.network_id == network_id:
                 await networks.detach(attachment.endpoint_id)
@@ -142,13 +142,13 @@ class Containers:
         if not reference:
             raise InvalidArgumentError("no endpoint was specified")
         networks = self._member.networks()
-        foreign = [entry for entry in networks.attachments() if entry.foreign]
+        foreign = [entry for entry in networks.attachments() if entry.owner.is_foreign]
         found = [entry for entry in foreign if entry.container_name == reference]
         if not found:
             match = lookup("endpoint", reference, foreign, lambda entry: (entry.endpoint_id, ""))
             found = [match] if match else []
         if network:
-            network_id = networks.find(network).id
+            network_id = networks.local.find(network).id
             found = [entry for entry in found if entry.network_id == network_id]
         if not found:
             raise NotFoundError(f"no such attached namespace: {reference}")
@@ -165,7 +165,7 @@ class Containers:
             return self._runtime.get(reference).spec.id
         except NotFoundError:
             for each in self.endpoints():
-                if each.foreign and reference in {each.container_name, each.container_id}:
+                if each.owner.is_foreign and reference in {each.container_name, each.container_id}:
                     return each.container_id
             raise
 
@@ -214,7 +214,9 @@ def find_namespace(path: str, attachments: Iterable[Attachment]) -> Attachment |
         return None
     for attachment in attachments:
         try:
-            if attachment.foreign and os.path.samestat(Path(attachment.netns).stat(), namespace):
+            if attachment.owner.is_foreign and os.path.samestat(
+                Path(attachment.netns).stat(), namespace
+            ):
                 return attachment
         except OSError:
             continue  # that namespace is gone

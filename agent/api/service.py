@@ -18,7 +18,7 @@ from agent.engines.detect import find_engine
 from agent.member import addressing, admission
 from agent.member.member import Member
 from agent.member.settings import AddressOptions
-from agent.networks import Attachment
+from agent.networks import Attachment, NetnsOwner
 from agent.runtime import messages
 from agent.runtime.naming import generate_name
 from agent.runtime.runtime import Runtime
@@ -270,7 +270,13 @@ class LocalService:
         container_id, name = await self._containers.identify(netns)
         wanted = convert.attach_request(request.network, container_id, request.name or name)
         attachment = await self._member.networks().attach(
-            replace(wanted, netns=netns, interface=request.interface, foreign=True, outbound=False)
+            replace(
+                wanted,
+                netns=netns,
+                interface=request.interface,
+                owner=NetnsOwner.OTHER,
+                outbound=False,
+            )
         )
         return local_pb2.AttachNamespaceResponse(endpoint=self._endpoint(attachment))
 
@@ -289,10 +295,10 @@ class LocalService:
         running = self._member.running
         if running is None or running.networks is None or running.dataplane is None:
             return response
-        for network in running.networks.in_use():
+        for network in running.networks.local.in_use():
             path_mtu = await running.dataplane.default_mtu(encrypted=network.overlay.encrypted)
             mtu = min(network.overlay.mtu or path_mtu, path_mtu)
-            traffic = await running.networks.counters(network.id)
+            traffic = await running.networks.local.counters(network.id)
             response.networks.append(convert.network(network, mtu, traffic))
         return response
 
@@ -307,13 +313,17 @@ class LocalService:
             if request.network:
                 raise
             return response
-        found = [networks.find(request.network)] if request.network else networks.in_use()
+        found = (
+            [networks.local.find(request.network)] if request.network else networks.local.in_use()
+        )
         for network in found:
             response.local.extend(self._endpoint(each) for each in network.attachments.values())
             response.remote.extend(convert.remote_endpoints(network))
             if request.network:
                 response.routes.extend(convert.held_routes(network))
-                response.multicast_dropped = (await networks.counters(network.id)).multicast_dropped
+                response.multicast_dropped = (
+                    await networks.local.counters(network.id)
+                ).multicast_dropped
         return response
 
     async def GossipStatus(
@@ -340,4 +350,4 @@ class LocalService:
     def _network_names(self) -> dict[str, str]:
         """Return the names of the networks in use here by id."""
         networks = self._member.current_networks
-        return {} if networks is None else {each.id: each.name for each in networks.in_use()}
+        return {} if networks is None else {each.id: each.name for each in networks.local.in_use()}

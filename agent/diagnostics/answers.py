@@ -90,7 +90,7 @@ class Answers:
         states = {each.spec.id: each.state.value for each in containers}
         for reference in references:
             attached = set()
-            for network in networks.in_use():
+            for network in networks.local.in_use():
                 if network.network.spec.ingress:
                     continue  # containers are not addressed there
                 for each in network.attachments.values():
@@ -154,7 +154,7 @@ class Answers:
 
     def _policy(self, question: PolicyQuestion) -> PolicyFacts | None:
         networks, attachment = self._member.networks(), self._attachment(question.endpoint_id)
-        return networks.explain(attachment, _address(question.address), question.port)
+        return networks.local.explain(attachment, _address(question.address), question.port)
 
     async def _probe(self, question: ProbeQuestion) -> tuple[ProbeFacts, ...]:
         vteps = dict.fromkeys(map(_address, _limited(question.vteps)))

@@ -17,7 +17,7 @@ from agent.engines.driver import Driver, check_docker_labels
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.networks import EngineNetworks
 from agent.engines.restarts import after_outages, restart_failed
-from agent.networks import Networks, NetworksGate
+from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.session.service import Session
 from swarm.docker.client import EngineError
 from swarm.errors import InvalidArgumentError, SwarmError
@@ -145,7 +145,8 @@ class DockerPlugin:
     async def _reconcile(self, networks: Networks) -> None:
         """Detach endpoints that the engine no longer has, and learn what the others are called now."""
         await self._driver.detach_left(networks)
-        before = {each.endpoint_id: each for each in networks.attachments() if each.engine}
+        owned = (own for own in networks.attachments() if own.owner is NetnsOwner.DOCKER)
+        before = {attachment.endpoint_id: attachment for attachment in owned}
         containers: dict[str, str] = {}
         for network in await self._docker.networks():
             if network.driver != plugin.NAME or not before:

@@ -26,7 +26,7 @@ from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import SHORT_ID, Container
 from agent.engines.links import NAME_OPTION, await_link, rename_link
 from agent.engines.plugin import NAME, Call
-from agent.networks import AttachRequest, Networks, NetworksGate
+from agent.networks import AttachRequest, NetnsOwner, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
@@ -311,7 +311,7 @@ class Driver:
             netns=netns,
             interface=interface,
             mac=lease.mac,
-            foreign=True,
+            owner=NetnsOwner.DOCKER,
             upstreams=wanted.upstreams if is_limited else (ENGINE_RESOLVER,),
             endpoint_id=endpoint_id,
         )
@@ -347,7 +347,7 @@ class Driver:
     ) -> tuple[str, str, Mapping[str, str] | None]:
         """Return id, name and labels of the container with this namespace. All its endpoints have the same."""
         for attachment in lease.networks.attachments():
-            if attachment.engine and attachment.netns == netns:
+            if attachment.owner is NetnsOwner.DOCKER and attachment.netns == netns:
                 return attachment.container_id, attachment.container_name, attachment.labels
         # Under a policy, a container without name and labels has no rights until they are known.
         network = lease.networks.leases[lease.id].networks[0].network

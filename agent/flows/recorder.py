@@ -16,7 +16,7 @@ from agent.flows import state
 from agent.flows.cursor import Count, Cursor, Element
 from agent.flows.kernel import protocol_name, read_table
 from agent.flows.ledger import Loss
-from agent.networks import Networks
+from agent.networks import LocalNetworks
 from agent.policy.rules import OUTBOUND_TABLE, TABLE
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.facts import Facts
@@ -37,7 +37,7 @@ SAVE_INTERVAL: Final = 60.0
 """Seconds."""
 
 MAX_READING_SHARE: Final = 0.05
-"""Of the time. Readings occupy the data plane's worker, and take long during a port scan."""
+"""Maximum fraction of time spent reading flows, which occupies the data plane's worker."""
 
 MAX_NAMES: Final = 8
 """Host names of a server outside. With more, a flow has only the address."""
@@ -55,7 +55,7 @@ class FlowRecorder:
         totals: connections since the agent started, by network id and verdict.
     """
 
-    def __init__(self, networks: Networks, dataplane: Dataplane, state_dir: Path) -> None:
+    def __init__(self, networks: LocalNetworks, dataplane: Dataplane, state_dir: Path) -> None:
         self.totals: Counter[tuple[str, str]] = Counter()
         self._networks = networks
         self._dataplane = dataplane
@@ -72,7 +72,7 @@ class FlowRecorder:
         return len(self._state.ledger)
 
     async def run(self) -> None:
-        await self._networks.ready()
+        await self._networks.restored.wait()
         next_save = time.monotonic() + SAVE_INTERVAL
         try:
             while True:

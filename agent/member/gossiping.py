@@ -17,7 +17,7 @@ from agent.dataplane import Dataplane
 from agent.gossip import LAN, LOCAL, Gossip, GossipConfig, GossipKey, MemberState, random_name
 from agent.member.manager_client import ManagerClient
 from agent.member.state import MemberInfo, RunDirectory
-from agent.networks import Networks
+from agent.networks import LocalNetworks
 from agent.session.events import (
     KeysChanged,
     ManagersChanged,
@@ -96,7 +96,7 @@ class Gossiping:
 
     async def run(
         self,
-        networks: Networks,
+        networks: LocalNetworks,
         dataplane: Dataplane,
         started: Callable[[], Coroutine[Any, Any, None]],
     ) -> None:
@@ -173,7 +173,7 @@ class Gossiping:
                 except HostError as error:  # only the next start is slower
                     log.warning("members.unsaved", reason=str(error))
 
-    async def _confirm_entries(self, gossip: Gossip, networks: Networks) -> None:
+    async def _confirm_entries(self, gossip: Gossip, networks: LocalNetworks) -> None:
         """Drop entries restored from disk that no node repeats within a minute of gossip."""
         elapsed = 0.0
         synced: set[str] = set()

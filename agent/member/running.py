@@ -27,7 +27,7 @@ from agent.member.gossiping import Gossiping
 from agent.member.nat import NatCheck
 from agent.member.renewal import CertificateRenewer
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
-from agent.networks import Networks
+from agent.networks import Networks, NetworkService
 from agent.runtime.runtime import Runtime
 from agent.session.core import SessionCore
 from agent.session.events import (
@@ -171,6 +171,7 @@ class RunningMember:
             changed=self.session.update_description,
             rng=rng,
         )
+        self._service: NetworkService | None = None
         self.networks: Networks | None = None
         self.dataplane: Dataplane | None = None
         self.flows: FlowRecorder | None = None
@@ -263,8 +264,8 @@ class RunningMember:
         if self._tasks is not None:
             await self._tasks.leave()
         await self._plugins.withdraw()
-        if self.networks is not None:
-            await self.networks.leave(DETACH_TIMEOUT)
+        if self._service is not None:
+            await self._service.leave(DETACH_TIMEOUT)
         await self.gossiping.leave(last_seed=self._info.manager and not self._other_managers())
         if self.dataplane is not None:
             await self.dataplane.destroy()
@@ -280,12 +281,12 @@ class RunningMember:
                 self._changes.notify()
                 await self._changes.until(self.gossiping.keys)
                 await supervise(
-                    lambda: self.gossiping.run(networks, dataplane, self._gossip_started),
+                    lambda: self.gossiping.run(networks.local, dataplane, self._gossip_started),
                     self._gossip_failed,
                     Backoff(GOSSIP_RETRY, GOSSIP_RETRY),
                 )
         finally:
-            self.networks = self.dataplane = self.flows = self._tasks = None
+            self._service = self.networks = self.dataplane = self.flows = self._tasks = None
 
     def _networks_failed(self, error: SwarmError) -> None:
         if self._is_joining:
@@ -341,7 +342,7 @@ class RunningMember:
         await self._install_ipsec_keys(dataplane)
         group.create_task(self._follow_ipsec_keys(dataplane))
         await self._dns.ready.wait()
-        networks = Networks(
+        service = NetworkService(
             vtep=vtep,
             session=self.session,
             dataplane=dataplane,
@@ -349,14 +350,15 @@ class RunningMember:
             run_dir=run_dir,
             node=self._node,
         )
-        self.flows = FlowRecorder(networks, dataplane, self._settings.state_dir)
+        networks = service.networks
+        self.flows = FlowRecorder(networks.local, dataplane, self._settings.state_dir)
         group.create_task(self.flows.run())
-        group.create_task(networks.run())
-        await networks.ready()
-        self.networks = networks
-        networks.exchange.nodes_removed(self.session.removed)
+        group.create_task(service.run())
+        await networks.local.restored.wait()
+        self._service, self.networks = service, networks
+        networks.local.exchange.nodes_removed(self.session.removed)
         if self._node is not None:
-            networks.node_changed(self._node)
+            service.events.node_changed(self._node)
         group.create_task(self._plugins.connect(networks, self.session))
         host = ImageHost(
             settings=self._settings,
@@ -370,7 +372,7 @@ class RunningMember:
         self._tasks = TaskRunner(host, self._runtime)
         group.create_task(self._tasks.run())
         if self.session.has_all_tasks:
-            networks.assignments_complete()
+            service.events.assignments_complete()
         return networks, dataplane
 
     def _routes_changed(self) -> None:
@@ -379,8 +381,8 @@ class RunningMember:
             self.session.update_description()
 
     def _endpoints_gone(self, endpoint_ids: tuple[str, ...]) -> None:
-        if self.networks is not None:
-            self.networks.endpoints_gone(endpoint_ids)
+        if self._service is not None:
+            self._service.endpoints_gone(endpoint_ids)
 
     async def _follow_ipsec_keys(self, dataplane: Dataplane) -> None:
         async for _ in self._changes.values(lambda: self.session.keys):
@@ -412,12 +414,12 @@ class RunningMember:
             case NodeChanged():
                 self._node = event.node
                 self._save_session()
-                if self.networks is not None:
-                    self.networks.node_changed(event.node)
+                if self._service is not None:
+                    self._service.events.node_changed(event.node)
             case KeysChanged():
                 self._save_session()
             case NodesRemoved() if self.networks is not None:
-                self.networks.exchange.nodes_removed(event.addresses)
+                self.networks.local.exchange.nodes_removed(event.addresses)
             case ManagersChanged():
                 self._state_dir.save_managers(event.peers)
             case RootOffered():
@@ -426,12 +428,12 @@ class RunningMember:
                 self._renewer.demand(
                     Role.MANAGER if event.role is NodeRole.MANAGER else Role.WORKER
                 )
-            case TaskAssigned() if self.networks is not None and event.task.spec.attachment:
-                self.networks.task_assigned(event.task)
-            case TaskRemoved() if self.networks is not None:
-                self.networks.task_removed(event.task_id)
-            case AssignmentsComplete() if self.networks is not None:
-                self.networks.assignments_complete()
+            case TaskAssigned() if self._service is not None and event.task.spec.attachment:
+                self._service.events.task_assigned(event.task)
+            case TaskRemoved() if self._service is not None:
+                self._service.events.task_removed(event.task_id)
+            case AssignmentsComplete() if self._service is not None:
+                self._service.events.assignments_complete()
             case _:
                 pass
 

@@ -1,10 +1,10 @@
 """The networks that containers on this node are attached to.
 
-:class:`Networks` attaches containers, detaches them, and takes over the endpoints of an earlier agent. This
-is the path of an attach; each step is one call in ``Networks._attach`` or ``Networks._connect``:
+``service`` builds and runs the parts, and ``events`` handles what managers send. ``networks`` has
+the path of an attach; each step is one call in ``Networks._attach`` or ``Networks._connect``:
 
 1. ``allocation``: a manager allocates the addresses (``AttachNetwork``) and assigns a task that has them.
-   Meanwhile the container's DNS server starts.
+   Meanwhile the container's DNS server starts (``container_dns``).
 2. ``local``: if this is the first endpoint of the network on this node, the data plane creates the
    network, and the node joins it in gossip.
 3. ``attachment``: the record of the endpoint. ``files`` saves it, so that a restarted agent can take it over.
@@ -23,18 +23,23 @@ containers' addresses.
 
 For container engines, ``gate`` provides the networks while they are running, ``leases`` holds addresses that have no
 endpoint yet, and ``expected`` holds the endpoints of tasks that are about to start. ``service_names`` adds services
-without tasks to the name table, and ``saved_names`` builds that table without an agent. ``networks`` defines :class:`Networks`.
+without tasks to the name table, and ``saved_names`` builds that table without an agent.
 """
 
-from agent.networks.attachment import Attachment, AttachRequest, ServiceConfig, Stage
+from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, ServiceConfig, Stage
 from agent.networks.gate import NetworksGate
+from agent.networks.local import LocalNetworks
 from agent.networks.network import LocalNetwork
 from agent.networks.networks import Networks
+from agent.networks.service import NetworkService
 
 __all__ = [
     "AttachRequest",
     "Attachment",
     "LocalNetwork",
+    "LocalNetworks",
+    "NetnsOwner",
+    "NetworkService",
     "Networks",
     "NetworksGate",
     "ServiceConfig",

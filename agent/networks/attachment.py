@@ -8,7 +8,7 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import StrEnum, auto
 from typing import Final
 
 from agent.balancer.hostports import HostPort
@@ -21,6 +21,20 @@ MAX_ALIASES: Final = 64
 MAX_INTERFACES: Final = 256
 MAX_NAME: Final = 253
 """Characters of a DNS name."""
+
+
+class NetnsOwner(StrEnum):
+    """Who created an endpoint's network namespace."""
+
+    AGENT = auto()
+    DOCKER = auto()
+    """It chooses the endpoint's id, and moves the interface into the namespace itself."""
+    OTHER = auto()
+    """A runtime that calls the CNI plugin, or a user of ``swarm attach``."""
+
+    @property
+    def is_foreign(self) -> bool:
+        return self is not NetnsOwner.AGENT
 
 
 class Stage(StrEnum):
@@ -82,15 +96,13 @@ class AttachRequest:
         ipv6: likewise.
         aliases: further DNS names of the container.
         mac: the interface's MAC. Empty: derived from its address.
-        foreign: another program created the namespace.
-        endpoint_id: 64 hex digits, if a Docker engine owns the endpoint and moves the interface into the
-            namespace itself (:mod:`agent.engines`). Empty: a new id.
+        endpoint_id: 64 hex digits. Empty: a new id.
         outbound: the container may get its default route through this network. False if it has one already.
         upstreams: name servers for names outside the cluster. Empty: those of the host.
         publish: ports of this host that lead to the container, as ``PUBLISHED:TARGET/PROTOCOL``. They are
             published with the endpoint that has the container's default route.
         service: set if the container belongs to a service task.
-        labels: of a standalone container, for network policies; None while its engine has not told them. Of a task,
+        labels: of a standalone container, for network policies; None while its engine has not reported them. Of a task,
             only the outbound rules that its service had when the task was created.
 
     Raises:
@@ -106,7 +118,7 @@ class AttachRequest:
     ipv6: str = ""
     mac: str = ""
     aliases: tuple[str, ...] = ()
-    foreign: bool = False
+    owner: NetnsOwner = NetnsOwner.AGENT
     endpoint_id: str = ""
     outbound: bool = True
     upstreams: tuple[str, ...] = ()
@@ -147,7 +159,6 @@ class Attachment:
         order: increases with every attach; a container's first endpoint has the default route.
         default_route: the container reaches the outside through this endpoint.
         published: the ports that are published, with the numbers they got.
-        engine: a Docker engine owns the endpoint.
         waiting: the engine has not moved the interface into the container yet. It is not announced until then.
     """
 
@@ -163,12 +174,11 @@ class Attachment:
     addresses: tuple[str, ...]
     aliases: tuple[str, ...] = ()
     order: int = 0
-    foreign: bool = False
+    owner: NetnsOwner = NetnsOwner.AGENT
     default_route: bool = False
     upstreams: tuple[str, ...] = ()
     published: tuple[str, ...] = ()
     service: ServiceConfig | None = None
-    engine: bool = False
     waiting: bool = False
     labels: Mapping[str, str] | None = field(default_factory=dict)
 
@@ -234,13 +244,12 @@ def new_attachment(
         addresses=addresses,
         aliases=request.aliases,
         order=max([time.time_ns(), *(other.order + 1 for other in others)]),
-        foreign=request.foreign,
+        owner=request.owner,
         default_route=not has_route and not network.internal,
         upstreams=request.upstreams,
         service=request.service,
         labels=request.labels,
-        engine=bool(request.endpoint_id),
-        waiting=bool(request.endpoint_id),
+        waiting=request.owner is NetnsOwner.DOCKER,
     )
 
 

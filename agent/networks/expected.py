@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from agent.networks.allocation import allocated_addresses
@@ -43,6 +43,12 @@ class TaskEndpoint:
     @property
     def bypasses_engine(self) -> bool:
         return self.request.interface == INGRESS_INTERFACE
+
+    def complete(self, request: AttachRequest) -> AttachRequest:
+        """Add what the task defines to an engine's request."""
+        own = self.request
+        request = replace(request, aliases=own.aliases, upstreams=own.upstreams)
+        return replace(request, service=own.service, labels=own.labels)
 
 
 class ExpectedEndpoints:

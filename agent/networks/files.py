@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import dataclasses
 import json
 import shutil
 from collections.abc import Callable, Iterator
@@ -23,7 +24,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import structlog
 
-from agent.networks.attachment import Attachment
+from agent.networks.attachment import Attachment, NetnsOwner
 from agent.policy.gate import LOOKUPS
 from swarm.api import codec
 from swarm.errors import HostError, SwarmError
@@ -67,17 +68,18 @@ class NetworkFiles:
 
     def save_attachment(self, attachment: Attachment) -> None:
         path = self._attachments / f"{attachment.endpoint_id}.json"
-        write_json(path, attachment, indent=None)  # only then does json use its C encoder
+        record = {key.name: getattr(attachment, key.name) for key in dataclasses.fields(attachment)}
+        owner = record.pop("owner")  # saved as the two flags that every release reads
+        record |= {"foreign": owner.is_foreign, "engine": owner is NetnsOwner.DOCKER}
+        write_json(path, record, indent=None)  # only then does json use its C encoder
 
     def delete_attachment(self, endpoint_id: str) -> None:
         (self._attachments / f"{endpoint_id}.json").unlink(missing_ok=True)
 
     def attachments(self) -> list[Attachment]:
         """Read every endpoint, in the order they were attached."""
-        found = self._read_each(
-            self._attachments, lambda path: from_json(Attachment, read_json(path))
-        )
-        return sorted(found, key=lambda attachment: attachment.order)
+        saved = self._read_each(self._attachments, _read_attachment)
+        return sorted(saved, key=lambda attachment: attachment.order)
 
     def save_network(self, network: Network) -> None:
         replace_file(self._networks / network.id, codec.dumps(network))
@@ -104,6 +106,14 @@ class NetworkFiles:
                 log.warning("state.file.damaged", path=str(path), detail=str(error))
             if self._tidy:
                 path.unlink(missing_ok=True)
+
+
+def _read_attachment(path: Path) -> Attachment:
+    attachment = from_json(Attachment, record := read_json(path))
+    owner = NetnsOwner.OTHER if record.get("foreign") else NetnsOwner.AGENT
+    return dataclasses.replace(
+        attachment, owner=NetnsOwner.DOCKER if record.get("engine") else owner
+    )
 
 
 class CachedEntry(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Final
 from weakref import WeakValueDictionary
@@ -13,7 +13,8 @@ import structlog
 
 from agent.balancer import Balancer
 from agent.balancer.mesh import RoutingMesh
-from agent.dataplane import Dataplane, WantedState
+from agent.dataplane import Dataplane, VxlanCounters, WantedState
+from agent.dataplane.names import outbound_name
 from agent.dns import records
 from agent.dns.names import NameTable
 from agent.gossip import Gossip
@@ -27,8 +28,10 @@ from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.session.service import Session
 from agent.watched import Wakeup
-from swarm.errors import SwarmError
+from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError
+from swarm.facts import PolicyFacts
 from swarm.ip import IPAddress
+from swarm.lookup import lookup
 from swarm.model import Network, Node
 
 REMOTE_RETRY: Final = 5.0
@@ -42,6 +45,7 @@ class LocalNetworks:
 
     Attributes:
         by_id: the networks.
+        restored: set once the endpoints of an earlier agent have been taken over.
     """
 
     def __init__(
@@ -55,10 +59,11 @@ class LocalNetworks:
         files: NetworkFiles,
         node: Node | None,
     ) -> None:
-        self._vtep, self._dataplane, self._names = vtep, dataplane, names
-        self._balancer, self._files = balancer, files
+        self.vtep, self._dataplane, self._names = vtep, dataplane, names
+        self.balancer, self.files = balancer, files
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
+        self.restored = asyncio.Event()
         self._changed = Wakeup()
         self._unrestored: dict[str, str] = {}  # the reasons, by network id
         self.policy = Policies(session, dataplane, files.policies)
@@ -67,14 +72,12 @@ class LocalNetworks:
         self.ingress = Ingress(mesh, self.exchange, self.use, node)
         self._routes = RouteKeeper(self.by_id, self.exchange, self._update_routes)
 
-    @property
-    def error(self) -> str:
-        """Which networks of the earlier agent could not be restored, and have not been repaired since."""
-        return "; ".join(
-            f"network {self.by_id[network_id].name} could not be restored: {reason}"
-            for network_id, reason in self._unrestored.items()
-            if network_id not in self._dataplane.intact_networks
-        )
+    def errors(self) -> Iterator[str]:
+        """Yield what does not work; a part that works yields an empty string."""
+        for network_id, reason in self._unrestored.items():
+            if network_id not in self._dataplane.intact_networks:
+                yield f"network {self.by_id[network_id].name} could not be restored: {reason}"
+        yield from (self.ingress.error, self.policy.error)
 
     async def run(self) -> None:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
@@ -110,11 +113,11 @@ class LocalNetworks:
                     self.exchange.join(network.id)  # first: entries arrive while the kernel works
                     await self._dataplane.put_network(local.overlay)
                     log.info("network.put", network=local.id, name=local.name)
-                    self._balancer.add_network(network.id)
+                    self.balancer.add_network(network.id)
                     self.policy.add_network(
                         network.id, local.endpoints, is_ingress=network.spec.ingress
                     )
-                    self._files.save_network(network)
+                    self.files.save_network(network)
                 elif local.is_outdated_by(network):
                     await self._update_network(local, network)
                 yield local
@@ -135,10 +138,10 @@ class LocalNetworks:
 
     async def _update_network(self, local: LocalNetwork, network: Network) -> None:
         """Adapt to a network that has got more subnets."""
-        overlay = overlay_network(network, self._vtep.version)
+        overlay = overlay_network(network, self.vtep.version)
         await self._dataplane.put_network(overlay)
         local.update(network, overlay)
-        self._files.save_network(network)
+        self.files.save_network(network)
         await self.update_remote(local)
 
     async def follow(self, network: Network) -> None:
@@ -149,13 +152,13 @@ class LocalNetworks:
     def _add_network(self, network: Network) -> LocalNetwork:
         local = self.by_id[network.id] = LocalNetwork(
             network,
-            vtep=self._vtep,
-            cache=self._files.gossip_cache(network.id),
+            vtep=self.vtep,
+            cache=self.files.gossip_cache(network.id),
             routes_changed=self._routes.wake,
         )
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
         records.follow(self._names, local.endpoints)
-        self._balancer.follow(local.endpoints)
+        self.balancer.follow(local.endpoints)
         local.endpoints.watch_members(
             lambda _: self._changed.set() if local.remote.changed else None
         )
@@ -170,8 +173,8 @@ class LocalNetworks:
         self.exchange.leave(network.id)
         self.service_names.remove_network(network.id)
         self._names.remove_network(network.id)
-        self._balancer.remove_network(network.id)
-        self._files.delete_network(network.id)
+        self.balancer.remove_network(network.id)
+        self.files.delete_network(network.id)
         try:
             await self._dataplane.remove_network(network.id)
             log.info("network.removed", network=network.id)
@@ -203,18 +206,18 @@ class LocalNetworks:
 
     async def restore(self) -> set[str]:
         """Take over the networks of an earlier agent; return the ids of endpoints that cannot be restored."""
-        self._files.prepare()
-        attachments = self._files.attachments()
+        self.files.prepare()
+        attachments = self.files.attachments()
         used = {attachment.network_id for attachment in attachments}
         used.update(network_id for network_id, _ in self.ingress.vips)
-        for network in self._files.networks():
+        for network in self.files.networks():
             try:
                 if network.id in used:
                     self._add_network(network)
                     continue
             except SwarmError as error:
                 log.warning("network.invalid", network=network.id, reason=str(error))
-            self._files.delete_network(network.id)
+            self.files.delete_network(network.id)
         for attachment in attachments:
             if attachment.network_id in self.by_id:
                 local = self.by_id[attachment.network_id]
@@ -222,7 +225,7 @@ class LocalNetworks:
                 local.announce(attachment)
             else:
                 log.warning("attachment.unusable", endpoint=attachment.endpoint_id)
-                self._files.delete_attachment(attachment.endpoint_id)
+                self.files.delete_attachment(attachment.endpoint_id)
         for local in self.by_id.values():
             local.restore_entries()
             self.policy.add_network(
@@ -237,7 +240,7 @@ class LocalNetworks:
     async def _reconcile(self) -> set[str]:
         """Bring the kernel into the saved state; return the ids of endpoints that cannot be restored."""
         networks = tuple(self.by_id.values())
-        vips = {network.id: self._balancer.vips(network.id) for network in networks}
+        vips = {network.id: self.balancer.vips(network.id) for network in networks}
         report = await self._dataplane.reconcile(
             WantedState(
                 networks=tuple(network.overlay for network in networks),
@@ -256,11 +259,54 @@ class LocalNetworks:
         log.info("dataplane.reconciled", operations=report.operations, **counts)
         for network in networks:
             network.remote.changed.clear()
-            self._balancer.add_network(network.id, vips[network.id])
+            self.balancer.add_network(network.id, vips[network.id])
         for failure in report.failed:
             log.error("reconcile.failed", kind=failure.kind, id=failure.id, reason=failure.text)
         self._unrestored = {each.id: each.text for each in report.failed if each.kind == "network"}
         return {*report.gone, *(each.id for each in report.failed if each.kind == "endpoint")}
 
-    def attachments(self) -> list[Attachment]:
-        return [each for network in self.by_id.values() for each in network.attachments.values()]
+    # -- queries ---------------------------------------------------------------------------------
+
+    def attachments(self, container_id: str | None = None) -> list[Attachment]:
+        """Return the endpoints on this node, or those of one container, oldest first."""
+        attachments = (own for local in self.by_id.values() for own in local.attachments.values())
+        selected = (own for own in attachments if container_id in {None, own.container_id})
+        return sorted(selected, key=lambda attachment: attachment.order)
+
+    def attachment(self, endpoint_id: str) -> Attachment | None:
+        matches = (network.attachments.get(endpoint_id) for network in self.by_id.values())
+        return next(filter(None, matches), None)
+
+    def in_use(self) -> list[LocalNetwork]:
+        return list(self.by_id.values())
+
+    def find(self, reference: str) -> LocalNetwork:
+        """Return a network on this node by id, name or id prefix.
+
+        Raises:
+            NotFoundError: there is none.
+            InvalidArgumentError: the prefix is ambiguous.
+        """
+        if not reference:
+            raise InvalidArgumentError("no network was specified")
+        network = lookup("network", reference, self.in_use(), lambda local: (local.id, local.name))
+        if network is None:
+            raise NotFoundError(f"network {reference} is not in use on this node")
+        return network
+
+    def explain(self, client: Attachment, address: IPAddress, port: int) -> PolicyFacts | None:
+        """Return the policy's verdict on a connection from a container; None if there is none."""
+        for attachment in (client, *self.attachments(client.container_id)):
+            network, ips = self.by_id[attachment.network_id], attachment.ips
+            routed = any(address in prefix for prefix in network.routes.current)
+            if routed or network.overlay.subnet_of(address):
+                source = next((ip for ip in ips if ip.version == address.version), ips[0])
+                return self.policy.explain(network.id, source, address, port)
+        return self.policy.explain_outbound(outbound_name(client.endpoint_id), address, port)
+
+    async def counters(self, network_id: str) -> VxlanCounters:
+        """Return a network's traffic; zero if it has just been removed."""
+        try:
+            return await self._dataplane.counters(network_id)
+        except SwarmError:
+            return VxlanCounters()

@@ -30,7 +30,7 @@ from agent.gossip.records import (
     decode_endpoint_untrusted,
     decode_peer_untrusted,
 )
-from agent.networks import AttachRequest, Networks, ServiceConfig
+from agent.networks import AttachRequest, Networks, NetworkService, ServiceConfig
 from agent.networks.files import NetworkFiles
 from swarm import model
 from swarm.errors import (
@@ -354,7 +354,7 @@ class World:
 
     @contextlib.asynccontextmanager
     async def start(self, *, gossip: bool = True) -> AsyncIterator[Networks]:
-        networks = Networks(
+        self.service = NetworkService(
             vtep=VTEP,
             session=self.session,
             dataplane=self.dataplane,
@@ -362,13 +362,14 @@ class World:
             run_dir=self.path,
             node=self.node,
         )
-        self.balancer = networks.balancer
-        self.session.assigned = networks.task_assigned
+        networks = self.service.networks
+        self.balancer = networks.local.balancer
+        self.session.assigned = self.service.events.task_assigned
         async with asyncio.timeout(10), asyncio.TaskGroup() as group:
-            running = group.create_task(networks.run())
-            await networks.ready()
+            running = group.create_task(self.service.run())
+            await networks.local.restored.wait()
             if gossip:
-                networks.set_gossip(self.gossip)
+                networks.local.set_gossip(self.gossip)
             yield networks
             running.cancel()
 

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, Final
 
 from agent.balancer.hostports import MAX_PORTS
-from agent.networks import Attachment, AttachRequest
+from agent.networks import Attachment, AttachRequest, NetnsOwner
 from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, WireError
 from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.untrusted import json_untrusted
@@ -263,7 +263,7 @@ def _attach_request(
         mac=mac.lower(),
         # Podman repeats the short id, which is a name of every container anyway.
         aliases=tuple(dict.fromkeys(each for each in aliases if each not in {name, own_id[:12]})),
-        foreign=True,
+        owner=NetnsOwner.OTHER,
         # One more than allowed is enough for the error.
         publish=tuple(_port(*port) for port in islice(ports, MAX_PORTS + 1) if port[1]),
     )

@@ -121,7 +121,7 @@ class CniServer:
         match request.command:
             case "ADD" if request.attach is not None:
                 attachment = await self._add(request.attach)
-                overlay = (await self._gate.require()).find(attachment.network_id).overlay
+                overlay = (await self._gate.require()).local.find(attachment.network_id).overlay
                 gateways = {subnet.cidr: subnet.gateway for subnet in overlay.subnets}
                 return requests.result(request.version, attachment, request.previous, gateways)
             case "DEL":

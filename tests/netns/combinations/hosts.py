@@ -27,7 +27,7 @@ from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.flows import FlowRecorder
 from agent.gossip import ChangeKind, TableChange
-from agent.networks import AttachRequest, Networks, ServiceConfig
+from agent.networks import AttachRequest, NetworkService, ServiceConfig
 from agent.networks.attachment import Stage
 from agent.policy import HOST
 from manager.rpc.policies import describe
@@ -141,7 +141,7 @@ class Host:
                 group.create_task(dns.run())
                 await self.plane.ready()
                 await self.plane.set_members([each.vtep for each in self.site.hosts], complete=True)
-                self.networks = Networks(
+                service = NetworkService(
                     vtep=self.vtep,
                     session=session,
                     dataplane=self.plane,
@@ -149,10 +149,11 @@ class Host:
                     run_dir=run_dir,
                     node=model.Node(id=self.node_name, attachments=(ingress,)),
                 )
-                flows = FlowRecorder(self.networks, self.plane, run_dir)
-                group.create_task(self.networks.run())
-                await self.networks.ready()
-                self.networks.set_gossip(self)
+                self.networks = service.networks
+                flows = FlowRecorder(self.networks.local, self.plane, run_dir)
+                group.create_task(service.run())
+                await self.networks.local.restored.wait()
+                self.networks.local.set_gossip(self)
                 member = SimpleNamespace(
                     networks=lambda: self.networks,
                     running=SimpleNamespace(dataplane=self.plane, flows=flows),
@@ -196,9 +197,9 @@ class Host:
         self.networks.set_stage(container_id, Stage.SERVING)
 
     async def enforce(self, message: policy_pb2.WatchPoliciesResponse) -> None:
-        await self.networks.policy.received(message)
+        await self.networks.local.policy.received(message)
         for place in (*message.network_ids, HOST):
-            await self.networks.policy.apply(place)
+            await self.networks.local.policy.apply(place)
 
     async def answer(self, question: Question) -> diagnostics_pb2.AskResponse:
         try:
@@ -230,7 +231,7 @@ class Host:
                 owner=owner.node_name,
                 value=owner.entries[table, network, key],
             )
-            self.loop.call_soon_threadsafe(self.networks.exchange.entry_changed, change)
+            self.loop.call_soon_threadsafe(self.networks.local.exchange.entry_changed, change)
 
 
 def _limits(app: App, policy: Policy) -> dict[str, str]:

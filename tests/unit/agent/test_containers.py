@@ -8,11 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from agent.api.containers import Containers, find_namespace
-from agent.networks import Attachment, AttachRequest
+from agent.networks import Attachment, AttachRequest, NetnsOwner
 from agent.runtime.spec import Container, ContainerSpec, State
 
 
-def attachment(path: Path, number: int = 1, *, foreign: bool = True) -> Attachment:
+def attachment(path: Path, number: int = 1, *, owner: NetnsOwner = NetnsOwner.OTHER) -> Attachment:
     return Attachment(
         endpoint_id=f"{number:064x}",
         attachment_id=f"task{number}",
@@ -24,7 +24,7 @@ def attachment(path: Path, number: int = 1, *, foreign: bool = True) -> Attachme
         interface="eth0",
         mac="02:42:0a:00:01:02",
         addresses=("10.0.1.2/24",),
-        foreign=foreign,
+        owner=owner,
     )
 
 
@@ -43,7 +43,7 @@ def test_namespace_is_found_by_any_of_its_paths(tmp_path: Path) -> None:
 
 def test_containers_and_missing_namespaces_are_not_found(tmp_path: Path) -> None:
     path = created(tmp_path / "a")
-    assert find_namespace(str(path), [attachment(path, foreign=False)]) is None
+    assert find_namespace(str(path), [attachment(path, owner=NetnsOwner.AGENT)]) is None
     assert find_namespace(str(tmp_path / "none"), [attachment(tmp_path / "none")]) is None
     assert find_namespace(str(path), [attachment(tmp_path / "none")]) is None
 

@@ -53,7 +53,7 @@ def member_with(gossip: Gossip | None) -> Any:
         ),
         gossip=gossip,
         dataplane=dataplane,
-        networks=SimpleNamespace(in_use=tuple),
+        networks=SimpleNamespace(local=SimpleNamespace(in_use=tuple)),
     )
     here = Lifecycle.INACTIVE if gossip is None else Lifecycle.ACTIVE
     return SimpleNamespace(

@@ -9,7 +9,7 @@ import pytest
 
 from agent.balancer.hostports import MAX_PORTS
 from agent.engines.cni import requests
-from agent.networks import Attachment, AttachRequest
+from agent.networks import Attachment, AttachRequest, NetnsOwner
 from swarm.errors import InvalidArgumentError, UnavailableError, WireError
 
 ID = "1592ee5e08a0" + "6" * 52
@@ -48,7 +48,7 @@ def attach(**changes: Any) -> AttachRequest:
         "container_name": "web",
         "netns": NETNS,
         "interface": "eth0",
-        "foreign": True,
+        "owner": NetnsOwner.OTHER,
     }
     return AttachRequest(**{**values, **changes})
 

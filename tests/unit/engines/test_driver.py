@@ -17,7 +17,7 @@ from agent.engines import driver as module
 from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import Container
 from agent.engines.driver import Driver
-from agent.networks import Networks, NetworksGate
+from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.tasks.endpoints import task_endpoints
 from swarm.errors import (
     InvalidArgumentError,
@@ -154,7 +154,7 @@ async def test_both_ip_versions_belong_to_one_lease(world: World) -> None:
 async def test_addresses_of_a_container_that_did_not_start_are_released(world: World) -> None:
     async with engine(world) as dockerd:
         address = await dockerd.request_address()
-        dockerd.networks.assignments_complete()  # it has no endpoint yet, and stays
+        world.service.events.assignments_complete()  # it has no endpoint yet, and stays
         await dockerd.create_endpoint(address)
         assert ("release", "task2") not in world.log
         await dockerd.call("IpamDriver.ReleaseAddress", PoolID=POOL, Address="10.0.1.2")
@@ -178,7 +178,7 @@ async def test_an_event_of_the_manager_does_not_release_what_is_being_connected(
         await dockerd.create_endpoint(await dockerd.request_address())
         joining = asyncio.create_task(dockerd.join())
         while not joining.done():
-            dockerd.networks.task_assigned(world.session.known["task2"])
+            world.service.events.task_assigned(world.session.known["task2"])
             await asyncio.sleep(0)
         await until(lambda: bool(dockerd.started))
         assert ("release", "task2") not in world.log
@@ -197,7 +197,7 @@ async def test_an_endpoint_survives_a_restart_of_the_agent(world: World) -> None
     again = world.restarted()
     async with engine(again) as dockerd:
         (attachment,) = dockerd.networks.attachments()
-        assert (attachment.engine, attachment.waiting) == (True, False)
+        assert (attachment.owner, attachment.waiting) == (NetnsOwner.DOCKER, False)
         await dockerd.networks.change(ENDPOINT, container_name="db", aliases=("sql",))
         record = published(again)
         assert record is not None

@@ -128,7 +128,7 @@ async def test_an_attach_without_a_new_session_ends_with_the_reason(
 async def test_an_attachment_that_is_assigned_before_the_reply_is_kept(world: World) -> None:
     async with world.start() as networks:
         await networks.attach(request())
-        networks.assignments_complete()
+        world.service.events.assignments_complete()
         await asyncio.sleep(0)
     assert ("release", "task2") not in world.log
 
@@ -204,7 +204,7 @@ async def test_a_lost_attachment_is_allocated_again(world: World) -> None:
         await networks.attach(request())
         world.session.known.clear()
         world.log.clear()
-        networks.assignments_complete()
+        world.service.events.assignments_complete()
         await until(lambda: world.session.statuses.get("task3") is TaskState.RUNNING)
         assert ("allocate", network().id, ("10.0.1.2",)) in world.log
         assert not [
@@ -219,6 +219,6 @@ async def test_an_endpoint_whose_address_is_taken_is_detached(world: World) -> N
         await networks.attach(request())
         world.session.known.clear()
         world.session.errors = [ConflictError("address 10.0.1.2 is taken")]
-        networks.task_removed("task2")
+        world.service.events.task_removed("task2")
         await until(lambda: not networks.attachments())
         assert world.dataplane.endpoints == {}

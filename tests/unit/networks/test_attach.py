@@ -20,6 +20,7 @@ from agent.gossip.records import (
     decode_endpoint_untrusted,
     decode_peer_untrusted,
 )
+from agent.networks import NetnsOwner
 from swarm import model
 from swarm.errors import (
     ConflictError,
@@ -118,16 +119,16 @@ async def test_the_first_network_has_the_default_route(world: World) -> None:
 
 async def test_a_namespace_keeps_its_default_route(world: World) -> None:
     async with world.start() as networks:
-        attachment = await networks.attach(request(foreign=True, outbound=False))
+        attachment = await networks.attach(request(owner=NetnsOwner.OTHER, outbound=False))
     assert not attachment.default_route
 
 
 async def test_a_namespace_that_vanished_is_detached(world: World) -> None:
     """An engine that was killed does not detach its containers."""
     async with world.start() as networks:
-        await networks.attach(request(foreign=True, netns="/proc/self/ns/net"))
+        await networks.attach(request(owner=NetnsOwner.OTHER, netns="/proc/self/ns/net"))
         gone = {"container_id": "d" * 64, "netns": "/run/netns/none"}
-        await networks.attach(request(foreign=True, **gone))
+        await networks.attach(request(owner=NetnsOwner.OTHER, **gone))
         await networks.detach_vanished()
         assert [each.container_id for each in networks.attachments()] == [CONTAINER]
         await until(lambda: ("release", "task3") in world.log)
@@ -138,7 +139,9 @@ async def test_an_engine_reserves_the_ports_of_its_containers(world: World) -> N
         engine.bind(("", 0))
         number = engine.getsockname()[1]
         async with world.start() as networks:
-            attachment = await networks.attach(request(foreign=True, publish=(f"{number}:80/tcp",)))
+            attachment = await networks.attach(
+                request(owner=NetnsOwner.OTHER, publish=(f"{number}:80/tcp",))
+            )
         assert attachment.published == (f"{number}:80/tcp",)
 
 
@@ -198,7 +201,9 @@ async def test_the_manager_reports_an_unknown_network(world: World) -> None:
 
 async def test_a_drained_node_accepts_no_containers(world: World) -> None:
     async with world.start() as networks:
-        networks.node_changed(model.Node(spec=model.NodeSpec(availability=NodeAvailability.DRAIN)))
+        world.service.events.node_changed(
+            model.Node(spec=model.NodeSpec(availability=NodeAvailability.DRAIN))
+        )
         with pytest.raises(PreconditionError, match="drain"):
             await networks.attach(request())
 
@@ -211,7 +216,7 @@ async def test_an_attach_that_the_kernel_refuses_is_undone(world: World, step: s
             await networks.attach(request())
         await until(lambda: ("release", "task2") in world.log)
         assert networks.attachments() == []
-        assert networks.in_use() == []
+        assert networks.local.in_use() == []
         assert world.run.attachments() == []
         assert world.gossip.joined == set()
         assert world.dns.served == {}
@@ -273,7 +278,7 @@ async def test_leaving_detaches_everything(world: World) -> None:
     async with world.start() as networks:
         await networks.attach(request("backend1"))
         await networks.attach(request("backend2"))
-        await networks.leave(1.0)
+        await world.service.leave(1.0)
         assert networks.attachments() == []
         assert {entry for entry in world.log if entry[0] == "release"} == {
             ("release", "task2"),

@@ -18,13 +18,13 @@ async def test_leaving_does_not_wait_for_managers_that_are_gone(tmp_path, monkey
         await networks.attach(request())
         world.session.up.clear()
         world.session.last_error = "connection refused"
-        await networks.leave(3600)
+        await world.service.leave(3600)
         assert networks.attachments() == []
 
 
 async def test_running_containers_follow_the_hosts_name_servers(tmp_path, monkeypatch):
     servers = ["192.0.2.1"]
-    for module in ("agent.member.name_servers", "agent.networks.networks"):
+    for module in ("agent.member.name_servers", "agent.networks.container_dns"):
         monkeypatch.setattr(f"{module}.name_servers", lambda: tuple(servers))
     monkeypatch.setattr(name_servers, "POLL_SECONDS", 0.001)
     world = World(tmp_path)

@@ -42,8 +42,8 @@ from swarm.model import (
 async def test_remote_endpoints_and_names_are_applied(world: World) -> None:
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
-        networks.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
         await world.dataplane.updated.wait()
         peer = world.dataplane.peers[network().id, ipaddress.ip_address("10.0.1.9")]
         assert (peer.mac, str(peer.vtep)) == ("02:42:0a:00:01:09", "192.0.2.20")
@@ -54,7 +54,7 @@ async def test_many_remote_endpoints_are_updated_in_one_batch(world: World) -> N
     async with world.start() as networks:
         await networks.attach(request())
         for host in range(20, 120):
-            networks.exchange.entry_changed(peer_change(f"k{host}", f"10.0.1.{host}/24"))
+            networks.local.exchange.entry_changed(peer_change(f"k{host}", f"10.0.1.{host}/24"))
         await world.dataplane.updated.wait()
         assert len(world.dataplane.peers) == 100
 
@@ -68,7 +68,7 @@ async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
     async with world.start() as networks:
         await networks.attach(request())
         for host in range(20, 20 + count):
-            networks.exchange.entry_changed(peer_change(f"k{host}", f"10.0.1.{host}/24"))
+            networks.local.exchange.entry_changed(peer_change(f"k{host}", f"10.0.1.{host}/24"))
         while len(world.dataplane.peers) < count:  # the first attempt leaves one out
             await world.dataplane.updated.wait()
             world.dataplane.updated.clear()
@@ -77,11 +77,11 @@ async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
 async def test_own_entries_and_unknown_networks_are_ignored(world: World) -> None:
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", owner="self"))
-        networks.exchange.entry_changed(
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", owner="self"))
+        networks.local.exchange.entry_changed(
             replace(peer_change("k1", "10.0.1.9/24"), network="elsewhere")
         )
-        (overlay,) = networks.in_use()
+        (overlay,) = networks.local.in_use()
         assert len(overlay.remote) == 0
 
 
@@ -90,9 +90,9 @@ async def test_invalid_entries_are_rejected(world: World) -> None:
         await networks.attach(request())
         for table in (PEER_TABLE, ENDPOINT_TABLE):
             change = replace(peer_change("k1", "10.0.1.9/24"), table=table, value=b"\xff\xff")
-            networks.exchange.entry_changed(change)
-        networks.exchange.entry_changed(name_change("k2", "evil", "8.8.8.8"))
-        (overlay,) = networks.in_use()
+            networks.local.exchange.entry_changed(change)
+        networks.local.exchange.entry_changed(name_change("k2", "evil", "8.8.8.8"))
+        (overlay,) = networks.local.in_use()
         assert len(overlay.remote) == 0
         assert world.names.lookup([network().id], "evil", "A") is None
 
@@ -101,11 +101,11 @@ async def test_entries_of_a_dead_node_expire(world: World, monkeypatch: pytest.M
     monkeypatch.setattr("agent.networks.exchange.PEER_EXPIRY", 0.02)
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
         world.dataplane.updated.clear()
         world.gossip.states["other"] = MemberState.DEAD
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
         assert len(world.dataplane.peers) == 1
         await world.dataplane.updated.wait()
         assert len(world.dataplane.peers) == 0
@@ -118,20 +118,20 @@ async def test_entries_of_a_removed_node_are_dropped_when_it_is_dead(
     """It will not return. Without its endpoints, its packets are not accepted any more."""
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await until(lambda: len(world.dataplane.peers) == 1)
 
         def remove() -> None:
-            networks.exchange.nodes_removed(frozenset({"192.0.2.1"}))
+            networks.local.exchange.nodes_removed(frozenset({"192.0.2.1"}))
 
         if not dies_first:
             remove()
         world.gossip.states["other"] = MemberState.DEAD
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
         if dies_first:
             remove()
         await until(lambda: not world.dataplane.peers)
-        assert not networks.exchange._kept
+        assert not networks.local.exchange._kept
 
 
 async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
@@ -141,7 +141,7 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
     monkeypatch.setattr("agent.networks.exchange.INGRESS_PEER_EXPIRY", 0.02)
     ordinary, ingress = network(2).id, network(1).id
     async with world.start() as networks:
-        networks.node_changed(ingress_node())
+        world.service.events.node_changed(ingress_node())
         await until(lambda: bool(identities(world)))
         world.session.networks["backend2"] = network(2)
         await networks.attach(request(target="backend2"))
@@ -150,16 +150,16 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
             replace(peer_change("k2", "10.0.2.9/24"), network=ordinary),
         ]
         for change in changes:
-            networks.exchange.entry_changed(change)
+            networks.local.exchange.entry_changed(change)
         await until(lambda: {net for net, _ in world.dataplane.peers} == {ordinary, ingress})
-        kept = networks.find(ordinary)
+        kept = networks.local.find(ordinary)
         assert [each.endpoint_id for each in remote_endpoints(kept)] == ["k2"]
         world.gossip.states["other"] = MemberState.DEAD
         for change in changes:
-            networks.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
+            networks.local.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
         assert not remote_endpoints(kept)
         await until(lambda: {net for net, _ in world.dataplane.peers} == {ordinary})
-        (entry,) = networks.exchange._kept.values()
+        (entry,) = networks.local.exchange._kept.values()
         left = entry.deadline - asyncio.get_running_loop().time()
         assert left == pytest.approx(LAN.tombstone_age, abs=30)
 
@@ -180,18 +180,18 @@ async def test_backends_of_dead_nodes_are_the_last_choice(world: World) -> None:
 
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(record_change("k1", "10.0.1.9", "other"))
-        networks.exchange.entry_changed(record_change("k2", "10.0.1.10", "third"))
+        networks.local.exchange.entry_changed(record_change("k1", "10.0.1.9", "other"))
+        networks.local.exchange.entry_changed(record_change("k2", "10.0.1.10", "third"))
         assert slots() == {"10.0.1.9", "10.0.1.10"}
         world.gossip.states["other"] = MemberState.DEAD
-        networks.exchange.entry_changed(record_change("k1", "10.0.1.9", "other", "delete"))
+        networks.local.exchange.entry_changed(record_change("k1", "10.0.1.9", "other", "delete"))
         assert slots() == {"10.0.1.10"}
         world.gossip.states["third"] = MemberState.ALIVE
-        networks.exchange.entry_changed(record_change("k2", "10.0.1.10", "third", "delete"))
+        networks.local.exchange.entry_changed(record_change("k2", "10.0.1.10", "third", "delete"))
         assert slots() == {"10.0.1.9"}
         world.gossip.states["other"] = MemberState.ALIVE
-        networks.exchange.entry_changed(record_change("k2", "10.0.1.10", "third"))
-        networks.exchange.entry_changed(record_change("k1", "10.0.1.9", "other"))
+        networks.local.exchange.entry_changed(record_change("k2", "10.0.1.10", "third"))
+        networks.local.exchange.entry_changed(record_change("k1", "10.0.1.9", "other"))
         assert slots() == {"10.0.1.9", "10.0.1.10"}
 
 
@@ -209,19 +209,19 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
     async with world.start() as networks:
         await networks.attach(request())
         for change in changes:
-            networks.exchange.entry_changed(change)
+            networks.local.exchange.entry_changed(change)
         world.gossip.states["other"] = MemberState.DEAD
         for change in changes:
-            networks.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
+            networks.local.exchange.entry_changed(replace(change, kind=ChangeKind.DELETE))
         await until(lambda: world.dataplane.roll_calls > 15)
         assert resolved() == ["10.0.1.9"]
-        assert not remote_endpoints(networks.find("backend1"))
+        assert not remote_endpoints(networks.local.find("backend1"))
 
-        networks.exchange.entry_changed(name_change("k2", "db", "10.0.1.10"))
+        networks.local.exchange.entry_changed(name_change("k2", "db", "10.0.1.10"))
         assert resolved() == ["10.0.1.10"]
         world.gossip.states["third"] = MemberState.ALIVE
         deleted = name_change("k2", "db", "10.0.1.10", kind="delete")
-        networks.exchange.entry_changed(replace(deleted, owner="third"))
+        networks.local.exchange.entry_changed(replace(deleted, owner="third"))
         assert resolved() == ["10.0.1.9"]
 
         match end:
@@ -230,9 +230,11 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
             case "replaced":
                 world.gossip.states["other"] = MemberState.LEFT
             case "removed":
-                networks.exchange.nodes_removed(frozenset({"192.0.2.1"}))
+                networks.local.exchange.nodes_removed(frozenset({"192.0.2.1"}))
             case "address reused":
-                networks.exchange.entry_changed(peer_change("k3", "10.0.1.9/24", owner="third"))
+                networks.local.exchange.entry_changed(
+                    peer_change("k3", "10.0.1.9/24", owner="third")
+                )
             case "too long":
                 monkeypatch.setattr("agent.networks.exchange.PEER_EXPIRY", 0.02)
         await until(lambda: not resolved())
@@ -241,25 +243,25 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
 async def test_entries_of_a_node_that_returns_stay(world: World) -> None:
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
         world.dataplane.updated.clear()
         world.gossip.states["other"] = MemberState.DEAD
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
         world.gossip.states["other"] = MemberState.ALIVE
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
-        await until(lambda: not networks.in_use()[0].remote.changed)
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        await until(lambda: not networks.local.in_use()[0].remote.changed)
         assert len(world.dataplane.peers) == 1
 
 
 async def test_entries_that_a_live_node_deletes_are_removed_at_once(world: World) -> None:
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
         world.dataplane.updated.clear()
         world.gossip.states["other"] = MemberState.ALIVE
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", kind="delete"))
         await world.dataplane.updated.wait()
         assert world.dataplane.peers == {}
 
@@ -268,7 +270,7 @@ async def test_all_endpoints_are_published_when_gossip_starts(world: World) -> N
     async with world.start(gossip=False) as networks:
         await networks.attach(request())
         assert not world.gossip.entries
-        networks.set_gossip(world.gossip)
+        networks.local.set_gossip(world.gossip)
         assert {table for table, _, _ in world.gossip.entries} == {PEER_TABLE, ENDPOINT_TABLE}
 
 
@@ -285,10 +287,12 @@ async def test_a_network_that_has_grown(world: World) -> None:
     )
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.9.9/22"))
-        networks.exchange.entry_changed(name_change("k1", "db", "10.0.9.9"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.9.9/22"))
+        networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.9.9"))
         assert world.names.lookup([old.id], "db", "A") is None
-        networks.node_changed(Node(id="n1", attachments=(NetworkAttachment(network=grown),)))
+        world.service.events.node_changed(
+            Node(id="n1", attachments=(NetworkAttachment(network=grown),))
+        )
         await until(lambda: (old.id, ipaddress.ip_address("10.0.9.9")) in world.dataplane.peers)
         assert world.dataplane.networks[old.id].vnis == {4097, 4444}
         assert world.names.lookup([old.id], "db", "A")

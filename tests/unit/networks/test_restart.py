@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from support.ports import free_port
 from support.waiting import until
 
 from agent.dataplane.model import ReconcileFailure
+from agent.networks import NetnsOwner
 from swarm.model import (
     TaskState,
 )
@@ -19,8 +21,8 @@ from swarm.model import (
 async def test_a_restart_changes_nothing(world: World) -> None:
     async with world.start() as networks:
         before = await networks.attach(request(aliases=("api",)))
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
-        networks.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
         await world.dataplane.updated.wait()
     fresh = world.restarted()
     async with fresh.start() as networks:
@@ -76,14 +78,14 @@ async def test_a_lost_port_is_reported_while_its_container_runs(world: World) ->
 async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: World) -> None:
     async with world.start() as networks:
         await networks.attach(request())
-        networks.exchange.entry_changed(peer_change("k1", "10.0.1.8/24"))
-        networks.exchange.entry_changed(peer_change("k2", "10.0.1.9/24"))
+        networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.8/24"))
+        networks.local.exchange.entry_changed(peer_change("k2", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
     fresh = world.restarted()
     async with fresh.start() as networks:
         assert len(fresh.dataplane.peers) == 2
-        networks.exchange.entry_changed(peer_change("k2", "10.0.1.9/24"))
-        networks.exchange.drop_unconfirmed()
+        networks.local.exchange.entry_changed(peer_change("k2", "10.0.1.9/24"))
+        networks.local.exchange.drop_unconfirmed()
         await fresh.dataplane.updated.wait()
         assert [str(ip) for _, ip in fresh.dataplane.peers] == ["10.0.1.9"]
 
@@ -99,3 +101,20 @@ async def test_a_damaged_file_is_deleted_and_its_attachment_released(
     async with fresh.start() as networks:
         assert networks.attachments() == []
         await until(lambda: ("release", "task2") in fresh.log)
+
+
+@pytest.mark.parametrize(
+    ("owner", "foreign", "engine"),
+    [
+        (NetnsOwner.AGENT, False, False),
+        (NetnsOwner.OTHER, True, False),
+        (NetnsOwner.DOCKER, True, True),
+    ],
+)
+async def test_the_owner_is_saved_as_in_earlier_releases(world, owner, foreign, engine):
+    async with world.start() as networks:
+        attachment = await networks.attach(request(owner=owner))
+    (path,) = (world.path / "attachments").iterdir()
+    record = json.loads(path.read_text())
+    assert (record["foreign"], record["engine"], "owner" in record) == (foreign, engine, False)
+    assert world.run.attachments() == [attachment]

@@ -100,14 +100,16 @@ async def test_a_network_that_cannot_be_prepared_fails_its_endpoint(world: World
     async with world.start() as networks:
         with networks.preparing([network(1)]), pytest.raises(HostError, match="no VXLAN"):
             await service_endpoint(networks)
-        await until(lambda: not world.dataplane.errors["put_network"] and not networks.in_use())
+        await until(
+            lambda: not world.dataplane.errors["put_network"] and not networks.local.in_use()
+        )
 
 
 async def test_managers_get_no_requests_for_service_endpoints(world: World) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
-        networks.task_removed("t1")
-        networks.assignments_complete()
+        world.service.events.task_removed("t1")
+        world.service.events.assignments_complete()
         await networks.detach_container(CONTAINER)
         assert not networks.attachments()
         assert not [line for line in world.log if line[0] in {"report", "release", "allocate"}]
@@ -129,31 +131,31 @@ async def test_a_service_endpoint_keeps_its_stage_after_a_restart(world: World) 
 
 async def test_every_node_joins_the_ingress_network(world: World) -> None:
     """It publishes its address there with the MAC of its tunnel device."""
-    async with world.start() as networks:
-        networks.node_changed(ingress_node())
+    async with world.start():
+        world.service.events.node_changed(ingress_node())
         await until(lambda: bool(identities(world)))
         (record,) = identities(world)
         assert (record.endpoint_ip, record.tunnel_endpoint_ip) == ("10.0.1.3/24", str(VTEP))
         assert record.endpoint_mac == vxlan_mac(VTEP, 4097)
         assert network(1).id in world.dataplane.networks
-        networks.node_changed(ingress_node())
+        world.service.events.node_changed(ingress_node())
         assert len(identities(world)) == 1
 
 
 async def test_a_node_leaves_the_ingress_network_when_it_has_no_address_there(world: World) -> None:
     async with world.start() as networks:
-        networks.node_changed(ingress_node())
+        world.service.events.node_changed(ingress_node())
         await until(lambda: bool(identities(world)))
-        networks.node_changed(replace(ingress_node(), attachments=()))
+        world.service.events.node_changed(replace(ingress_node(), attachments=()))
         await until(lambda: not world.dataplane.networks)
         assert not identities(world)
-        assert not networks.in_use()
+        assert not networks.local.in_use()
 
 
 async def test_the_ingress_network_survives_a_restart(world: World) -> None:
     """The first reconcile includes it, so the router is not removed and created again."""
-    async with world.start() as networks:
-        networks.node_changed(ingress_node())
+    async with world.start():
+        world.service.events.node_changed(ingress_node())
         await until(lambda: bool(identities(world)))
     world = world.restarted()
     world.node = ingress_node()
@@ -170,7 +172,7 @@ async def test_a_record_with_an_invalid_virtual_ip_is_no_backend(world: World, v
         record = EndpointRecord(
             name="x", service_id="s", service_name="web", virtual_ip=vip, endpoint_ip="10.0.1.5"
         )
-        networks.exchange.entry_changed(
+        networks.local.exchange.entry_changed(
             TableChange(
                 kind=ChangeKind.CREATE,
                 table=ENDPOINT_TABLE,

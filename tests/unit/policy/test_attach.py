@@ -51,10 +51,10 @@ async def test_a_container_waits_for_the_rules_and_gets_them_first(world):
         for _ in range(50):
             await asyncio.sleep(0)
         assert steps(world) == []
-        await networks.policy.received(ENFORCE)
+        await networks.local.policy.received(ENFORCE)
         address = (await attaching).ips[0]
         assert steps(world)[-2:] == ["policy", "attach"]
-        assert networks.policy.identity(NET, address) == Identity(container="web")
+        assert networks.local.policy.identity(NET, address) == Identity(container="web")
 
 
 async def test_no_container_is_connected_without_its_rules(world, monkeypatch):
@@ -62,7 +62,7 @@ async def test_no_container_is_connected_without_its_rules(world, monkeypatch):
     async with world.start() as networks:
         with pytest.raises(UnavailableError, match="no manager has sent the policy of network"):
             await networks.attach(request())
-        await networks.policy.received(ENFORCE)
+        await networks.local.policy.received(ENFORCE)
         world.dataplane.errors["policy"] = [HostError("the kernel refused")] * 9
         with pytest.raises(HostError):
             await networks.attach(request())
@@ -76,15 +76,17 @@ async def test_an_address_changes_its_identity_even_if_its_route_stays(world):
         return replace(change, value=record.encode())
 
     def is_(name):
-        return networks.policy.identity(NET, ip_address("10.0.1.9")) == Identity(container=name)
+        return networks.local.policy.identity(NET, ip_address("10.0.1.9")) == Identity(
+            container=name
+        )
 
     async with world.start() as networks:
-        await networks.policy.received(ENFORCE)
+        await networks.local.policy.received(ENFORCE)
         await networks.attach(request())
-        networks.exchange.entry_changed(announced("a", "old"))
+        networks.local.exchange.entry_changed(announced("a", "old"))
         await until(lambda: is_("old"))
-        networks.exchange.entry_changed(announced("b", "new"))
-        networks.exchange.entry_changed(announced("a", "old", "delete"))
+        networks.local.exchange.entry_changed(announced("b", "new"))
+        networks.local.exchange.entry_changed(announced("a", "old", "delete"))
         await until(lambda: is_("new"))
 
 

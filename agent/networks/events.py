@@ -1,0 +1,115 @@
+"""Keeps the endpoints of this node consistent with what the managers have assigned to it."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import structlog
+
+from agent.networks.allocation import Allocations
+from agent.networks.networks import Networks
+from agent.networks.operations import Operations
+from agent.session.service import Session
+from swarm.errors import (
+    DeadlineError,
+    SwarmError,
+    UnavailableError,
+)
+from swarm.model import Node, Task, TaskState
+
+log = structlog.get_logger(component="networks")
+
+
+class ManagerEvents:
+    """Each event starts an operation, which locks the container and checks again what to do."""
+
+    def __init__(
+        self, networks: Networks, session: Session, allocations: Allocations, operations: Operations
+    ) -> None:
+        self._networks, self._local = networks, networks.local
+        self._session = session
+        self._allocations = allocations
+        self._operations = operations
+
+    def node_changed(self, node: Node) -> None:
+        """Handle an updated object of this node."""
+        self._networks.availability = node.spec.availability
+        self._local.ingress.node = node
+        if self._local.restored.is_set():
+            self._operations.start(self._local.ingress.update())
+            for network in (attachment.network for attachment in node.attachments):
+                local = self._local.by_id.get(network.id)
+                if local is not None and local.is_outdated_by(network):
+                    self._operations.start(self._local.follow(network))
+
+    def task_assigned(self, task: Task) -> None:
+        """Handle an attachment that is new or has changed."""
+        if not self._allocations.task_assigned(task) and self._local.restored.is_set():
+            self._operations.start(self._check_task(task))
+
+    def task_removed(self, task_id: str) -> None:
+        """Handle a deleted attachment. If its endpoint is still connected, allocate its addresses again."""
+        self._allocations.task_removed(task_id)
+        for attachment in self._local.attachments():
+            if attachment.attachment_id == task_id and attachment.service is None:
+                self._operations.start(self._reallocate(attachment.endpoint_id))
+
+    def assignments_complete(self) -> None:
+        """Handle the end of a complete list of assignments: managers know no other attachments."""
+        if self._local.restored.is_set():
+            for attachment in self._local.attachments():
+                lost = self._session.task(attachment.attachment_id) is None
+                if lost and attachment.service is None:
+                    self._operations.start(self._reallocate(attachment.endpoint_id))
+            self.check_tasks()
+
+    def check_tasks(self) -> None:
+        connected = {attachment.attachment_id for attachment in self._local.attachments()}
+        for task in self._session.tasks():
+            stopping = task.desired_state > TaskState.RUNNING
+            if task.spec.attachment is not None and (stopping or task.id not in connected):
+                self._operations.start(self._check_task(task))
+
+    async def _check_task(self, task: Task) -> None:
+        """Release an attachment without an endpoint; detach the endpoint of one that has to stop."""
+        if task in self._networks.leases:
+            return
+        container_id = "" if task.spec.attachment is None else task.spec.attachment.container_id
+        # The id of an engine's container differs from that of its lease.
+        container_id = self._networks.task_container(task.id) or container_id
+        async with self._networks.lock(container_id):  # an attach may be about to use it
+            for attachment in self._networks.attachments(container_id):
+                if attachment.attachment_id == task.id:
+                    if task.desired_state > TaskState.RUNNING:
+                        await self._networks.detach_locked(attachment)
+                    return
+            if self._session.task(task.id) is not None:
+                self._allocations.release(task.id)
+
+    async def _reallocate(self, endpoint_id: str) -> None:
+        """Allocate the addresses of a connected endpoint again, because managers lost its attachment.
+
+        If that is not possible, detach it: the addresses may belong to another endpoint soon.
+        """
+        async with self._networks.locked(endpoint_id) as attachment:
+            if attachment is None or self._session.task(attachment.attachment_id) is not None:
+                return
+            log.warning("attachment.lost", endpoint=endpoint_id, network=attachment.network_id)
+            container_id = attachment.container_id
+            try:
+                task = await self._allocations.allocate(
+                    attachment.network_id, container_id, tuple(map(str, attachment.ips))
+                )
+            except (UnavailableError, DeadlineError):
+                return  # repeated after the next complete list of assignments
+            except SwarmError as error:
+                log.warning("attachment.unavailable", endpoint=endpoint_id, reason=str(error))
+                await self._networks.detach_locked(attachment)
+                return
+            if set(task.networks[0].addresses) != set(attachment.addresses):
+                self._allocations.release(task.id)
+                await self._networks.detach_locked(attachment)
+                return
+            self._networks.save(dataclasses.replace(attachment, attachment_id=task.id))
+            self._allocations.report(task.id, TaskState.RUNNING, container_id)
+            self._session.forget(attachment.attachment_id)

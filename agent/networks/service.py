@@ -1,0 +1,124 @@
+"""Builds and runs the parts of this package, and takes over from an earlier agent."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from agent.balancer import Balancer
+from agent.balancer.hostports import HostPorts
+from agent.balancer.mesh import RoutingMesh
+from agent.dataplane import Dataplane
+from agent.dns.service import DnsService
+from agent.networks.allocation import Allocations
+from agent.networks.container_dns import ContainerDns
+from agent.networks.events import ManagerEvents
+from agent.networks.files import NetworkFiles
+from agent.networks.local import LocalNetworks
+from agent.networks.networks import Networks
+from agent.networks.operations import Operations
+from agent.session.service import Session
+from swarm.errors import (
+    SwarmError,
+)
+from swarm.ip import IPAddress
+from swarm.model import Node, TaskState
+
+NAMESPACE_CHECK: Final = 60.0
+"""Seconds between checks for namespaces that other programs removed without detaching them."""
+
+log = structlog.get_logger(component="networks")
+
+
+class NetworkService:
+    """The networks of this node, from the start of the agent until it stops or leaves the cluster.
+
+    Args:
+        vtep: this node's tunnel address.
+        session: the session with a manager.
+        dataplane: the data plane, which must be ready.
+        dns: the DNS service, which must be ready.
+        run_dir: holds the state that a restarted agent takes over.
+        node: this node's object as last received from a manager.
+    """
+
+    def __init__(
+        self,
+        *,
+        vtep: IPAddress,
+        session: Session,
+        dataplane: Dataplane,
+        dns: DnsService,
+        run_dir: Path,
+        node: Node | None = None,
+    ) -> None:
+        self._dns = dns
+        self._allocations = allocations = Allocations(session)
+        self._operations = operations = Operations()
+        balancer, files = Balancer(dataplane), NetworkFiles(run_dir)
+        ports = HostPorts(dataplane, balancer)
+        self._mesh = mesh = RoutingMesh(
+            dataplane, balancer, routers=run_dir / "netns", vtep=vtep, taken=ports.holds
+        )
+        local = LocalNetworks(vtep, session, dataplane, dns.names, balancer, mesh, files, node)
+        servers = ContainerDns(dns, local)
+        self.networks = Networks(local, dataplane, allocations, ports, servers, operations)
+        self.events = ManagerEvents(self.networks, session, allocations, operations)
+        self._parts = (balancer, local.policy, ports, mesh, allocations, local.service_names)
+
+    async def run(self) -> None:
+        """Serve until cancelled; endpoints stay connected."""
+        local = self.networks.local
+        async with asyncio.TaskGroup() as group:
+            for part in self._parts:
+                group.create_task(part.run())
+            self._operations.group = group
+            try:
+                with local.balancer.restoring_ports():
+                    await self._restore()
+                    await self._mesh.update()
+                local.restored.set()
+                self.events.check_tasks()
+                group.create_task(local.run())
+                while True:
+                    await asyncio.sleep(NAMESPACE_CHECK)
+                    await self.networks.detach_vanished()
+            finally:
+                self._operations.group = None
+
+    async def _restore(self) -> None:
+        """Take over the endpoints of an earlier agent without interrupting their traffic."""
+        gone = await self.networks.local.restore()
+        self.endpoints_gone(gone)
+        running = [saved for saved in self.networks.attachments() if saved.endpoint_id not in gone]
+        for attachment in running:
+            await self.networks.restore_ports(attachment)
+            if attachment.service is None:
+                self._allocations.report(
+                    attachment.attachment_id, TaskState.RUNNING, attachment.container_id
+                )
+        self._operations.start(self._restore_dns({saved.container_id for saved in running}))
+
+    async def _restore_dns(self, container_ids: Iterable[str]) -> None:
+        updates = map(self.networks.refresh_dns, container_ids)
+        for error in filter(None, await asyncio.gather(*updates, return_exceptions=True)):
+            log.warning("dns.update.failed", reason=str(error))
+        self._dns.restored()
+
+    def endpoints_gone(self, endpoint_ids: Iterable[str]) -> None:
+        """Detach endpoints whose network namespace has disappeared."""
+        for endpoint_id in endpoint_ids:
+            self._operations.start(self.networks.detach(endpoint_id))
+
+    async def leave(self, within: float) -> None:
+        """Disconnect everything. Managers have ``within`` seconds to confirm the releases."""
+        await self.networks.detach_all(self.networks.attachments())
+        await self._allocations.wait_released(within)
+        try:
+            await self._mesh.destroy()
+        except SwarmError as error:
+            log.warning("mesh.removal.failed", reason=str(error))
