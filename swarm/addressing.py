@@ -1,13 +1,5 @@
 """Labels that set the addresses and names of a service.
 
-=======================================  =============================================================
-``overswarm.publish[.PORT[/PROTOCOL]]``  publish only on the nodes' addresses in these prefixes
-``overswarm.vip``                        the service's virtual addresses
-``overswarm.address.SLOT``               the addresses of the task in a slot
-``overswarm.discovery``                  ``early``: tasks are in DNS before they are healthy; ``healthy``
-``overswarm.srv.NAME[/PROTOCOL]``        the port in the SRV records of ``_NAME._PROTOCOL.SERVICE``
-=======================================  =============================================================
-
 Lists are separated by commas. No label names a network: subnets never overlap, so an address identifies its network.
 
 Release 0.1.0 allowed any label. One whose key is unknown, or whose value is not even of the right kind, such as
@@ -102,10 +94,11 @@ def is_publish_key(key: str) -> bool:
 def own_labels(labels: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     """Return the labels that are settings of this module, in order. Their values may still be invalid."""
     candidates = (item for item in labels.items() if item[0].startswith(FAMILIES))
-    return tuple(sorted(item for item in candidates if _is_setting(*item)))
+    return tuple(sorted(item for item in candidates if is_setting(*item)))
 
 
-def _is_setting(key: str, value: str) -> bool:
+def is_setting(key: str, value: str) -> bool:
+    """Return whether a label has a known key and the right kind of value."""
     if key == DISCOVERY:
         return value in {"early", "healthy"}
     if _SRV_KEY.fullmatch(key):

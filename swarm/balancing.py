@@ -1,12 +1,4 @@
-"""Labels that set how the connections of a service are distributed among its tasks.
-
-==========================  ======================================================================
-``overswarm.affinity``      ``client``: each client always gets the same task; ``none``
-``overswarm.prefer``        ``local``: tasks on the client's own node are preferred; ``none``
-``overswarm.weight``        a task's share of the connections, 1 to 16; of a service or of one task
-``overswarm.grace``         seconds a task keeps its connections while it shuts down, 0 to 3600
-==========================  ======================================================================
-"""
+"""Labels that set how the connections of a service are distributed among its tasks."""
 
 from __future__ import annotations
 
@@ -51,11 +43,20 @@ def parse(*labels: Mapping[str, str]) -> Balancing:
 
 
 def parse_lenient(*labels: Mapping[str, str]) -> Balancing:
-    """Parse labels that no manager may have checked; invalid ones are ignored, all together."""
+    """Parse labels that no manager may have checked; invalid ones are ignored."""
+    return parse(
+        *({key: value} for own in labels for key, value in own.items() if _is_valid(key, value))
+    )
+
+
+def _is_valid(key: str, value: str) -> bool:
+    if key not in {AFFINITY, PREFER, WEIGHT, GRACE}:
+        return False
     try:
-        return parse(*labels)
+        parse({key: value})
     except InvalidArgumentError:
-        return Balancing()
+        return False
+    return True
 
 
 def _choice(labels: Mapping[str, str], label: str, choice: str) -> bool:

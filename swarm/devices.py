@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from swarm.errors import InvalidArgumentError
+from swarm.label_values import parse_boolean
 
 DEVICES: Final = "overswarm.devices"
 PRIVILEGED: Final = "overswarm.privileged"
@@ -90,22 +91,19 @@ def parse(labels: Mapping[str, str]) -> Access:
     return _parse(labels.get(DEVICES, ""), labels.get(PRIVILEGED, "false"))
 
 
-def parse_lenient(labels: Mapping[str, str]) -> Access | None:
-    """Like :func:`parse`, but return None for invalid labels, which other managers store unchecked."""
+def parse_lenient(labels: Mapping[str, str]) -> Access:
+    """Like :func:`parse`, but an invalid label, which other managers may store, grants nothing."""
     try:
         return parse(labels)
     except InvalidArgumentError:
-        return None
+        return NONE
 
 
 @lru_cache(maxsize=256)
 def _parse(devices: str, privileged: str) -> Access:
-    if privileged not in {"true", "false"}:
-        raise InvalidArgumentError(
-            f"label {PRIVILEGED} must be true or false, not {privileged!r:.80}"
-        )
+    is_privileged = parse_boolean(PRIVILEGED, privileged)
     try:
-        return Access(parse_devices(devices), privileged == "true")
+        return Access(parse_devices(devices), is_privileged)
     except InvalidArgumentError as error:
         raise InvalidArgumentError(f"label {DEVICES}: {error}") from error
 

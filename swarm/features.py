@@ -30,6 +30,8 @@ class Feature(StrEnum):
     """Outbound rules may have host names."""
     EXEC = "exec"
     DEVICES = "devices"
+    BOOLEANS = "booleans"
+    """Labels may have ``yes``, ``True`` and the like in place of ``true``."""
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
-from swarm.errors import InvalidArgumentError
+from swarm.label_values import boolean_of, is_on
 from swarm.model import Node, ServiceSpec
 from swarm.scheduler.constraints import satisfies
 from swarm.specs import container_of
@@ -18,15 +18,9 @@ _SYSTEM_PATHS: Final = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/var/run/
 _NETWORK_FILESYSTEMS: Final = ("nfs", "cifs", "smb", "ceph", "glusterfs")
 
 
-def check_switch(labels: Mapping[str, str], key: str) -> None:
-    """Check a label that turns something on or off."""
-    if labels.get(key, "true") not in {"true", "false"}:
-        raise InvalidArgumentError(f"label {key} must be true or false, not {labels[key][:40]!r}")
-
-
 def is_sticky(spec: ServiceSpec) -> bool:
     """Return whether each slot of a service stays on the node where it first ran."""
-    return spec.annotations.labels.get(STICKY_LABEL) == "true" and spec.replicated is not None
+    return is_on(spec.annotations.labels, STICKY_LABEL) and spec.replicated is not None
 
 
 def unprotected_data(spec: ServiceSpec) -> list[str]:
@@ -34,7 +28,7 @@ def unprotected_data(spec: ServiceSpec) -> list[str]:
 
     There are none if the service says whether it is sticky.
     """
-    if spec.replicated is None or spec.annotations.labels.get(STICKY_LABEL) in {"true", "false"}:
+    if spec.replicated is None or boolean_of(spec.annotations.labels, STICKY_LABEL) is not None:
         return []
     return sorted({mount.source for mount in container_of(spec.task).mounts if _is_local(mount)})
 

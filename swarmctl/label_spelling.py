@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection
 from typing import Final
 
+from swarm.labels import SETTINGS, Label
 from swarm.policy import ALLOW, MODE, OUTBOUND
 
 _FAMILY: Final = "overswarm"
@@ -17,36 +18,49 @@ _RESTRICTIONS: Final = {
     **dict.fromkeys(("policy", "enforce"), MODE),
 }
 _RULE_LIKE: Final = re.compile(r"^(?:none|audit|enforce)$|\s(?:from|to)\s", re.IGNORECASE)
+_SIMILARITY: Final = 0.8
 
 
-def is_ours(key: str, value: str) -> bool:
-    """Return whether a label has our prefix, or is a restriction under a misspelling of it."""
-    return key.lower().startswith(f"{_FAMILY}.") or bool(meant_restriction(key, value))
-
-
-def meant_restriction(key: str, value: str) -> str:
-    """Return the key of the policy label that a label resembles; nothing if it resembles none."""
+def meant_setting(key: str, value: str) -> Label | None:
+    """Return the setting that a label is, or resembles."""
     if "swa" not in key.lower() and "over" not in key.lower():  # spares most labels the search
-        return ""
+        return None
     name, _, inline = key[:_MAX_KEY].partition(":")
-    words = re.findall("[a-z]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower()))
+    words = re.findall("[a-z0-9]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower()))
     is_rule = bool(_RULE_LIKE.search((value or inline).strip()))
     for position, word in enumerate(words[:-1]):
-        is_family = bool(difflib.get_close_matches(word, [_FAMILY], cutoff=0.8))
-        if is_family or (word == "swarm" and position == 0 and is_rule):
-            close = difflib.get_close_matches(words[position + 1], _RESTRICTIONS, n=1, cutoff=0.75)
-            if close or is_rule:
-                return _RESTRICTIONS[close[0]] if close else _by_value(value or inline)
-    return ""
+        rest = words[position + 1 :]
+        is_short = word == "swarm" and position == 0  # other tools use this prefix too
+        if _closest(word, [_FAMILY]) or (is_short and is_rule):
+            if setting := _named(rest) or _similar(rest):
+                return setting
+            if synonym := _closest(rest[0], _RESTRICTIONS, 0.75):
+                return _with_key(_RESTRICTIONS[synonym])
+            if is_rule:
+                return _with_key(_by_value(value or inline))
+    return None
 
 
-def advice(key: str, value: str, known: Collection[str]) -> str:
-    """Return how to write an unknown label, to be appended to a sentence; ``known`` are the valid keys."""
-    name, colon, inline = key[:_MAX_KEY].partition(":")
-    if colon and not value:
-        return f"; in a list of labels, write {f'{name.strip()}={inline.strip()}'!r}"
-    close = [meant_restriction(key, value), *difflib.get_close_matches(name, known, cutoff=0.9)]
-    return next((f"; did you mean {each}?" for each in close if each in known), "")
+def _with_key(key: str) -> Label | None:
+    return next((label for label in SETTINGS if label.matches(key)), None)
+
+
+def _named(words: list[str]) -> Label | None:
+    return _with_key(".".join((_FAMILY, *words)))
+
+
+def _similar(words: list[str]) -> Label | None:
+    """Compare with whole names first, then with their last parts and with families of keys."""
+    names = {label.key.partition(".")[2]: label for label in reversed(SETTINGS)}
+    endings = {name.rpartition(".")[2]: label for name, label in names.items()}
+    for text, known in ((".".join(words), names), (words[-1], endings), (words[0], names)):
+        if name := _closest(text, known):
+            return known[name]
+    return None
+
+
+def _closest(text: str, known: Collection[str], cutoff: float = _SIMILARITY) -> str:
+    return next(iter(difflib.get_close_matches(text, known, n=1, cutoff=cutoff)), "")
 
 
 def _by_value(value: str) -> str:

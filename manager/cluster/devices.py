@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 from manager.cluster.features import lacks
 from swarm import devices
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
-from swarm.model import NodeDescription, ServiceSpec, Task
+from swarm.model import Annotations, NodeDescription, ServiceSpec, Task
 
 
 def check_devices(spec: ServiceSpec) -> None:
@@ -20,8 +21,22 @@ def check_devices(spec: ServiceSpec) -> None:
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
     """Yield what all managers must support: an older leader would place the tasks on any node."""
     access = devices.parse_lenient(spec.annotations.labels)
-    if access is not None and access != devices.NONE:
+    if access != devices.NONE:
         yield Feature.SCHEDULING, f"label {_label(access)}"
+
+
+def annotations_for_tasks(spec: ServiceSpec) -> Annotations:
+    """Return a service's annotations in a form that the agents of all releases accept."""
+    keys = spec.annotations.labels.keys() & {devices.DEVICES, devices.PRIVILEGED}
+    if not keys:
+        return spec.annotations
+    labels = dict(spec.annotations.labels)
+    access = devices.parse_lenient(labels)
+    if not access.devices:
+        labels.pop(devices.DEVICES, None)
+    if devices.PRIVILEGED in keys:
+        labels[devices.PRIVILEGED] = str(access.privileged).lower()
+    return replace(spec.annotations, labels=labels)
 
 
 def has_access(spec: ServiceSpec, task: Task) -> bool:
@@ -35,8 +50,6 @@ def why_not_offered(description: NodeDescription | None, labels: Mapping[str, st
     access = devices.parse_lenient(labels)
     if access == devices.NONE:
         return ""
-    if access is None:
-        return f"cannot read label {devices.DEVICES} or {devices.PRIVILEGED}, which is invalid"
     if reason := lacks(description, Feature.DEVICES):
         return f"{reason}, which does not support label {_label(access)}"
     offer = description.engine.labels if description and description.engine else {}
@@ -50,7 +63,7 @@ def has_lost_access(description: NodeDescription | None, task: Task) -> bool:
     labels = task.service_annotations.labels
     if not why_not_offered(description, labels):
         return False
-    return devices.parse_lenient(labels) is not None and not lacks(description, Feature.DEVICES)
+    return not lacks(description, Feature.DEVICES)
 
 
 def _label(access: devices.Access) -> str:

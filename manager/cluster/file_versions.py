@@ -19,7 +19,8 @@ from manager.store import Table, Transaction, View, name_of
 from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
-from swarm.local_data import check_switch
+from swarm.label_values import is_on
+from swarm.labels import Place, check_values
 from swarm.model import Secret, TaskState
 
 
@@ -32,7 +33,7 @@ def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> 
             f"{item.id} is an earlier version of {table.id.noun} {name_of(item)}: update it by name"
         )
     check_labels(labels)
-    check_switch(labels, UPDATABLE_LABEL)
+    check_values(labels, Place.FILE, current.annotations.labels)
     if not spec.data:  # clients may leave it out, and do not know that of a secret
         spec = replace(spec, data=current.data)
     if spec.annotations != replace(current.annotations, labels=labels):
@@ -40,7 +41,7 @@ def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> 
     if _content(spec) == _content(current):
         _write(tx, item, spec=spec)
         return
-    if labels.get(UPDATABLE_LABEL) != "true":
+    if not is_on(labels, UPDATABLE_LABEL):
         raise InvalidArgumentError(
             f"only updates to Labels are allowed, unless the {table.id.noun} has the label"
             f" {UPDATABLE_LABEL}=true"

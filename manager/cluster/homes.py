@@ -15,7 +15,8 @@ from manager.store import Transaction, View, name_of
 from swarm.contract import STICKY_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
-from swarm.local_data import check_switch, is_sticky
+from swarm.label_values import is_on
+from swarm.local_data import is_sticky
 from swarm.model import NodeAvailability, NodeState, Service, ServiceSpec, SlotHome, TaskState
 
 MAX_STICKY_SLOTS: Final = 1000
@@ -27,8 +28,7 @@ MAX_HOMES: Final = 2000
 
 def check_sticky(spec: ServiceSpec) -> None:
     """Check the label of a service against the rest of its spec."""
-    check_switch(spec.annotations.labels, STICKY_LABEL)
-    if spec.annotations.labels.get(STICKY_LABEL) == "true" and spec.replicated is None:
+    if is_on(spec.annotations.labels, STICKY_LABEL) and spec.replicated is None:
         raise InvalidArgumentError(f"label {STICKY_LABEL}: only replicated services can be sticky")
 
 

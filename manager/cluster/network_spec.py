@@ -29,6 +29,7 @@ from swarm.errors import (
     PreconditionError,
     UnimplementedError,
 )
+from swarm.labels import Place, check_values
 from swarm.model import Driver, IPAMConfig, Network, NetworkSpec, Node
 from swarm.network_options import OPTIONS, parse_options
 
@@ -133,6 +134,7 @@ def check_network_spec(spec: NetworkSpec) -> None:
     check_name(name)
     _check_size("labels", labels)
     check_labels(labels)
+    check_values(labels, Place.NETWORK)
     policy.check_network_labels(labels)
     if policy.mode_of(labels) is not policy.Mode.OPEN and (spec.ingress or is_local(spec)):
         raise InvalidArgumentError(
@@ -204,7 +206,8 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
     """Reject option values here, because nodes would only fail on them later."""
     options = spec.driver_config.options if spec.driver_config else {}
     _check_unknown_options(options)
-    parse_options(options)
+    check_values(options, Place.NETWORK_OPTION)
+    parse_options(options)  # checks them against each other
     if text := options.get(MTU_OPTION, ""):
         minimum = MIN_MTU[6 if spec.ipv6_enabled else 4]
         mtu = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else -1

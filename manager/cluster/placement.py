@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 from manager.cluster.addresses import AddressTakenError, allocate_addresses, assign_load_balancer
 from manager.cluster.annotations import MAX_NAME
-from manager.cluster.devices import why_not_offered
+from manager.cluster.devices import annotations_for_tasks, why_not_offered
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.fixed_addresses import slot_addresses
 from manager.cluster.network_spec import check_platform, is_encrypted
@@ -186,7 +186,7 @@ class Placer:
             slot=placement.slot,
             node_id=node_id,
             annotations=_annotations(placement, service, task_id),
-            service_annotations=service.spec.annotations,
+            service_annotations=annotations_for_tasks(service.spec),
             status=self._status,
             desired_state=placement.desired_state,
             networks=tuple(self._attach(*each, fixed) for each in template.attachments),

@@ -13,6 +13,7 @@ from manager.store import Transaction, holds_addresses, name_of
 from swarm import policy
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
+from swarm.labels import Place, check_values
 from swarm.model import (
     Network,
     NetworkSpec,
@@ -151,7 +152,7 @@ def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str
         elif labels.pop(key, None) is None:
             raise InvalidArgumentError(f"network {name} has no rules for {target!r:.80}")
     spec = replace(network.spec, annotations=replace(network.spec.annotations, labels=labels))
-    policy.check_network_labels(labels)
+    check_values(labels, Place.NETWORK, network.spec.annotations.labels)
     size = sum(len(key.encode()) + len(value.encode()) for key, value in labels.items())
     if len(labels) > MAX_LABELS or size > MAX_LABEL_BYTES:
         raise InvalidArgumentError(

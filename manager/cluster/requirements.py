@@ -13,15 +13,27 @@ from manager.cluster import devices, homes, network_options, policy, schedules, 
 from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, View
-from swarm.contract import REFUSED_PREFIX
+from swarm.contract import REFUSED_PREFIX, STICKY_LABEL
+from swarm.devices import PRIVILEGED
+from swarm.errors import PreconditionError
 from swarm.features import Feature
+from swarm.label_values import boolean_of
 from swarm.model import NetworkSpec, Node, NodeDescription, NodeRole, ServiceSpec
 
 Requirement: TypeAlias = tuple[Feature, str]
 """A feature and the setting that needs it, such as ``label overswarm.vip``."""
 
+
+def _boolean_spellings(spec: ServiceSpec) -> Iterator[Requirement]:
+    labels = spec.annotations.labels
+    for key in (STICKY_LABEL, PRIVILEGED):
+        if boolean_of(labels, key) is not None and labels[key] not in {"true", "false"}:
+            yield Feature.BOOLEANS, f"a value other than true or false in label {key}"
+
+
 _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] = (
     service_addressing.requirements,
+    _boolean_spellings,
     devices.requirements,
     homes.requirements,
     schedules.requirements,
@@ -33,7 +45,9 @@ _OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] 
 )
 
 
-_PER_TASK: Final = frozenset({Feature.SCHEDULING, Feature.POLICY, Feature.OUTBOUND_NAMES})
+_PER_TASK: Final = frozenset(
+    {Feature.SCHEDULING, Feature.POLICY, Feature.OUTBOUND_NAMES, Feature.BOOLEANS}
+)
 """Features that only managers must have. Other nodes stay, and get no containers that need them."""
 
 
@@ -41,10 +55,21 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
     """Check that all nodes can honour a spec that is about to be stored. Raises as :func:`require_features`."""
     if needed := _requirements(spec):
         only_managers = all(feature in _PER_TASK for feature, _ in needed)
-        require_features(tx.nodes.managers() if only_managers else tx.nodes.all(), spec)
+        try:
+            require_features(tx.nodes.managers() if only_managers else tx.nodes.all(), spec)
+        except PreconditionError:
+            if only_managers and needs_nothing_new(tx, spec):
+                return  # the older managers must still be able to read the log
+            raise
         if isinstance(spec, ServiceSpec):
             policy.check_running_tasks(tx, spec)
         tx.use_features(scheduling=any(feature is Feature.SCHEDULING for feature, _ in needed))
+
+
+def needs_nothing_new(view: View, spec: ServiceSpec | NetworkSpec) -> bool:
+    """Return whether a service has these settings already, which older managers may have stored."""
+    stored = view.services.find(spec.annotations.name) if isinstance(spec, ServiceSpec) else None
+    return stored is not None and set(_requirements(spec)) <= set(_requirements(stored.spec))
 
 
 def require_features(nodes: Collection[Node], spec: ServiceSpec | NetworkSpec) -> None:

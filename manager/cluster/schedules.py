@@ -8,23 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
-from itertools import islice
 from typing import Final
 
 from swarm.contract import SCHEDULE_LABEL, TIMEZONE_LABEL
+from swarm.cron import SECOND, next_time
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import JobStatus, ServiceSpec, Version
 
-SECOND: Final = 1_000_000_000
-MAX_EXPRESSION: Final = 256
-
 RETRY_PAUSE: Final = 60 * SECOND
 """After a manager could not evaluate a schedule."""
-
-_MAX_REPEATED: Final = 3 * 3600
-"""Matches, one per second, that can lie in the past after the clocks were set back."""
 
 
 def check_schedule(spec: ServiceSpec) -> None:
@@ -36,7 +29,6 @@ def check_schedule(spec: ServiceSpec) -> None:
         raise InvalidArgumentError(
             f"label {SCHEDULE_LABEL}: only jobs can have a schedule; use the mode replicated-job or global-job"
         )
-    next_run(spec, 0)
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
@@ -46,34 +38,7 @@ def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
 
 def next_run(spec: ServiceSpec, after: int) -> int:
     """Return the first time of a job's schedule after a given one, or raise InvalidArgumentError."""
-    # Most swarms have no schedules, and need not load these.
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
-    from cronsim import CronSim, CronSimError
-
-    expression, zone_name = _schedule(spec)
-    try:
-        zone = UTC if zone_name == "UTC" else ZoneInfo(zone_name)
-    except (ZoneInfoNotFoundError, ValueError, OSError) as error:
-        raise InvalidArgumentError(
-            f"label {TIMEZONE_LABEL}: unknown time zone {zone_name[:64]!r}; use a name such as"
-            " Europe/Paris, and install tzdata on the managers"
-        ) from error
-    if len(expression) > MAX_EXPRESSION:
-        raise InvalidArgumentError(
-            f"label {SCHEDULE_LABEL} is longer than {MAX_EXPRESSION} characters"
-        )
-    try:
-        matches = CronSim(expression, datetime.fromtimestamp(after // SECOND, zone))
-    except (CronSimError, ValueError) as error:
-        raise InvalidArgumentError(
-            f"label {SCHEDULE_LABEL}: {expression!r} is not a cron expression ({str(error).lower()});"
-            " for example, '30 2 * * *' is every day at 02:30"
-        ) from error
-    for match in islice(matches, _MAX_REPEATED):
-        if (time := int(match.timestamp()) * SECOND) > after:
-            return time
-    raise InvalidArgumentError(f"label {SCHEDULE_LABEL}: {expression!r} matches no date")
+    return next_time(*_schedule(spec), after)
 
 
 def first_status(spec: ServiceSpec, now: int) -> JobStatus:
@@ -85,7 +50,10 @@ def first_status(spec: ServiceSpec, now: int) -> JobStatus:
 
 def after_update(status: JobStatus, old: ServiceSpec, new: ServiceSpec, now: int) -> JobStatus:
     """Return the status of an updated job: it runs again at once, unless it has a schedule and is not forced to."""
-    if SCHEDULE_LABEL not in new.annotations.labels:
+    labels = new.annotations.labels
+    # An earlier release may have stored a label that never was a schedule.
+    is_unreadable = status.next_execution is None and not _is_readable(new)
+    if SCHEDULE_LABEL not in labels or is_unreadable:
         return JobStatus(job_iteration=_following(status), last_execution=now)
     if status.next_execution is None:  # its last run without a schedule may not be over
         status = replace(status, running=True, next_execution=next_run(new, now))
@@ -103,6 +71,13 @@ def start_run(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
             status, next_execution=now + RETRY_PAUSE, last_result=f"not started: {error}"
         )
     return replace(_started(status, now), next_execution=following)
+
+
+def _is_readable(spec: ServiceSpec) -> bool:
+    try:
+        return SCHEDULE_LABEL in spec.annotations.labels and next_run(spec, 0) > 0
+    except InvalidArgumentError:
+        return False
 
 
 def _started(status: JobStatus, now: int) -> JobStatus:

@@ -12,10 +12,9 @@ from typing import Any, Final, TypeAlias
 from manager.cluster.annotations import check_labels
 from manager.cluster.runtime_spec import files_of
 from manager.store import Table, Transaction
-from swarm.contract import UPDATABLE_LABEL
 from swarm.docker.task_templates import check_driver
 from swarm.errors import ConflictError, InvalidArgumentError, UnimplementedError
-from swarm.local_data import check_switch
+from swarm.labels import Place, check_values
 from swarm.model import Config, ConfigSpec, Secret, SecretSpec, TaskSpec
 
 File: TypeAlias = Secret | Config
@@ -38,7 +37,7 @@ def check_file(spec: FileSpec) -> None:
             " character must be [a-zA-Z0-9]"
         )
     check_labels(spec.annotations.labels)
-    check_switch(spec.annotations.labels, UPDATABLE_LABEL)
+    check_values(spec.annotations.labels, Place.FILE)
     if isinstance(spec, SecretSpec) and spec.driver is not None:
         raise UnimplementedError(
             "secret drivers are not supported: create the secret from a file instead"

@@ -16,8 +16,9 @@ from manager.cluster.runtime_spec import check_generic
 from manager.cluster.schedules import check_schedule
 from manager.cluster.service_addressing import check_addressing
 from manager.cluster.service_container import check_container
-from swarm import balancing, specs
+from swarm import specs
 from swarm.errors import InvalidArgumentError, UnimplementedError
+from swarm.labels import Place, check_values
 from swarm.model import (
     EndpointResolutionMode,
     EndpointSpec,
@@ -47,10 +48,15 @@ MAX_TEXT: Final = 256
 
 
 def check_service_spec(spec: ServiceSpec) -> None:
-    """Check the spec of a service."""
+    """Check the spec of a new service."""
+    check_docker_settings(spec)
+    check_own_settings(spec)
+
+
+def check_docker_settings(spec: ServiceSpec) -> None:
+    """Check everything but the ``overswarm.*`` labels."""
     check_name(spec.annotations.name)
     check_labels(spec.annotations.labels)
-    balancing.parse(spec.annotations.labels)
     _check_task(spec)
     if spec.task.attachment is not None:
         raise UnimplementedError("RuntimeSpec: unimplemented runtime in service spec")
@@ -64,6 +70,11 @@ def check_service_spec(spec: ServiceSpec) -> None:
     _check_update(specs.update_config_of(spec, rollback=True))
     if spec.endpoint is not None:
         _check_endpoint(spec.endpoint)
+
+
+def check_own_settings(spec: ServiceSpec) -> None:
+    """Check the ``overswarm.*`` labels: their values, and then against the rest of the spec."""
+    check_values(spec.annotations.labels, Place.SERVICE)
     check_addressing(spec)
     check_devices(spec)
     check_sticky(spec)

@@ -19,6 +19,7 @@ from manager.cluster.runtime_spec import files_of, with_file_ids
 from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job, mode_of, service_networks
+from manager.cluster.stored_labels import check_changes
 from manager.cluster.tasks import is_active, is_current
 from manager.store import Transaction, View
 from swarm import devices
@@ -224,7 +225,12 @@ def _with_endpoint(tx: Transaction, service: Service) -> Service:
     use_features(tx, service.spec)
     homes.admit(tx, service)
     networks = _resolve_networks(tx, service.spec)
-    check_service_policy(service.spec, networks)
+    stored = tx.services.get(service.id)
+    check_changes(
+        lambda spec: check_service_policy(spec, _resolve_networks(tx, spec)),
+        service.spec,
+        stored.spec if stored else None,
+    )
     try:
         endpoint = allocate_endpoint(tx, service, networks)
     except ConflictError as error:  # engines expect INVALID_ARGUMENT for a port in use

@@ -18,8 +18,8 @@ from manager.cluster.cluster import check_cluster_spec, redacted, update_cluster
 from manager.cluster.features import lacks
 from manager.cluster.networks import create_network, prepare_networks, remove_network
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
-from manager.cluster.requirements import require_features
-from manager.cluster.service_spec import MAX_SPEC, check_service_spec
+from manager.cluster.requirements import needs_nothing_new, require_features
+from manager.cluster.service_spec import MAX_SPEC, check_docker_settings, check_own_settings
 from manager.cluster.service_status import count_tasks, is_up_to_date
 from manager.cluster.services import (
     create_service,
@@ -27,6 +27,7 @@ from manager.cluster.services import (
     roll_back_service,
     update_service,
 )
+from manager.cluster.stored_labels import check_changes
 from manager.cluster.tasks import delete_task, runtime_of
 from manager.rpc.access import Caller
 from manager.rpc.filters import bounded, has_labels, one_of, select
@@ -166,6 +167,7 @@ class Control(FileCalls):
         self, request: pb.CreateServiceRequest, caller: Caller
     ) -> pb.CreateServiceResponse:
         spec = _service_spec_untrusted(request)
+        check_own_settings(spec)
         service_id = caller.new_id()
 
         def build(tx: Transaction) -> None:
@@ -189,6 +191,7 @@ class Control(FileCalls):
             if spec is None:
                 roll_back_service(tx, service)
             else:
+                check_changes(check_own_settings, spec, service.spec)
                 prepare_networks(tx, spec)
                 update_service(tx, service, spec)
 
@@ -212,7 +215,9 @@ class Control(FileCalls):
             if any(
                 lacks(node.description, each) for node in view.nodes.managers() for each in Feature
             ):
-                require_features(view.nodes.managers(), codec.decode(_SPECS[method], parse().spec))
+                spec = codec.decode(_SPECS[method], parse().spec)
+                if not needs_nothing_new(view, spec):
+                    require_features(view.nodes.managers(), spec)
 
     # Tasks
 
@@ -352,7 +357,7 @@ def _service_spec_untrusted(
     if message.ByteSize() > MAX_SPEC:
         raise InvalidArgumentError(f"the service spec is larger than {MAX_SPEC} bytes")
     spec = codec.decode(ServiceSpec, message)
-    check_service_spec(spec)
+    check_docker_settings(spec)
     return spec
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
+from manager.cluster.devices import annotations_for_tasks
 from manager.cluster.homes import homes_of, set_homes
 from manager.cluster.placement import PlacementError, Placer
 from manager.cluster.services import roll_back_service
@@ -193,7 +194,7 @@ def _pending(
         slot=number,
         node_id="" if hides_node else node_id,
         annotations=Annotations(name=name),
-        service_annotations=service.spec.annotations,
+        service_annotations=annotations_for_tasks(service.spec),
         status=TaskStatus(
             state=TaskState.PENDING,
             timestamp=tx.now,

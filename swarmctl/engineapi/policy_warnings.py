@@ -31,7 +31,7 @@ async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
 async def add_stack_problems(
     call: Call, labels: Collection[str], tasks: Sequence[objects_pb2.Task]
 ) -> None:
-    """If the request is that of ``docker stack ps``, show each service's problems as the error of its running tasks.
+    """If the request is that of ``docker stack ps``, show each service's problems as the error of its current tasks.
 
     Raises:
         RefusedError: there are problems, but no task. The command fails in that case anyway.
@@ -50,7 +50,7 @@ async def add_stack_problems(
         lines = [f"nothing found in stack: {stack}", *sorted(problems.values())[:MAX_WARNINGS]]
         raise RefusedError(404, "\n".join(lines))
     for task in tasks:
-        if task.desired_state <= types_pb2.TASK_STATE_RUNNING and not task.status.err:
+        if task.desired_state < types_pb2.TASK_STATE_SHUTDOWN and not task.status.err:
             task.status.err = problems.get(task.service_id, "")
 
 

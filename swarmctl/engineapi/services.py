@@ -19,6 +19,7 @@ from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
 from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
+from swarmctl.label_warnings import deferred_changes
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
@@ -94,6 +95,7 @@ async def update(call: Call) -> web.Response:
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
     warnings += _job_warnings(spec) + await rule_warnings(call, spec)
+    warnings += deferred_changes(service.spec, spec)
     if not _set_registry_auth(call, spec):
         source = service.spec
         if call.query.get("registryAuthFrom") == "previous-spec":

@@ -13,10 +13,10 @@ from swarm import policy
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
+from swarm.labels import Place, invalid_values
 from swarm.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
-from swarmctl.label_spelling import meant_restriction
+from swarmctl.label_warnings import IgnoredLabel, ignored_network_labels, ignored_service_labels
 from swarmctl.policy.clients import Clients, Member
-from swarmctl.spec_warnings import IgnoredLabel, ignored_network_labels, ignored_service_labels
 
 MAX_LISTED: Final = 5
 """Ports in one finding."""
@@ -81,10 +81,9 @@ class _Subject:
         return (self.finding(Fault.INVALID, f"{self.kind} {self.name}: {each}") for each in errors)
 
     def ignored(self, labels: Iterable[IgnoredLabel]) -> Iterator[Finding]:
-        """Yield a finding for each label: a problem if it was meant as a restriction."""
-        for key, value, warning in labels:
-            text = f"{self.kind} {self.name}: {warning}"
-            yield self.finding(Fault.LABEL, text, is_problem=bool(meant_restriction(key, value)))
+        for label in labels:
+            text = f"{self.kind} {self.name}: {label.warning}"
+            yield self.finding(Fault.LABEL, text, is_problem=label.is_mistake)
 
 
 class Specs:
@@ -153,7 +152,9 @@ class Specs:
 
     def of_service(self, name: str) -> Iterator[Finding]:
         spec, subject = self.services[name], _Subject(SERVICE, name)
-        yield from subject.invalid(_errors(policy.check_labels, spec.annotations.labels))
+        yield from subject.invalid(
+            _errors(policy.check_labels, spec.annotations.labels, Place.SERVICE)
+        )
         yield from subject.ignored(ignored_service_labels(spec))
         yield from self.rules_of_service(name)
 
@@ -254,7 +255,9 @@ def selected_by(servers: Iterable[ServiceSpec]) -> Selected:
 
 def _labels_of_network(network: NetworkSpec) -> Iterator[Finding]:
     subject, labels = _Subject(NETWORK, network.annotations.name), network.annotations.labels
-    yield from subject.invalid(_errors(policy.check_network_labels, labels))
+    yield from subject.invalid(_errors(policy.check_network_labels, labels, Place.NETWORK))
+    options = network.driver_config.options
+    yield from subject.invalid(error for _, error in invalid_values(options, Place.NETWORK_OPTION))
     yield from subject.ignored(ignored_network_labels(network))
     if _mode(network) is not Mode.OPEN and not _is_overlay(network):
         yield from subject.invalid(["only overlay networks can have a policy"])
@@ -374,9 +377,13 @@ def _rules(text: str) -> tuple[Rule, ...]:
         return ()
 
 
-def _errors(check: Callable[[Mapping[str, str]], None], labels: Mapping[str, str]) -> list[str]:
+def _errors(
+    check: Callable[[Mapping[str, str]], None], labels: Mapping[str, str], place: Place
+) -> list[str]:
+    """Return the errors in the values of labels, and that of a check of all of them together."""
+    errors = [error for _, error in invalid_values(labels, place)]
     try:
         check(labels)
     except InvalidArgumentError as error:
-        return [str(error)]
-    return []
+        errors.append(str(error))
+    return list(dict.fromkeys(errors))

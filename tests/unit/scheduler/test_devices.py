@@ -85,7 +85,7 @@ def test_an_older_manager_would_ignore_the_labels(world):
 def test_managers_refuse_what_cannot_run(world):
     spec = world.spec("web")
     with pytest.raises(InvalidArgumentError, match="true or false"):
-        check_service_spec(labelled(spec, {PRIVILEGED: "yes"}))
+        check_service_spec(labelled(spec, {PRIVILEGED: "maybe"}))
     process = replace(spec.task, container=None, generic=GenericRuntimeSpec(kind="other"))
     with pytest.raises(InvalidArgumentError, match="needs a service with an image"):
         check_devices(labelled(replace(spec, task=process), FUSE))

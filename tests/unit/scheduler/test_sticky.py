@@ -124,7 +124,7 @@ def test_the_limits(world, monkeypatch):
 
 @pytest.mark.parametrize(
     ("mode", "value", "error"),
-    [("global", "true", "only replicated"), ("replicated", "yes", "must be true or false")],
+    [("global", "true", "only replicated"), ("replicated", "maybe", "must be true or false")],
 )
 def test_invalid_labels(world, mode, value, error):
     with pytest.raises(InvalidArgumentError, match=error):

@@ -1,0 +1,31 @@
+"""Parsers for the kinds of value that several labels share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from swarm.errors import InvalidArgumentError
+
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
+}
+"""The spellings of YAML 1.1 and of Go's ``strconv.ParseBool``."""
+
+
+def boolean_of(labels: Mapping[str, str], key: str) -> bool | None:
+    """Return the value of a boolean label; None if it is missing or invalid."""
+    return _BOOLEANS.get(labels.get(key, "").strip().lower())
+
+
+def is_on(labels: Mapping[str, str], key: str) -> bool:
+    return boolean_of(labels, key) is True
+
+
+def parse_boolean(key: str, value: str) -> bool:
+    """Return the value of a boolean label, or raise InvalidArgumentError."""
+    parsed = boolean_of({key: value}, key)
+    if parsed is None:
+        raise InvalidArgumentError(f"label {key} must be true or false, not {value[:40]!r}")
+    return parsed

@@ -1,0 +1,296 @@
+"""The table of all ``overswarm.*`` labels and options.
+
+Managers validate values with it, clients warn about misplaced and misspelt keys with it, and
+``python -m tests.support.label_manual`` writes ``docs/reference/labels.md`` from it. To add a
+label, add a row. Checks against the rest of a spec belong to ``manager.cluster.service_spec``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final, TypeAlias
+
+from swarm import addressing, balancing, contract, cron, devices, network_options, policy
+from swarm.errors import InvalidArgumentError
+from swarm.features import FEATURES_LABEL
+from swarm.label_values import parse_boolean
+from swarm.routes import ROUTES_LABEL
+
+PREFIX: Final = "overswarm."
+
+Parser: TypeAlias = Callable[[str, str], object]
+"""Takes a key and its value, and raises InvalidArgumentError if they are invalid."""
+
+
+class Place(Enum):
+    """Where a key belongs, and how to put it there."""
+
+    SERVICE = "a label of a service", "--label, or under deploy.labels in a stack file"
+    CONTAINER = "a label of a standalone container", "--label"
+    NETWORK = "a label of a network", "--label, or under the network's labels in a stack file"
+    NETWORK_OPTION = "an option of a network", "--opt, or driver_opts in a stack file"
+    FILE = "a label of a secret or config", "--label, or under its labels in a stack file"
+    CLUSTER = "a label of the cluster", "'swarm update'"
+    NODE = "a label of a node", "'swarm node update --label-add'"
+    ENGINE = "an engine label of a node", ""
+    ENDPOINT_OPTION = "an option of an endpoint", ""
+
+    def __init__(self, noun: str, how: str) -> None:
+        self.noun = noun
+        self.how = how
+
+
+class Change(Enum):
+    """What happens when a value changes."""
+
+    AT_ONCE = "applies at once"
+    REPLACES_TASKS = "replaces the tasks that it affects"
+    FIRST_REPLACES_TASKS = "applies at once; adding the label replaces the tasks"
+    NEW_TASKS = "applies to new tasks only"
+    NEXT_RUN = "applies from the next run"
+    FIXED = "needs a new network"
+    INTERNAL = "is made by Overswarm"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Label:
+    """A key, or a family of keys.
+
+    Attributes:
+        suffix: what follows the key in a family, such as ``.SLOT``; in brackets if optional.
+        values: the valid values, in Markdown.
+        meaning: what it does, in Markdown.
+        is_setting: whether a key and value are meant for us. Others are accepted with a warning,
+            because users could choose them freely before the key had a meaning.
+        needs: the key without which it has no effect.
+        for_scheduler: it has no effect on a service with an external scheduler.
+    """
+
+    key: str
+    suffix: str = ""
+    places: tuple[Place, ...] = (Place.SERVICE,)
+    parse: Parser = lambda _, value: value
+    change: Change
+    values: str = ""
+    meaning: str
+    is_setting: Callable[[str, str], bool] = lambda _key, _value: True
+    needs: str = ""
+    for_scheduler: bool = False
+
+    def matches(self, key: str) -> bool:
+        if key == self.key:
+            return not self.suffix.startswith(".")
+        return bool(self.suffix) and key.startswith(f"{self.key}.")
+
+
+def _alone(parse: Callable[[Mapping[str, str]], object]) -> Parser:
+    return lambda key, value: parse({key: value})
+
+
+def _balancing(key: str, values: str, meaning: str) -> Label:
+    parse = _alone(balancing.parse)
+    return Label(key=key, parse=parse, change=Change.NEW_TASKS, values=values, meaning=meaning)
+
+
+def _addressing(key: str, suffix: str, values: str, meaning: str) -> Label:
+    return Label(
+        key=key,
+        suffix=suffix,
+        parse=addressing.check_setting,
+        is_setting=addressing.is_setting,
+        change=Change.REPLACES_TASKS,
+        values=values,
+        meaning=meaning,
+    )
+
+
+def _option(key: str, values: str, meaning: str) -> Label:
+    return Label(
+        key=key,
+        places=(Place.NETWORK_OPTION,),
+        parse=_alone(network_options.parse_options),
+        change=Change.FIXED,
+        values=values,
+        meaning=meaning,
+    )
+
+
+def _internal(key: str, meaning: str, *places: Place) -> Label:
+    return Label(key=key, places=places, change=Change.INTERNAL, meaning=meaning)
+
+
+LABELS: Final = (
+    Label(
+        key=contract.STICKY_LABEL,
+        parse=parse_boolean,
+        change=Change.AT_ONCE,
+        values="boolean",
+        meaning="keeps each slot on the node that has its data; `false` says that it may move",
+        for_scheduler=True,
+    ),
+    Label(
+        key=contract.SCHEDULE_LABEL,
+        parse=lambda _, value: cron.next_time(value, "UTC", 0),
+        change=Change.NEXT_RUN,
+        values="a cron expression",
+        meaning="runs a job at these times",
+        for_scheduler=True,
+    ),
+    Label(
+        key=contract.TIMEZONE_LABEL,
+        parse=lambda _, value: cron.next_time("* * * * *", value, 0),
+        change=Change.NEXT_RUN,
+        values="a name such as `Europe/Paris`",
+        meaning="the time zone of the schedule; UTC by default",
+        needs=contract.SCHEDULE_LABEL,
+        for_scheduler=True,
+    ),
+    Label(
+        key=contract.SCHEDULER_LABEL,
+        places=(Place.SERVICE, Place.CLUSTER),
+        change=Change.AT_ONCE,
+        values="any",
+        meaning="leaves the tasks to an external scheduler",
+    ),
+    Label(
+        key=devices.DEVICES,
+        parse=_alone(devices.parse),
+        change=Change.REPLACES_TASKS,
+        values="`SOURCE[:TARGET][:PERMISSIONS], ...`",
+        meaning="gives the tasks devices of their node",
+    ),
+    Label(
+        key=devices.PRIVILEGED,
+        parse=parse_boolean,
+        change=Change.REPLACES_TASKS,
+        values="boolean",
+        meaning="runs privileged tasks on the nodes that allow them",
+    ),
+    _balancing(balancing.AFFINITY, "`client`, `none`", "sends each client to the same task"),
+    _balancing(balancing.PREFER, "`local`, `none`", "prefers tasks on the client's node"),
+    _balancing(balancing.WEIGHT, f"1 to {balancing.MAX_WEIGHT}", "a task's share of connections"),
+    _balancing(
+        balancing.GRACE,
+        f"0 to {balancing.MAX_GRACE}",
+        "seconds for which a stopping task keeps its connections",
+    ),
+    _addressing(
+        addressing.PUBLISH,
+        "[.PORT[/PROTOCOL]]",
+        "`PREFIX, ...`",
+        "publishes ports only on the nodes' addresses in these prefixes",
+    ),
+    _addressing(addressing.VIP, "", "`ADDRESS, ...`", "the service's virtual addresses"),
+    _addressing(addressing.ADDRESS, ".SLOT", "`ADDRESS, ...`", "the addresses of a slot's task"),
+    _addressing(addressing.DISCOVERY, "", "`early`, `healthy`", "when tasks appear in DNS"),
+    _addressing(addressing.SRV, ".NAME[/PROTOCOL]", "a port", "the port in SRV records"),
+    Label(
+        key=policy.ALLOW,
+        places=(Place.SERVICE, Place.CONTAINER),
+        parse=lambda _, value: policy.parse_allow(value),
+        change=Change.AT_ONCE,
+        values="`PORTS from CLIENTS; ...`, `none`",
+        meaning="who may connect, on a network with a policy",
+    ),
+    Label(
+        key=policy.OUTBOUND,
+        places=(Place.SERVICE, Place.CONTAINER),
+        parse=lambda _, value: policy.parse_outbound(value),
+        change=Change.FIRST_REPLACES_TASKS,
+        values="`PORTS to DESTINATIONS; ...`, `none`",
+        meaning="what may be reached outside the overlay networks",
+    ),
+    Label(
+        key=policy.MODE,
+        places=(Place.NETWORK,),
+        parse=_alone(policy.check_network_labels),
+        change=Change.AT_ONCE,
+        values="`open`, `audit`, `enforce`",
+        meaning="what happens to connections that no rule allows",
+    ),
+    Label(
+        key=policy.ALLOW,
+        suffix=".TARGET",
+        places=(Place.NETWORK,),
+        parse=_alone(policy.check_network_labels),
+        change=Change.AT_ONCE,
+        values="`PORTS from CLIENTS; ...`, `none`",
+        meaning="who may connect to a standalone container or a prefix",
+    ),
+    _option(
+        network_options.MULTICAST_OPTION,
+        "`local`, `swarm`, `off`",
+        "how far multicast and broadcast go",
+    ),
+    _option(
+        network_options.RATE_OPTION,
+        f"1 to {network_options.MAX_RATE}",
+        "multicast and broadcast packets that a container may send per second",
+    ),
+    _option(
+        network_options.FLOATING_OPTION,
+        "`ADDRESS [on NAME], ...`",
+        "addresses that move between containers",
+    ),
+    _option(network_options.ROUTES_OPTION, "`PREFIX via NAME, ...`", "prefixes behind a container"),
+    _option(contract.LAYER2_OPTION, "`false`", "reserved for bridged networks"),
+    Label(
+        key=contract.UPDATABLE_LABEL,
+        places=(Place.FILE,),
+        parse=parse_boolean,
+        change=Change.AT_ONCE,
+        values="boolean",
+        meaning="lets the content change, by a rolling update of the services that use it",
+    ),
+    _internal(contract.AGENT_VERSION_LABEL, "the node's release", Place.ENGINE),
+    _internal(FEATURES_LABEL, "the features that the node supports", Place.ENGINE),
+    _internal(contract.ENGINE_PROBLEM_LABEL, "why the container engine is down", Place.ENGINE),
+    _internal(ROUTES_LABEL, "the subnets that the host uses", Place.ENGINE),
+    _internal(devices.DEVICES, "the devices that the node offers", Place.ENGINE),
+    _internal(devices.PRIVILEGED, "the node allows privileged tasks", Place.ENGINE),
+    _internal(contract.AVAILABILITY_LABEL, "its availability before a migration", Place.NODE),
+    _internal(contract.FORMER_MANAGER_LABEL, "a manager that a migration demoted", Place.NODE),
+    _internal(
+        "overswarm.connectivity", "part of a connectivity test", Place.SERVICE, Place.NETWORK
+    ),
+    _internal("overswarm.job.literal-zero", "a job in which 0 means none", Place.SERVICE),
+    _internal(
+        "overswarm.network",
+        "marks what the agent has created in an engine",
+        Place.CONTAINER,
+        Place.NETWORK,
+    ),
+    _internal("overswarm.task", "the task whose addresses it gets", Place.ENDPOINT_OPTION),
+)
+
+SETTINGS: Final = tuple(label for label in LABELS if label.change is not Change.INTERNAL)
+"""The rows that users set."""
+
+
+def find(key: str, place: Place) -> Label | None:
+    """Return the row of a key, if the key belongs in this place."""
+    if not key.startswith(PREFIX):
+        return None
+    return next((label for label in LABELS if place in label.places and label.matches(key)), None)
+
+
+def invalid_values(labels: Mapping[str, str], place: Place) -> Iterator[tuple[str, str]]:
+    """Yield the key and the error of each setting that its parser refuses."""
+    for key, value in sorted(labels.items()):
+        label = find(key, place)
+        if label and label.is_setting(key, value) and (not label.needs or label.needs in labels):
+            try:
+                label.parse(key, value)
+            except InvalidArgumentError as error:
+                yield key, str(error)
+
+
+def check_values(
+    labels: Mapping[str, str], place: Place, stored: Mapping[str, str] | None = None
+) -> None:
+    """Raise InvalidArgumentError for an invalid value, unless the ``stored`` labels have it too."""
+    for key, error in invalid_values(labels, place):
+        if stored is None or stored.get(key) != labels[key]:
+            raise InvalidArgumentError(error)

@@ -1,0 +1,100 @@
+"""Finds the labels that have no effect where they are, by the table in :mod:`swarm.labels`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from swarm import addressing
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import SCHEDULER_LABEL
+from swarm.errors import InvalidArgumentError
+from swarm.labels import PREFIX, Change, Label, Place, find
+from swarmctl.label_spelling import meant_setting
+
+
+class IgnoredLabel(NamedTuple):
+    """``is_mistake``: a setting is misplaced or misspelt, rather than idle or the user's own."""
+
+    key: str
+    warning: str
+    is_mistake: bool
+
+
+def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel]:
+    labels = spec.annotations.labels
+    yield from unknown_labels(labels, Place.SERVICE)
+    for key in sorted(labels):
+        if (label := find(key, Place.SERVICE)) and (reason := _why_idle(label, key, spec)):
+            yield IgnoredLabel(key, f"label {key[:80]} has no effect: {reason}", is_mistake=False)
+    of_containers = spec.task.container.labels
+    for ignored in unknown_labels(of_containers, None, "the container label"):
+        is_copy = labels.get(ignored.key) == of_containers[ignored.key]
+        yield ignored._replace(is_mistake=False) if is_copy else ignored
+
+
+def ignored_network_labels(spec: specs_pb2.NetworkSpec) -> Iterator[IgnoredLabel]:
+    """Yield the ignored labels and driver options."""
+    if "overswarm.connectivity" not in spec.annotations.labels:
+        yield from unknown_labels(spec.annotations.labels, Place.NETWORK)
+    options = {key.lower(): value for key, value in spec.driver_config.options.items()}
+    yield from unknown_labels(options, Place.NETWORK_OPTION, "the option")
+
+
+def unknown_labels(
+    labels: Mapping[str, str], place: Place | None, kind: str = "label"
+) -> Iterator[IgnoredLabel]:
+    """Yield the keys that look like ours, but mean nothing in a place; in None, no key does."""
+    for key, value in sorted(labels.items()):
+        if place and find(key, place):
+            continue
+        meant = meant_setting(key, value)
+        if meant or key.lower().startswith(PREFIX):
+            shown = repr(key[:80]) if " " in key else key[:80]
+            reason = _correction(key, value, meant, place) if meant else "there is no such setting"
+            is_mistake = meant is not None and meant.is_setting(_respelt(key, meant), value)
+            yield IgnoredLabel(key, f"{kind} {shown} has no effect: {reason}", is_mistake)
+
+
+def deferred_changes(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> Iterator[str]:
+    """Yield a warning for each label that an update changes, but not in the running tasks."""
+    if old.task != new.task:
+        return
+    changed = set(old.annotations.labels.items()) ^ set(new.annotations.labels.items())
+    for key in sorted(dict(changed)):
+        if (label := find(key, Place.SERVICE)) and label.change is Change.NEW_TASKS:
+            yield (
+                f"the change of label {key} {label.change.value}: replace the running ones with"
+                f" 'swarm service update --force {new.annotations.name}'"
+            )
+
+
+def _respelt(key: str, meant: Label) -> str:
+    return ".".join((meant.key, *key.split(".")[2:])) if meant.suffix else meant.key
+
+
+def _correction(key: str, value: str, meant: Label, place: Place | None) -> str:
+    name, colon, inline = key[:100].partition(":")
+    if colon and not value:
+        return f"in a list of labels, write {f'{name.strip()}={inline.strip()}'!r}"
+    where = f"is {meant.places[0].noun}: set it with {meant.places[0].how}"
+    if meant.matches(key):
+        return f"there is no such setting here; it {where}"
+    guess = f"there is no such setting; did you mean {meant.key}{meant.suffix}?"
+    return guess if place in meant.places else f"{guess} That {where}"
+
+
+def _why_idle(label: Label, key: str, spec: specs_pb2.ServiceSpec) -> str:
+    labels = spec.annotations.labels
+    if addressing.is_publish_key(key) and not spec.endpoint.ports:
+        return "the service publishes no port"
+    if label.for_scheduler and SCHEDULER_LABEL in labels:
+        return "the service has an external scheduler"
+    if label.needs and label.needs not in labels:
+        return f"the service has no label {label.needs}"
+    if not label.is_setting(key, labels[key]):
+        try:
+            label.parse(key, labels[key])
+        except InvalidArgumentError as error:
+            return str(error).removeprefix(f"label {key[:80]}: ")
+    return ""
