@@ -9,6 +9,7 @@
 #   firewalld  what firewalld needs, for its test (firewalld itself is not installed)
 #   fetch   what prepare-programs.sh needs
 #   fresh   what fresh.sh needs
+#   images  what prepare-images.sh needs
 #   package what is needed to build the packages
 #   package-x86_64, package-aarch64  the same for one architecture, which need not be this machine's
 #   test    tools that the tests call
@@ -76,6 +77,7 @@ for group in "$@"; do
       need zstd program zstd
       ;;
     fresh) need debootstrap program debootstrap ;;
+    images) need binutils program strip ;;
     package)
       need binutils program readelf
       need rpm program rpmbuild

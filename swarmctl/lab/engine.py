@@ -23,6 +23,7 @@ from swarm.errors import HostError, SwarmError
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.image import BUSYBOX, IMAGE, busybox_image
 from swarmctl.lab.processes import wait_until
+from swarmctl.lab.state import SUBNET
 
 __all__ = [
     "BUSYBOX",
@@ -174,7 +175,10 @@ class DockerEngine:
             raise HostError(f"the engine of {self.host} is already running")
         self.folder.mkdir(parents=True, exist_ok=True)
         config = self.folder / "daemon.json"
-        config.write_text(json.dumps({"network-diagnostic-port": DIAGNOSTIC_PORT}))
+        settings: dict[str, object] = {"network-diagnostic-port": DIAGNOSTIC_PORT}
+        if not any(flag.startswith("--insecure-registry") for flag in flags):  # not both
+            settings["insecure-registries"] = [str(SUBNET)]
+        config.write_text(json.dumps(settings))
         dockerd = [
             self._program, "--config-file", str(config),
             "--data-root", str(self.folder / "data"), "--exec-root", "/run/docker",

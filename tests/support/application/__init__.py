@@ -1,0 +1,7 @@
+"""The example stack of ``deploy/examples/shop`` as a workload, for any swarm on a lab's network.
+
+- ``images`` has equivalents of its public images, and ``registry`` serves them.
+- ``operator`` runs ``docker`` as an ordinary user, and ``stack`` deploys with it.
+- ``client`` writes numbered rows, and ``dumps`` restores the backups.
+- ``site`` puts these together on lab hosts with our daemon; ``demo`` is ``make demo-stack``.
+"""

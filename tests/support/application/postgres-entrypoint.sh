@@ -1,0 +1,15 @@
+#!/bin/sh
+# Behaves like the entry point of the public image, for the variables that the example sets.
+set -eu
+[ "$1" = postgres ] || exec "$@"
+if [ "$(id -u)" = 0 ]; then
+  chown postgres:postgres "$PGDATA"
+  chmod 700 "$PGDATA"
+  exec /usr/bin/setpriv --reuid postgres --regid postgres --clear-groups "$0" "$@"
+fi
+if [ ! -s "$PGDATA/PG_VERSION" ]; then
+  initdb --username="$POSTGRES_USER" --pwfile="$POSTGRES_PASSWORD_FILE" --auth=trust --no-sync
+  echo "CREATE DATABASE $POSTGRES_USER" | postgres --single -F postgres
+  echo "host all all all scram-sha-256" >> "$PGDATA/pg_hba.conf"
+fi
+exec "$@"
