@@ -133,6 +133,10 @@ SCHEDULE_LABEL: Final = "overswarm.schedule"
 TIMEZONE_LABEL: Final = "overswarm.schedule.timezone"
 """On a job: a cron expression, and the time zone in which it is read."""
 
+TIMEOUT_LABEL: Final = "overswarm.schedule.timeout"
+PAUSED_LABEL: Final = "overswarm.schedule.paused"
+"""On a scheduled job: the time limit of a run, and whether runs are suspended."""
+
 UPDATABLE_LABEL: Final = "overswarm.updatable"
 """On a secret or config: ``true`` lets its content change, by a rolling update of the services that use it."""
 

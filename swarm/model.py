@@ -662,6 +662,10 @@ class JobStatus:
     """Only a job with a schedule has this field and the following ones."""
     running: bool = False
     last_result: str = ""
+    last_error: str = ""
+    last_finished: int | None = None
+    last_success: int | None = None
+    paused: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

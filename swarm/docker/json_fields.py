@@ -68,7 +68,10 @@ FORMS: Final = {
     "IPAMConfig": "Subnet Range Gateway",
     # Services
     "Service": "ID=id! *meta Spec! PreviousSpec Endpoint! UpdateStatus JobStatus",
-    "JobStatus": "JobIteration! LastExecution NextExecution Running LastResult",
+    "JobStatus": (
+        "JobIteration! LastExecution NextExecution Running LastResult"
+        " LastError LastFinished LastSuccess Paused"
+    ),
     "ServiceSpec": (
         "*annotations TaskTemplate=task! Mode:ServiceMode UpdateConfig=update RollbackConfig=rollback"
         " EndpointSpec=endpoint"

@@ -1,0 +1,61 @@
+"""Whether the home of a sticky slot is available, and what to do if it is not. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from swarm.model import Node, NodeAvailability, NodeState, SlotHome
+
+
+class HomeStatus(NamedTuple):
+    """The state of a home.
+
+    Attributes:
+        problem: completes "The node ...", such as ``is down``; empty if it is available.
+        successor: the id of a node that has joined under the name of a lost home. Only the user
+            knows whether it has the same disk.
+        advice: how to start the slot while its home cannot run it.
+    """
+
+    hostname: str
+    problem: str
+    successor: str
+    advice: str
+
+
+def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
+    """Describe a home, given all nodes of the cluster."""
+    node = next((node for node in nodes if node.id == home.node_id), None)
+    hostname = (_hostname(node) if node else home.hostname) or home.node_id
+    release = f"swarm service release {home.service}.{home.slot}"
+    if node is None or node.status.state is NodeState.DOWN:
+        joined_at = (node.meta.created_at or 0) if node else 0
+        namesakes = [
+            other.id
+            for other in nodes
+            if _hostname(other) == hostname
+            and other.status.state is not NodeState.DOWN
+            and (other.meta.created_at or 0) >= joined_at
+        ]
+        if len(namesakes) == 1:
+            advice = f"if it still has its volumes, run '{release} --to {namesakes[0]}'"
+            return HomeStatus(hostname, "has joined again as a new node", namesakes[0], advice)
+    advice = (
+        f"'{release}' starts it elsewhere without the data; add --to NODE if that node has a copy"
+    )
+    return HomeStatus(hostname, _problem(node), "", advice)
+
+
+def _problem(node: Node | None) -> str:
+    if node is None:
+        return "was removed"
+    if node.status.state is not NodeState.READY:
+        return "is down" if node.status.state is NodeState.DOWN else "is not ready"
+    if node.spec.availability is not NodeAvailability.ACTIVE:
+        return "is drained" if node.spec.availability is NodeAvailability.DRAIN else "is paused"
+    return ""
+
+
+def _hostname(node: Node) -> str:
+    return node.description.hostname if node.description else ""
