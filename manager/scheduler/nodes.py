@@ -112,12 +112,6 @@ class NodeChooser:
         """Nodes that got a task after they were ranked."""
         self._explanation = ""
 
-    def has_untried_node(self) -> bool:
-        """Return whether a suitable node is left where the service has not been failing."""
-        return any(
-            node.id not in self._failures and not self._why_not(node) for node in self._view.nodes
-        )
-
     def discount(self, task: Task, *, stops: bool) -> None:
         """Ignore a task that this plan stops or replaces; call this before :meth:`choose`."""
         if stops:

@@ -23,12 +23,11 @@ from manager.cluster.tasks import (
     is_current,
     is_live,
     runtime_of,
-    status_time,
 )
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.nodes import NodeChooser, has_engine_outage, runs_first_release
 from manager.scheduler.plan import ServicePlan
-from manager.scheduler.restarts import after_restart
+from manager.scheduler.restarts import after_restart, delay_start, ended_unstarted
 from manager.scheduler.runs import end_of_run, plan_between_runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
 from manager.scheduler.starts import Starter
@@ -39,12 +38,10 @@ from swarm.local_data import is_sticky
 from swarm.model import Node, NodeAvailability, NodeState, Service, SlotState, Task, TaskState
 from swarm.scheduler.constraints import is_well_formed, satisfies
 from swarm.specs import resources_of, restart_policy_of
+from swarm.writers import must_stop_first
 
 MAX_NEW_SLOTS: Final = 2000
 """Slots that one plan adds, and that may wait for a node. A plan's cost does not depend on the number asked for."""
-
-QUICK_TRIES: Final = 3
-"""After this many quick failures in a slot, the next task waits even if another node could try."""
 
 
 def plan_service(
@@ -79,7 +76,7 @@ class _Planner:
         self._refused = refused
         self._plan = ServicePlan()
         self._update = Update(service, now)
-        self._start_first = self._update.config.start_first
+        self._start_first = self._update.config.start_first and not must_stop_first(service.spec)
         self._satisfied: dict[str, bool] = {}
         self._is_sticky = is_sticky(service.spec)
         self._homes = homes_of(view, service.spec)
@@ -318,7 +315,7 @@ class _Planner:
                 return
         state = self._successor(slot, head) if replaces else None
         if state is not None:
-            self._replace(slot, head, state)
+            self._restart(slot, head, state)
             return
         if replaces and slot.state.update is not None and slot.state.settled_at is None:
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
@@ -328,16 +325,7 @@ class _Planner:
     def _successor(self, slot: Slot, head: Task) -> SlotState | None:
         """Return the slot's state for the next task; None if the restart policy allows none."""
         if ended_by_itself(head) and not slot.state.vacated:
-            state = after_restart(head, slot.state, self._now)
-            if (
-                state is not None
-                and head.status.state is TaskState.REJECTED
-                and state.quick_failures < QUICK_TRIES
-                and not (slot.key[1] or slot.home)
-                and self._chooser.has_untried_node()
-            ):
-                return replace(state, start_at=None)
-            return state
+            return after_restart(head, slot.state, self._now)
         policy = restart_policy_of(head.spec)
         has_started = head.desired_state >= TaskState.RUNNING
         if not policy.after_failure and has_started and not slot.is_outdated:
@@ -345,8 +333,16 @@ class _Planner:
         if is_active(head) and head.status.state is TaskState.SHUTDOWN:  # its node stopped it
             if has_engine_outage(self._view.nodes.get(head.node_id)):  # as if it were down
                 return slot.state
-            return replace(slot.state, start_at=status_time(head) + policy.delay)
+            return replace(slot.state, start_at=delay_start(head, slot.state) + policy.delay)
         return replace(slot.state, vacated=False)
+
+    def _restart(self, slot: Slot, head: Task, state: SlotState) -> None:
+        """Replace a head; not ahead of time if preparing a task is what fails."""
+        if ended_unstarted(head) and (retry_at := state.start_at or 0) > self._now:
+            slot.is_backing_off = True
+            self._plan.wake(retry_at, slot.key[0])
+        else:
+            self._replace(slot, head, state)
 
     def _replace(self, slot: Slot, head: Task, state: SlotState) -> None:
         """Give a slot a new task because of its old one, not because it is its turn in an update."""

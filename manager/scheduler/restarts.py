@@ -20,8 +20,22 @@ STABLE_RUN: Final = 10 * SECOND
 MAX_RESTART_DELAY: Final = 60 * SECOND
 """The delay does not double beyond this."""
 
+MIN_RETRY_DELAY: Final = SECOND
+"""The delay that doubles after rejections is at least this, because each try asks the registry."""
+
 MAX_REMEMBERED_RESTARTS: Final = 1000
 """Restarts within the restart window whose times a slot stores."""
+
+
+def ended_unstarted(task: Task) -> bool:
+    """Return whether a task ended while it was prepared, as its replacement might at once."""
+    state = task.status.state
+    return state is TaskState.REJECTED or task.desired_state < TaskState.RUNNING < state
+
+
+def delay_start(task: Task, state: SlotState) -> int:
+    """Return when the restart delay begins: at a task's end, but not before it was due to start."""
+    return max(status_time(task), state.start_at or 0)
 
 
 def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
@@ -42,16 +56,17 @@ def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
         # The delay stays as it is: a longer one would push attempts out of the window.
         return replace(
             state,
-            start_at=ended_at + policy.delay,
+            start_at=delay_start(task, state) + policy.delay,
             restarts=state.restarts + 1,
             restarted_at=(*recent, now)[-MAX_REMEMBERED_RESTARTS:] if policy.window else (),
             quick_failures=_quick_failures(task, state),
         )
     failures = _quick_failures(task, state)
-    doubled = min(policy.delay << min(max(failures - 1, 0), 40), MAX_RESTART_DELAY)
+    delay = max(policy.delay, MIN_RETRY_DELAY if ended_unstarted(task) else 0)
+    doubled = min(delay << min(max(failures - 1, 0), 40), MAX_RESTART_DELAY)
     return replace(
         state,
-        start_at=ended_at + max(policy.delay, doubled),
+        start_at=delay_start(task, state) + max(policy.delay, doubled),
         restarts=state.restarts + 1,
         restarted_at=(),
         quick_failures=failures,

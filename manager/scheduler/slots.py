@@ -40,6 +40,7 @@ class Slot:
     Attributes:
         head: the task that represents the slot and carries its state; None if the slot is empty.
         is_outdated: the head does not match the service's spec, or waits for its turn in a rebalance.
+        is_backing_off: the head could not start, and is replaced after the restart delay.
         move_to: the node to which that rebalance moves it.
         state: the slot's state, including planned changes.
         changes: planned versions of existing tasks, by id.
@@ -52,6 +53,7 @@ class Slot:
         "changes",
         "head",
         "home",
+        "is_backing_off",
         "is_outdated",
         "key",
         "move_to",
@@ -69,7 +71,7 @@ class Slot:
         self.head: Task | None = None
         self.home = self.move_to = ""
         self.stored_home: SlotHome | None = None
-        self.is_outdated = False
+        self.is_outdated = self.is_backing_off = False
         self.state = EMPTY_STATE
         current: list[Task] = []
         best: tuple[object, ...] = ()
@@ -136,7 +138,7 @@ class Slot:
     def add_task(self, state: SlotState) -> None:
         """Plan a new head, which takes over the slot's state."""
         self.state = replace(state, move_to="") if state.move_to else state
-        self.new, self.is_outdated = NewTask(), False
+        self.new, self.is_outdated, self.is_backing_off = NewTask(), False, False
 
     @property
     def is_running(self) -> bool:
@@ -149,7 +151,7 @@ class Slot:
     @property
     def is_occupied(self) -> bool:
         """Whether the slot has a task that is being started or runs, or is about to get one."""
-        if self.new is not None:
+        if self.new is not None or self.is_backing_off:
             return True
         head = self.head
         return head is not None and (

@@ -39,7 +39,7 @@ class Starter:
         unassigned: list[tuple[Slot, NewTask]] = []
         for slot in slots:
             head = slot.head
-            if slot.new is None and head is not None and slot.is_occupied:
+            if slot.new is None and head and slot.is_occupied and not slot.is_backing_off:
                 if not is_assigned(head):
                     slot.new = NewTask(task_id=head.id, desired_state=head.desired_state)
                 elif head.desired_state < TaskState.RUNNING and self._may_start(slot, head):

@@ -26,6 +26,32 @@ def test_the_delay_doubles_after_quick_failures_and_is_reset_by_a_stable_run(wor
     assert restart_delay(world) == 5
 
 
+@pytest.mark.parametrize("mode", ["replicated", "global", "job", "global job"])
+@pytest.mark.parametrize(
+    ("settings", "attempts"),
+    [
+        ({"behaviour": "rejected"}, 3),
+        ({"behaviour": "rejected", "delay": 0}, 5),
+        ({"behaviour": "rejected", "attempts": 100}, 6),
+        ({"behaviour": "fails unstarted"}, 4),
+        ({"behaviour": "dropped"}, 6),
+    ],
+)
+def test_a_task_that_cannot_start_waits_for_the_restart_delay(world, mode, settings, attempts):
+    world.create(world.spec("web", mode, constraints=["Node.ID!=n1"], **settings))
+    world.run(12)
+    world.restart_duties()
+    world.run(17)
+    slots = 2 if "global" in mode else 1
+    assert world.checker.counts["tasks created"] == attempts * slots
+
+
+def test_a_corrected_image_does_not_wait_for_the_restart_delay(world):
+    deploy(world, world.spec("web", behaviour="rejected", delay=60))
+    deploy(world, world.spec("web", delay=60))
+    assert running(world)
+
+
 def test_the_delay_does_not_double_after_success(world):
     deploy(world, world.spec("web"))
     assert [restart_delay(world, TaskState.COMPLETE) for _ in range(3)] == [5, 5, 5]

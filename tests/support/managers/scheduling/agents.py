@@ -6,6 +6,12 @@ from dataclasses import dataclass, replace
 
 from swarm.model import Task, TaskState, TaskStatus
 
+_EARLY_ENDS = {
+    "rejected": TaskState.REJECTED,
+    "fails unstarted": TaskState.FAILED,
+    "dropped": TaskState.SHUTDOWN,
+}
+
 
 @dataclass(slots=True)
 class Container:
@@ -94,8 +100,8 @@ class Agents:
     def _prepared(self, container):
         if container.is_stopping or container.state is not TaskState.PREPARING:
             return
-        if self._behaviour(container) == "rejected":
-            self.end(container, TaskState.REJECTED)
+        if state := _EARLY_ENDS.get(self._behaviour(container)):
+            self.end(container, state)
             return
         container.state = TaskState.READY
         if container.task.desired_state is TaskState.READY and self._rng.random() < 0.2:

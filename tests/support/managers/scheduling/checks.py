@@ -96,6 +96,7 @@ class Checker:
         self._spec_changed = {}
         self._nodes_changed = {}
         self._updated = []
+        self._creations = defaultdict(list)
         self.counts = Counter()
         self.last_action = 0
         self.data = DataRules(world, self)
@@ -196,6 +197,8 @@ class Checker:
     def _created(self, service, record, task, *, is_new):
         now, slot = self._world.now(), slot_of(service, task)
         self.counts["tasks created"] += is_new
+        if is_new:
+            self._check_rate(service, slot, task)
         if record.revision != revision_of(task):
             self._slots[slot] = SlotRecord(
                 revision_of(task), now, taken=record.taken, earlier=record
@@ -216,6 +219,19 @@ class Checker:
         record = self._slots[slot]
         if record.spec != task.spec:
             record.spec, record.spec_changed = task.spec, now
+
+    def _check_rate(self, service, slot, task):
+        """Left alone, a slot gets one task per restart delay, and one that is prepared ahead."""
+        times = self._creations[slot, revision_of(task)]
+        times.append(task.meta.created_at)
+        delay = self._world.revision_of(task.spec).delay * SECOND
+        disturbed = max(
+            self.last_action, self._spec_changed[service.id], *self._nodes_changed.values()
+        )
+        calm = [time for time in times if time > disturbed]
+        for later, time in enumerate(reversed(calm)):
+            is_paced = times[-1] - time + SLACK >= (later - 1) * delay
+            self.require(is_paced, "tasks are created too fast", slot, calm)
 
     def _may_restart(self, record, since, slack):
         task = record.ended
@@ -259,7 +275,7 @@ class Checker:
         if ended is None or record.revision != revision_of(task):
             return
         record.ended, end = None, ended.status.applied_at
-        if ended.status.state is TaskState.REJECTED or self.last_action >= end - SLACK:
+        if self.last_action >= end - SLACK:
             return
         if self._spec_changed[service.id] > end:
             return  # an automatic rollback replaces a waiting task, like any update

@@ -20,7 +20,10 @@ from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDes
 
 ACTIONS = 7
 MODES = ("replicated",) * 5 + ("global",) * 3 + ("job", "global job")
-FAULTY = ("slow", "rejected", "crashes", "crashes later", "exits", "first crashes")
+FAULTY = (
+    *("slow", "rejected", "fails unstarted"),
+    *("crashes", "crashes later", "exits", "first crashes"),
+)
 PAUSES = (0, 0.03, 0.3, 1, 1, 3, 6, 20)
 """Seconds between two actions."""
 

@@ -27,7 +27,8 @@ class Revision:
 
     number: int = 0
     behaviour: str = "good"
-    """``good``, ``slow``, ``rejected``, ``crashes`` (at once), ``crashes later``, ``exits`` or ``first crashes``."""
+    """``good``, ``slow``, ``crashes`` (at once), ``crashes later``, ``exits``, ``first crashes``,
+    or an end while it is prepared: ``rejected``, ``fails unstarted``, ``dropped``."""
     condition: str = "any"
     delay: int = 5
     attempts: int = 0
@@ -40,6 +41,7 @@ class Revision:
     action: str = "pause"
     ratio: float = 0.0
     start_first: bool = False
+    volume: str = ""
 
 
 def make_spec(name, mode="replicated", replicas=1, revision=None, constraints=()):
@@ -64,11 +66,13 @@ def make_spec(name, mode="replicated", replicas=1, revision=None, constraints=()
     port = PortConfig(
         target_port=80, published_port=revision.host_port, publish_mode=PublishMode.HOST
     )
+    mount = {"type": "MOUNT_TYPE_VOLUME", "source": revision.volume, "target": "/data"}
+    container = specs_pb2.ContainerSpec(image="app", mounts=[mount] if revision.volume else [])
     is_job = mode.endswith("job")
     spec = ServiceSpec(
         annotations=Annotations(name=name),
         task=TaskSpec(
-            container=specs_pb2.ContainerSpec(image="app").SerializeToString(),
+            container=container.SerializeToString(),
             restart=restart.SerializeToString(),
             resources=resources.SerializeToString() if revision.gpus else None,
             force_update=revision.number,

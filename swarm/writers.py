@@ -1,0 +1,75 @@
+"""When two tasks of a service could write to the same data at once. No I/O."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
+from swarm.local_data import is_sticky
+from swarm.model import ServiceSpec
+from swarm.specs import container_of, placement_of, update_config_of
+
+_SYSTEM_PATHS: Final = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/var/run/")
+_PER_TASK: Final = re.compile(r"\.Task\.(ID|Name)\b")
+
+
+class Risk(NamedTuple):
+    """How data could get two writers, and what prevents it."""
+
+    text: str
+    fix: str
+
+
+def inherited_data(spec: ServiceSpec) -> list[str]:
+    """Return the volumes and host paths that both a task and its replacement write to."""
+    sources = {mount.source for mount in container_of(spec.task).mounts if _is_data(mount)}
+    return sorted(source for source in sources if not _PER_TASK.search(source))
+
+
+def must_stop_first(spec: ServiceSpec) -> bool:
+    """Return whether a task must end before its replacement starts, whatever the update order."""
+    return is_sticky(spec) and bool(inherited_data(spec))
+
+
+def start_first_orders(spec: ServiceSpec) -> list[str]:
+    """Return which of ``update`` and ``rollback`` have the order start-first."""
+    kinds = ("update", "rollback")
+    return [kind for kind in kinds if update_config_of(spec, rollback=kind != "update").start_first]
+
+
+def two_writers(spec: ServiceSpec) -> list[Risk]:
+    """Return how a service's data could get two writers; nothing if it is declared not sticky."""
+    name, labels, data = spec.annotations.name, spec.annotations.labels, inherited_data(spec)
+    if not data or SCHEDULER_LABEL in labels:
+        return []
+    if STICKY_LABEL not in labels and (orders := start_first_orders(spec)):
+        options = " ".join(f"--{kind}-order stop-first" for kind in orders)
+        text = (
+            f"service {name} has the order start-first, so a task and its replacement can both"
+            f" write to {', '.join(data)}"
+        )
+        fix = (
+            f"run 'swarm service update {options} {name}' or change the order in the stack file;"
+            f" if the data may be shared, add the label {STICKY_LABEL}=false"
+        )
+        return [Risk(text, fix)]
+    shared = [source for source in data if ".Task.Slot" not in source]
+    replicas = spec.replicated.replicas if spec.replicated else 0
+    if is_sticky(spec) and shared and replicas > 1 and placement_of(spec.task).max_replicas != 1:
+        text = f"replicas of service {name} that share a node all write to {', '.join(shared)}"
+        fix = (
+            f"run 'swarm service update --replicas-max-per-node 1 {name}' or use"
+            " max_replicas_per_node in the stack file"
+        )
+        return [Risk(text, fix)]
+    return []
+
+
+def _is_data(mount: specs_pb2.Mount) -> bool:
+    if mount.read_only or not mount.source:
+        return False
+    if mount.type == specs_pb2.MOUNT_TYPE_BIND:
+        return not (f"{mount.source}/".startswith(_SYSTEM_PATHS) or mount.source.endswith(".sock"))
+    return mount.type == specs_pb2.MOUNT_TYPE_VOLUME
