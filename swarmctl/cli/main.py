@@ -8,6 +8,7 @@ import sys
 
 from swarm.errors import SwarmError
 from swarm.footprint import GC_THRESHOLDS
+from swarmctl.cli import legacy
 from swarmctl.cli.api import Api
 from swarmctl.cli.output import print_error
 from swarmctl.cli.views import VIEWS, VIEWS_OF
@@ -28,6 +29,7 @@ def main() -> None:
 def invoke(arguments: list[str]) -> int:
     """Run a command and return its exit code; errors are printed as one line on standard error."""
     try:
+        legacy.is_selected()  # refuses an unknown value before the command has any effect
         status = 0 if _show(*arguments) else _call(arguments)
         print(end="", flush=True)  # a closed pipe is noticed here, and not at exit
     except KeyboardInterrupt:

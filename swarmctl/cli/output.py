@@ -8,8 +8,8 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from swarmctl.text import go_time as go_time  # noqa: PLC0414
-from swarmctl.text import natural as natural  # noqa: PLC0414
+import swarmctl.text
+from swarmctl.cli import legacy
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
 TYPE_CHECKING = False  # short commands do not import typing
@@ -26,6 +26,16 @@ _NOT_IN_HEADINGS: Final = ("json", "split", "join", "title", "lower", "upper", "
 
 _CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
 """Control characters in UTF-8, except for tabs, line breaks and the beginning of a colour."""
+
+
+def go_time(text: str) -> str:
+    """Return a time of the API as lists and properties show it."""
+    return text if legacy.is_selected() else swarmctl.text.go_time(text)
+
+
+def natural(name: str) -> list[Any]:
+    """Return the key by which lists are sorted."""
+    return swarmctl.text.natural(name.lower() if legacy.is_selected() else name)
 
 
 def columns(*names: str, **headings: str) -> dict[str, str]:
@@ -64,14 +74,14 @@ def _print_with_template(rows: Sequence[Row], columns: Mapping[str, str], form: 
     pattern = form.replace("\\t", "\t").replace("\\n", "\n")
     if not is_table(form):
         for row in rows:
-            _echo(template.render(pattern, _Listed(row)))
+            _echo(_render(pattern, _Listed(row)))
         return
     pattern = pattern.removeprefix("table").strip(" ")
     heading = {name: columns.get(name, _heading(name)) for name in template.fields(pattern)}
     unchanged = dict.fromkeys(_NOT_IN_HEADINGS, lambda text, *_: text)
     texts = [
         template.render(pattern, {**heading, "Label": _label_heading}, functions=unchanged),
-        *(template.render(pattern, _Listed(row)) for row in rows),
+        *(_render(pattern, _Listed(row)) for row in rows),
     ]
     _print_table([text.split("\t") for text in texts])
 
@@ -111,14 +121,22 @@ def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
     if form in {"", "json"}:
         print(json.dumps(list(objects), indent=None if form else 4))
         return
-    from swarm.docker import template
-
-    if kind:
+    if kind and not legacy.is_selected():
         from swarmctl.cli.go_types import typed
 
-        objects = [typed(kind, each) for each in objects]
-    for each in objects:
-        _echo(template.render(form, each))
+        objects = [typed(kind, item) for item in objects]
+    for item in objects:
+        _echo(_render(form, item))
+
+
+def _render(pattern: str, value: Row) -> str:
+    from swarm.docker import template
+
+    if not legacy.is_selected():
+        return template.render(pattern, value)
+    from swarmctl.cli.legacy_templates import FUNCTIONS, untyped
+
+    return template.render(pattern, untyped(value), functions=FUNCTIONS)
 
 
 def print_properties(properties: Iterable[tuple[str, str]]) -> None:
@@ -229,15 +247,18 @@ def show_ports(ports: Iterable[Row], mode: str) -> str:
     for port in ports:
         for address in _addresses(port) if port["PublishMode"] == mode else ():
             by_address.setdefault(address, []).append(port)
-    return ", ".join(
-        f"{address}:{text}"
+    separator, ranges = (",", legacy.port_ranges) if legacy.is_selected() else (", ", _ranges)
+    return separator.join(
+        f"{address}:{_range(numbers)}->{_range(targets)}/{protocol}"
         for address in sorted(by_address)
-        for text in _ranges(by_address[address])
+        for protocol, numbers, targets in ranges(by_address[address])
     )
 
 
 def show_task_ports(ports: Iterable[Row]) -> str:
     """Return the ports of a task on its host, for which docker has no ranges."""
+    if legacy.is_selected():
+        return show_ports(ports, "host")
     return ",".join(
         f"{address}:{port.get('PublishedPort', 0)}->{port['TargetPort']}/{port['Protocol']}"
         for port in ports
@@ -249,7 +270,7 @@ def _addresses(port: Row) -> list[str]:
     return [f"[{each}]" if ":" in each else each for each in port.get("Addresses", ["*"])]
 
 
-def _ranges(ports: Iterable[Row]) -> Iterator[str]:
+def _ranges(ports: Iterable[Row]) -> Iterator[tuple[str, list[int], list[int]]]:
     """Join consecutive published ports whose targets are consecutive too, or the same."""
     groups: list[tuple[str, list[int], list[int]]] = []
     for protocol, published, target in sorted(
@@ -262,8 +283,7 @@ def _ranges(ports: Iterable[Row]) -> Iterator[str]:
             targets.append(target)
         else:
             groups.append((protocol, [published], [target]))
-    for protocol, numbers, targets in groups:
-        yield f"{_range(numbers)}->{_range(targets)}/{protocol}"
+    return iter(groups)
 
 
 def _range(numbers: Sequence[int]) -> str:
@@ -273,7 +293,7 @@ def _range(numbers: Sequence[int]) -> str:
 def short_image(image: str) -> str:
     """Return an image as docker's lists show it: with a tag, it loses its digest and the default registry."""
     name = image.partition("@")[0]
-    if name.startswith("/") or ":" not in name.rpartition("/")[2]:
+    if legacy.is_selected() or name.startswith("/") or ":" not in name.rpartition("/")[2]:
         return image
     return re.sub(r"^(?:(?:index\.)?docker\.io/)?(?:library/(?!.*/))?", "", name)
 

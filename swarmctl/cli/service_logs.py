@@ -12,6 +12,7 @@ import click
 
 from swarm.docker.frames import ERROR_STREAM
 from swarm.errors import NotFoundError, SwarmError
+from swarmctl.cli import legacy
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.options import flag, option, parse_time, pass_api
 from swarmctl.cli.output import ID_LENGTH, harmless
@@ -117,7 +118,8 @@ class _Prefixes:
             node = hostname(self._api.get(path("nodes", node_id))) or node_id
         with contextlib.suppress(NotFoundError):
             task = self._api.get(path("tasks", task_id))
-            name = f"{task['ServiceAnnotations']['Name']}.{task.get('Slot', 0)}.{name}"
+            slot = task.get("Slot") or (node_id if legacy.is_selected() else 0)
+            name = f"{task['ServiceAnnotations']['Name']}.{slot}.{name}"
         return f"{name}@{node}    | "
 
 

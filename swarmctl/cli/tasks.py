@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from swarmctl.cli import legacy
 from swarmctl.cli.output import (
     ListOptions,
     Row,
@@ -39,11 +40,12 @@ def print_tasks(
 ) -> None:
     """Print tasks, the newest of each slot first and the previous ones below it. Without ``resolve``, IDs replace names."""
     rows, seen = [], set()
+    indents = options.form == "table" if legacy.is_selected() else is_table(options.form)
     for task in sorted(tasks, key=lambda task: _order(task, _name(task, resolve=resolve))):
         name, node_id = _name(task, resolve=resolve), task.get("NodeID", "")
         node = node_names.get(node_id) or node_id
         if matches(options.filters, _filter_tests(task, node)):
-            shown = f" \\_ {name}" if name in seen and is_table(options.form) else name
+            shown = f" \\_ {name}" if name in seen and indents else name
             rows.append(_row(task, shown, node if resolve else node_id, options))
             seen.add(name)
     options.print(rows, _COLUMNS)
@@ -55,7 +57,11 @@ def _name(task: Row, *, resolve: bool = True) -> str:
 
 
 def _order(task: Row, name: str) -> tuple[Any, ...]:
-    return natural(name), -timestamp(task["CreatedAt"]), task["DesiredState"] in ENDED
+    age, has_ended = -timestamp(task["CreatedAt"]), task["DesiredState"] in ENDED
+    if legacy.is_selected():
+        service, _, place = name.rpartition(".")
+        return natural(service), task.get("Slot", 0), place, has_ended, age
+    return natural(name), age, has_ended
 
 
 def _filter_tests(task: Row, node: str) -> dict[str, Any]:

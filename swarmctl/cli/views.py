@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, REFUSED_PREFIX
+from swarmctl.cli import legacy
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.output import (
     Labels,
@@ -193,13 +194,14 @@ def list_tasks(
         services = {each["ID"]: each for each in api.get(path("services", filters={"id": ids}))}
         for each in (task for task in publishing if task["ServiceID"] in services):
             _with_addresses(services[each["ServiceID"]], each["Status"]["PortStatus"]["Ports"])
-    if options.quiet:  # docker then prints whole ids
+    if options.quiet and not legacy.is_selected():  # docker then prints whole ids
         options = ListOptions(options.filters, options.form, no_trunc=True, quiet=True)
     print_tasks(tasks, {each["ID"]: hostname(each) for each in nodes}, options, resolve=resolve)
 
 
 def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
-    services = [api.get(path("services", name, insertDefaults=1)) for name in names]
+    defaults = int(not legacy.is_selected())
+    services = [api.get(path("services", name, insertDefaults=defaults)) for name in names]
     ids = [each["ID"] for each in services]
     tasks, nodes = api.get(path("tasks", filters={"service": ids}), "/nodes")
     for each in services:
@@ -208,6 +210,8 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
         _with_addresses(each, each["Endpoint"].get("Ports", ()))
         if placement := each["Spec"]["TaskTemplate"].get("Placement"):
             placement.setdefault("MaxReplicas", 0)  # the API omits it, but this command never has
+        if legacy.is_selected():
+            legacy.add_zero_durations(each["Spec"])
     if not pretty:
         print_objects(services, form=form, kind="Service")
         return
@@ -259,9 +263,10 @@ def _runs(job: Row) -> Iterable[tuple[str, str]]:
 def _replicas(service: Row) -> str:
     status, mode = service["ServiceStatus"], service["Spec"]["Mode"]
     text = f"{status['RunningTasks']}/{status['DesiredTasks']}"
-    if not _mode(service).endswith(" job"):
+    if not _mode(service).endswith("job"):
         most = service["Spec"]["TaskTemplate"].get("Placement", {}).get("MaxReplicas")
-        return f"{text} (max {most} per node)" if most and "Replicated" in mode else text
+        shows_limit = most and "Replicated" in mode and not legacy.is_selected()
+        return f"{text} (max {most} per node)" if shows_limit else text
     total = status["DesiredTasks"] + status["CompletedTasks"]
     total = mode.get("ReplicatedJob", {}).get("TotalCompletions", total)
     return f"{text} ({status['CompletedTasks']}/{total} completed)"
@@ -270,7 +275,7 @@ def _replicas(service: Row) -> str:
 def _mode(service: Row) -> str:
     """Return the mode as docker's list shows it, such as ``replicated job``; empty if there is none."""
     name = next(iter(service["Spec"]["Mode"]), "")
-    return re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    return re.sub("(?<=[a-z])(?=[A-Z])", "-" if legacy.is_selected() else " ", name).lower()
 
 
 def _image(service: Row) -> str:

@@ -1,0 +1,54 @@
+"""The output of release 0.2, which ``SWARM_OUTPUT=0.2`` restores for scripts written against it.
+
+Later releases print Docker's values. ``tests/compat/test_outputs.py`` has both forms on record.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from swarm.errors import InvalidArgumentError
+
+VARIABLE: Final = "SWARM_OUTPUT"
+_CURRENT: Final = ("", "0.3", "0.4")
+_PROTOCOLS: Final = ("tcp", "udp", "sctp")
+
+
+def is_selected() -> bool:
+    """Return whether the environment asks for this output; an unknown value is an error."""
+    release = os.environ.get(VARIABLE, "")
+    if release != "0.2" and release not in _CURRENT:
+        raise InvalidArgumentError(
+            f"{VARIABLE}={release!r:.40} is not a known output format:"
+            " use 0.2 for the values of that release, or unset it"
+        )
+    return release == "0.2"
+
+
+def port_ranges(ports: Iterable[Mapping[str, Any]]) -> Iterator[tuple[str, list[int], list[int]]]:
+    """Yield the protocol, published ports and targets of each run in which both are consecutive."""
+    ports = sorted(ports, key=lambda port: (port.get("PublishedPort", 0), port["TargetPort"]))
+    for protocol in _PROTOCOLS:
+        numbers: list[int] = []
+        targets: list[int] = []
+        for port in (port for port in ports if port["Protocol"] == protocol):
+            number, target = port.get("PublishedPort", 0), port["TargetPort"]
+            if numbers and (numbers[-1] + 1, targets[-1] + 1) != (number, target):
+                yield protocol, numbers, targets
+                numbers, targets = [], []
+            numbers.append(number)
+            targets.append(target)
+        if numbers:
+            yield protocol, numbers, targets
+
+
+def add_zero_durations(spec: Mapping[str, Any]) -> None:
+    """Add the durations of a service's spec that the API omits if they are zero."""
+    health = spec["TaskTemplate"].get("ContainerSpec", {}).get("Healthcheck", {})
+    for key in ("Interval", "Timeout", "StartPeriod", "StartInterval"):
+        health.setdefault(key, 0)
+    for config in (spec.get("UpdateConfig", {}), spec.get("RollbackConfig", {})):
+        config.setdefault("Delay", 0)
+        config.setdefault("Monitor", 0)
