@@ -16,6 +16,9 @@ from swarm.errors import HostError
 MAX_LINE: Final = 1 << 20
 """Bytes of a terminal's output without a line break after which they are passed on anyway."""
 
+PART_BYTES: Final = 16 << 10
+"""Docker stores longer lines in several parts."""
+
 _TIME: Final = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d) ")
 """Docker writes UTC, and Podman the host's time zone."""
 
@@ -29,7 +32,7 @@ async def read_lines(
     """
     rest, parser = b"", _Parser(details=details)
     async for chunk in chunks:
-        frames, rest = (_split_lines if tty else split_frames)(rest + chunk)
+        frames, rest = _split_lines(rest + chunk) if tty else split_frames(rest + chunk)
         if frames:
             yield parser.parse(frames)
     if tty and rest:
@@ -38,8 +41,18 @@ async def read_lines(
 
 def _split_lines(data: bytes) -> tuple[list[tuple[str, bytes]], bytes]:
     *lines, rest = data.split(b"\n")
-    frames = [("stdout", line + b"\n") for line in lines]
-    return ([*frames, ("stdout", rest)], b"") if len(rest) > MAX_LINE else (frames, rest)
+    messages = [part for line in lines for part in _parts(line + b"\n")]
+    *complete, rest = _parts(rest)
+    if len(rest) > MAX_LINE:
+        complete, rest = [*complete, rest], b""
+    return [("stdout", message) for message in (*messages, *complete)], rest
+
+
+def _parts(line: bytes) -> list[bytes]:
+    """Split a line that Docker has stored in parts. Each begins with the time of the first."""
+    if len(line) <= PART_BYTES or (time := _TIME.match(line)) is None:
+        return [line]
+    return [time[0] + part for part in line.split(time[0])[1:]]
 
 
 class _Parser:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
 from manager.rpc.access import Caller
 from manager.rpc.filters import bounded
+from manager.rpc.log_position import LogPosition
 from manager.rpc.requests import StoreClient
 from manager.store import View, name_of
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
@@ -52,7 +54,9 @@ class _Subscription:
     Attributes:
         message: what nodes are sent.
         nodes: that were asked and have not finished.
-        asked: all nodes that were asked.
+        asked: the id under which each node was last asked.
+        lost: nodes of a followed log that are asked again as soon as they listen.
+        positions: how far a followed log has come, by node.
         problems: why something is missing.
         unread: messages for the client; None if a node has finished.
         space: for further messages.
@@ -60,15 +64,52 @@ class _Subscription:
 
     message: pb.SubscriptionMessage
     nodes: set[str] = field(default_factory=set)
-    asked: set[str] = field(default_factory=set)
+    asked: dict[str, str] = field(default_factory=dict)
+    lost: set[str] = field(default_factory=set)
+    positions: dict[str, LogPosition] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     unread: asyncio.Queue[pb.SubscribeLogsMessage | None] = field(default_factory=asyncio.Queue)
     space: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_UNREAD))
 
-    def finish(self, node_id: str, problem: str = "") -> None:
+    def request_for(self, node_id: str) -> pb.SubscriptionMessage:
+        """Note that a node is asked, and return the message for it."""
+        message = self.message
+        if node_id in self.positions:
+            # A new id, because the node may still be answering the old one on a dead connection.
+            message = pb.SubscriptionMessage(
+                id=f"{message.id}.{new_id()}",
+                selector=message.selector,
+                options=self.positions[node_id].rewind(),
+            )
+        elif message.options.follow:
+            self.positions[node_id] = LogPosition(message.options, time.time_ns())
+        self.asked[node_id] = message.id
+        self.nodes.add(node_id)
+        self.lost.discard(node_id)
+        return message
+
+    async def deliver(self, batch: pb.PublishLogsMessage, node_id: str) -> None:
+        """Queue what is new in a node's batch, as soon as there is space."""
+        await self.space.acquire()
+        messages: Sequence[pb.LogMessage] = ()
+        if self.asked[node_id] == batch.subscription_id:  # else it was asked again meanwhile
+            position = self.positions.get(node_id)
+            messages = batch.messages if position is None else position.advance(batch.messages)
+        if messages:
+            self.unread.put_nowait(pb.SubscribeLogsMessage(messages=messages))
+        else:
+            self.space.release()
+
+    def interrupt(self, node_id: str, problem: str = "") -> None:
+        """Note that the connection to a node has broken."""
+        if node_id in self.positions:
+            self.lost.add(node_id)
+        elif node_id in self.nodes:
+            self.problems.append(problem or f"node {node_id} disconnected unexpectedly")
+        self.finish(node_id)
+
+    def finish(self, node_id: str) -> None:
         """Note that a node sends nothing more."""
-        if problem:
-            self.problems.append(problem)
         if node_id in self.nodes:
             self.nodes.discard(node_id)
             self.unread.put_nowait(None)
@@ -109,7 +150,7 @@ class LogBroker:
                     if follow:
                         self._ask_nodes(subscription, view)
                     for node_id in [each for each in subscription.nodes if _is_down(view, each)]:
-                        subscription.finish(node_id, _unavailable(view, node_id))
+                        subscription.interrupt(node_id, _unavailable(view, node_id))
                     next_match = loop.time() + MATCH_SECONDS
                 try:
                     async with asyncio.timeout_at(next_match):
@@ -121,9 +162,8 @@ class LogBroker:
                     yield messages
         finally:
             del self._subscriptions[message.id]
-            closing = pb.SubscriptionMessage(id=message.id, close=True)
-            for node_id in subscription.asked:
-                self._tell(node_id, closing)
+            for node_id, request_id in subscription.asked.items():
+                self._tell(node_id, pb.SubscriptionMessage(id=request_id, close=True))
         if subscription.problems:
             raise IncompleteLogsError(
                 "warning: incomplete log stream. some logs could not be retrieved for the following"
@@ -137,24 +177,24 @@ class LogBroker:
                 await self._listening.wait_for(lambda: ready <= self._listeners.keys())
 
     def _ask_nodes(self, subscription: _Subscription, view: View) -> None:
-        """Send a subscription to the nodes of its tasks that have not got it yet."""
-        for node_id in sorted(_nodes(subscription.message.selector, view) - subscription.asked):
+        """Send a subscription to the nodes of its tasks that do not have it, or have lost it."""
+        served = subscription.asked.keys() - subscription.lost
+        for node_id in sorted(_nodes(subscription.message.selector, view) - served):
             # The stream of a node that is cut off stays open for a minute.
-            if not _is_down(view, node_id) and self._tell(node_id, subscription.message):
-                subscription.nodes.add(node_id)
-            elif subscription.message.options.follow:
-                continue  # it may listen soon
-            else:
+            if not _is_down(view, node_id) and self._listens(node_id):
+                earlier = subscription.asked.get(node_id)
+                self._tell(node_id, subscription.request_for(node_id))
+                if earlier:
+                    self._tell(node_id, pb.SubscriptionMessage(id=earlier, close=True))
+            elif not subscription.message.options.follow:  # else it may listen soon
                 subscription.problems.append(_unavailable(view, node_id))
-            subscription.asked.add(node_id)
 
-    def _tell(self, node_id: str, message: pb.SubscriptionMessage) -> bool:
-        """Send a message to a node that listens; return whether it does."""
-        listener = self._listeners.get(node_id)
-        if listener is None or listener.full():
-            return False
-        listener.put_nowait(message)
-        return True
+    def _listens(self, node_id: str) -> bool:
+        return node_id in self._listeners and not self._listeners[node_id].full()
+
+    def _tell(self, node_id: str, message: pb.SubscriptionMessage) -> None:
+        if self._listens(node_id):
+            self._listeners[node_id].put_nowait(message)
 
     # Nodes
 
@@ -178,30 +218,37 @@ class LogBroker:
         """Stop waiting for what a node was asked on its stream."""
         self._listeners.pop(node_id, None)
         for subscription in self._subscriptions.values():
-            if node_id in subscription.nodes:
-                subscription.finish(node_id, f"node {node_id} disconnected unexpectedly")
+            subscription.interrupt(node_id)
 
     async def PublishLogs(
         self, requests: AsyncIterator[pb.PublishLogsMessage], caller: Caller
     ) -> pb.PublishLogsResponse:
-        subscription: _Subscription | None = None
+        node_id, request_id, is_broken = caller.node_id, "", True
         try:
             async for request in requests:
-                subscription = self._subscriptions.get(request.subscription_id)
-                if subscription is None or caller.node_id not in subscription.asked:
+                request_id = request.subscription_id
+                if (subscription := self._find(request_id, node_id)) is None:
                     raise NotFoundError("unknown subscription ID")
                 if request.close:
+                    is_broken = False
                     break
                 contexts = (message.context for message in request.messages)
                 sources = {(context.node_id, context.task_id) for context in contexts}
-                if any(self._is_forged(*source, caller.node_id) for source in sources):
+                if any(self._is_forged(*source, node_id) for source in sources):
+                    is_broken = False  # asking again would not help
                     raise PermissionDeniedError("a log message names another node, or its task")
-                await subscription.space.acquire()
-                subscription.unread.put_nowait(pb.SubscribeLogsMessage(messages=request.messages))
+                await subscription.deliver(request, node_id)
         finally:
-            if subscription is not None:
-                subscription.finish(caller.node_id)
+            if (subscription := self._find(request_id, node_id)) is not None:
+                (subscription.interrupt if is_broken else subscription.finish)(node_id)
         return pb.PublishLogsResponse()
+
+    def _find(self, request_id: str, node_id: str) -> _Subscription | None:
+        """Return the subscription for which a node was last asked under this id."""
+        subscription = self._subscriptions.get(request_id.partition(".")[0])
+        if subscription is None or subscription.asked.get(node_id) != request_id:
+            return None
+        return subscription
 
     def _is_forged(self, claimed_node: str, task_id: str, node_id: str) -> bool:
         """Return whether a message claims to come from elsewhere. Tasks that were removed may still have logs."""

@@ -107,6 +107,8 @@ class _Prefixes:
         *moment, details, text = line.split(b" ", 1 + timestamps)
         if _TASK not in details:  # an error of the server
             return line
+        # With a terminal, the parts of a long line arrive together, each with the prefix.
+        text = text.replace(b" ".join((*moment, details, b"")), b"")
         if details not in self._known:
             ids = dict(each.partition("=")[::2] for each in details.decode().split(","))
             self._known[details] = self._describe(ids[_TASK.decode()], ids[_NODE]).encode()

@@ -168,3 +168,13 @@ async def test_a_node_that_is_cut_off_is_not_waited_for(
     await swarm.manager.store.transact(lambda tx: set_node_state(tx, node_id, NodeState.DOWN, ""))
     for each in (reading, read()):
         assert (await each)[1].endswith(f"node {node_id} is not available (w1 is down)")
+
+
+async def test_a_log_that_breaks_off_is_reported_as_incomplete(swarm, service, code_of):
+    service_id, engine, _ = service
+    broker = LogBrokerStub(engine.conn)
+    listening = broker.ListenSubscriptions(logbroker_pb2.ListenSubscriptionsRequest())
+    call = LogsStub(swarm.local).SubscribeLogs(request(service_id), timeout=30)
+    batch = logbroker_pb2.PublishLogsMessage(subscription_id=(await listening.read()).id)
+    await broker.PublishLogs(iter([batch]))
+    assert (await code_of(call.read()))[1].endswith("disconnected unexpectedly")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.runtime.logs import LogLine
-from agent.tasks.engine_logs import MAX_LINE, read_lines
+from agent.tasks.engine_logs import MAX_LINE, PART_BYTES, read_lines
 from swarm.docker.frames import frame
 
 NOON = 1767268800  # 2026-01-01T12:00:00Z
@@ -75,3 +75,13 @@ async def test_a_terminal_has_no_frames_and_its_lines_are_limited() -> None:
     assert first.data == b"one\r\n"
     assert b"".join(line.data for line in others) == long
     assert max(len(line.data) for line in others) <= MAX_LINE + (1 << 16)
+
+
+@pytest.mark.parametrize("step", [13, 1 << 14, 1 << 20])
+@pytest.mark.parametrize("end", [b"\n", b"rest\r\n", b"no line break"])
+async def test_the_parts_of_a_long_line_on_a_terminal(step, end):
+    parts = [b"x" * PART_BYTES, b"2026-01-01T12:00:00.000000002Z ".ljust(PART_BYTES), end]
+    data = b"".join(b"2026-01-01T12:00:00.000000001Z a=1 " + part for part in parts)
+    assert await parse(data, step=step, tty=True, details=True) == [
+        LogLine("stdout", NOON, 1, part, (("a", "1"),)) for part in parts
+    ]

@@ -1,0 +1,64 @@
+"""How far a client has followed the logs of one node, so that they continue after an outage.
+
+The protocol has no cursor. A node is asked again from an earlier time, and what the client already
+has is skipped. This works with every release and with Docker engines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+from swarm.api.docker.swarmkit import logbroker_pb2 as pb
+
+MAX_STREAMS: Final = 4096
+"""Streams of a node's tasks whose position is kept; the one silent the longest is forgotten."""
+
+MAX_TASK_ID: Final = 64
+
+_Positions: TypeAlias = dict[tuple[str, int], tuple[int, int]]
+"""By task and stream: the time of the last message, and how many had that time. The parts of a
+long line share one."""
+
+
+class LogPosition:
+    """The position in each stream of a node's tasks; ``now`` is in nanoseconds since the epoch."""
+
+    def __init__(self, options: pb.LogSubscriptionOptions, now: int) -> None:
+        self._options = options
+        self._began_at = now
+        self._delivered: _Positions = {}
+        self._repeated: _Positions = {}  # what the node is going to send again
+
+    def rewind(self) -> pb.LogSubscriptionOptions:
+        """Return the options with which to ask the node again."""
+        self._repeated = dict(self._delivered)
+        since = self._options.since.seconds * 10**9 + self._options.since.nanos
+        if self._options.tail:
+            # The node's clock may be behind ours.
+            newest = max((time for time, _ in self._delivered.values()), default=self._began_at)
+            since = max(since, min(self._began_at, newest))
+        options = pb.LogSubscriptionOptions(streams=self._options.streams, follow=True)
+        options.since.seconds, options.since.nanos = divmod(since, 10**9)
+        return options
+
+    def advance(self, messages: Iterable[pb.LogMessage]) -> list[pb.LogMessage]:
+        """Return the messages that the client does not have yet, and move past them."""
+        unseen = []
+        for message in messages:
+            key, timestamp = (
+                (message.context.task_id[:MAX_TASK_ID], message.stream),
+                message.timestamp,
+            )
+            time = timestamp.seconds * 10**9 + timestamp.nanos
+            if key in self._repeated:
+                last, count = self._repeated.pop(key)
+                if time < last or (time == last and count):
+                    self._repeated[key] = last, count - (time == last)
+                    continue
+            last, count = self._delivered.pop(key, (time, 0))
+            self._delivered[key] = time, count + 1 if time == last else 1
+            if len(self._delivered) > MAX_STREAMS:
+                del self._delivered[next(iter(self._delivered))]
+            unseen.append(message)
+        return unseen
