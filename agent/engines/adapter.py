@@ -18,7 +18,7 @@ from agent.engines.detect import EngineVersion, Event
 from agent.engines.userns import IdMap
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import PreconditionError
-from swarm.model import NodeDescription
+from swarm.model import EngineDescription, NodeDescription
 
 PODMAN_PING: Final = 10.0
 IDLE_PODMAN_PING: Final = 300.0
@@ -73,7 +73,7 @@ class Adapter(ABC):
 
     @abstractmethod
     async def describe(self) -> NodeDescription:
-        """Return the engine's labels, plugins and generic resources."""
+        """Return the engine's version, labels, plugins and generic resources."""
 
     async def has_interrupted(self, finished_at: float) -> bool:
         """Return whether a container has ended with the host or the engine, and not by itself."""
@@ -163,4 +163,4 @@ class Podman(Adapter):
 
     async def describe(self) -> NodeDescription:
         """Podman has no labels or generic resources, and accepts drivers that it does not list."""
-        return NodeDescription()
+        return NodeDescription(engine=EngineDescription(engine_version=self.version.release))

@@ -30,6 +30,7 @@ class EngineVersion:
 
     api: tuple[int, ...]
     podman: bool = False
+    release: str = ""
 
     @property
     def has_start_interval(self) -> bool:

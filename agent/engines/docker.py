@@ -319,6 +319,7 @@ def _local_request(network: Network) -> dict[str, Any]:
 def _read_version(found: Any) -> EngineVersion:
     return EngineVersion(
         api=tuple(map(int, found["ApiVersion"].split("."))),
+        release=str(found.get("Version") or ""),
         podman="Podman Engine" in [each["Name"] for each in found.get("Components") or ()],
     )
 

@@ -34,6 +34,7 @@ def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) 
     return NodeDescription(
         resources=Resources(generic=generic),
         engine=EngineDescription(
+            engine_version=str(info.get("ServerVersion") or ""),
             labels=labels,
             plugins=tuple(PluginDescription(type=kind, name=name) for kind, name in found),
         ),

@@ -80,7 +80,8 @@ def describe(
     Raises:
         CertificateError: the certificate was not issued under the trusted roots.
     """
-    engine = facts.engine or EngineDescription()
+    # Without an engine, the agent itself is what runs containers.
+    engine = facts.engine or EngineDescription(engine_version=version())
     plugins = (*PLUGINS, *((IMAGES,) if host_engine.can_run else ()), *engine.plugins)
     problem = host_engine.state.value.problem
     return NodeDescription(
@@ -92,7 +93,7 @@ def describe(
             generic=facts.resources.generic if facts.resources else (),
         ),
         engine=EngineDescription(
-            engine_version=version(),
+            engine_version=engine.engine_version,
             labels={
                 **{k: v for k, v in engine.labels.items() if k not in {DEVICES, PRIVILEGED}},
                 **offer,

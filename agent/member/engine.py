@@ -1,4 +1,4 @@
-"""What this node reports about its container engine: labels, plugins and generic resources.
+"""What this node reports about its container engine: version, labels, plugins and generic resources.
 
 The last answer is kept on disk. Managers stop tasks whose constraints no longer hold, so a node must not lose its
 labels while its engine restarts, or because it boots before its engine.
@@ -29,7 +29,7 @@ class EngineWatcher:
         self._engine = engine
         self._state_dir = state_dir
         self.facts = state_dir.load_engine()
-        if self.facts.engine is not None:
+        if self.facts.engine is not None and self.facts.engine.plugins:  # Podman lists none
             engine.expect_docker()
 
     async def run(self, changed: Callable[[], None]) -> None:

@@ -56,6 +56,7 @@ def list_nodes(api: Api, options: ListOptions = _DEFAULT) -> None:
             "ManagerStatus": _manager_status(each),
             "TLSStatus": _tls_status(each, cluster),
             "EngineVersion": _engine_version(each),
+            "OverswarmVersion": _overswarm_version(each),
             "Message": each["Status"].get("Message", ""),
         }
         for each in sorted(nodes, key=lambda each: natural(hostname(each)))
@@ -84,6 +85,7 @@ def show_nodes(api: Api, names: Sequence[str], *, form: str = "", pretty: bool =
                 ("Role", each["Spec"]["Role"]),
                 ("Manager status", _manager_status(each)),
                 ("Engine version", _engine_version(each)),
+                ("Overswarm", _overswarm_version(each)),
                 *(("Label", f"{key}={value}") for key, value in each["Spec"]["Labels"].items()),
                 *(
                     (f"Address on {name}", ", ".join(addresses))
@@ -116,6 +118,11 @@ def _manager_status(node: Row) -> str:
 def _engine_version(node: Row) -> str:
     version: str = node["Description"].get("Engine", {}).get("EngineVersion", "")
     return version
+
+
+def _overswarm_version(node: Row) -> str:
+    labels = node["Description"].get("Engine", {}).get("Labels", {})
+    return str(labels.get(AGENT_VERSION_LABEL, ""))
 
 
 def _tls_status(node: Row, cluster: Row) -> str:

@@ -12,6 +12,7 @@ from agent.supervision import first_of
 from swarm.errors import WireError
 
 INFO = {
+    "ServerVersion": "28.5.2",
     "Labels": ["disk=ssd", "query=a=b", "bare"],
     "Plugins": {
         "Volume": ["local"],
@@ -37,6 +38,7 @@ def test_labels_plugins_and_resources():
         plugin("other:latest", "example.volumedriver/1.0"),
     ]
     facts = engine_facts(INFO, plugins)
+    assert facts.engine.engine_version == "28.5.2"
     assert facts.engine.labels == {"disk": "ssd", "query": "a=b"}
     assert [(each.type, each.name) for each in facts.engine.plugins] == [
         ("Log", "local"),
