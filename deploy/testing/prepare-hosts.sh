@@ -4,12 +4,14 @@
 #
 # The hosts have no route to the internet, so the image includes what the tests install later:
 #   /opt/tools/*.deb          programs for the tests of the packages
+#   /opt/repository           an apt repository with Docker and firewalld, for the playbooks
 #   /opt/upgrade/apt.conf     with it, apt upgrades a host to the next Debian release
 set -euo pipefail
 cache=${OVERSWARM_HOSTS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/hosts}
 # Includes everything that the packages of this and earlier releases depend on.
 packages=(systemd systemd-sysv dbus docker.io iptables nftables busybox-static curl procps
-  python3 conmon crun iproute2 libbpf1 libnftables1 tini)
+  python3 conmon crun iproute2 libbpf1 libnftables1 tini
+  openssh-server sudo python3-apt ufw)
 tools='rpm zsh fish man-db'
 next=trixie
 
@@ -36,6 +38,16 @@ if [ "$(cat "$cache/ready" 2>/dev/null)" != "$wanted" ]; then
     apt-get update
     apt-get install -y --no-install-recommends --purge --autoremove "$@" git- make- perl-  # less to upgrade
     rm /usr/sbin/policy-rc.d
+    systemctl disable ssh
+
+    mkdir -p /opt/repository/partial
+    apt-get install -y --no-install-recommends --download-only --reinstall \
+      -o Dir::Cache::Archives=/opt/repository docker.io firewalld
+    for deb in /opt/repository/*.deb; do
+      dpkg-deb --field "$deb"
+      printf "Filename: ./%s\nSize: %s\nSHA256: %.64s\n\n" \
+        "${deb##*/}" "$(stat -c %s "$deb")" "$(sha256sum < "$deb")"
+    done > /opt/repository/Packages
 
     mkdir -p /opt/tools/partial /opt/upgrade/{lists,archives}/partial
     apt-get install -y --no-install-recommends --download-only -o Dir::Cache::Archives=/opt/tools $tools
