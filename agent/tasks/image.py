@@ -285,15 +285,16 @@ class ImageContainer:
             return
         is_running = self._task.status.state is TaskState.RUNNING
         is_podman = isinstance(self._wiring, PodmanWiring)
-        if self._inspected.get("Name", "").endswith(REPLACE_SUFFIX):
-            await self._replace()
-        elif not is_podman and not self._wiring.is_connected:
+        if not is_podman and not self._wiring.is_connected:
             connected = self._inspected["NetworkSettings"].get("Networks") or ()
             await self._wiring.adopt(self._id, self._spec, connected)
             self._was_healthy = is_running  # a restart of the engine resets the health check
         elif not is_running:
             async with self._wiring.starting(self._id, self._spec):
                 pass
+        if self._inspected.get("Name", "").endswith(REPLACE_SUFFIX):
+            self._was_healthy = False
+            await self._replace()
 
     async def _replace(self) -> None:
         """Give the task a new container with the volumes of its old one, including those without a name."""
@@ -308,6 +309,7 @@ class ImageContainer:
         for target, name in volumes.items():
             self._spec.mounts.add(type=specs_pb2.MOUNT_TYPE_VOLUME, source=name, target=target)
         await self.stop(DEFAULT_GRACE if self.grace is None else self.grace)
+        await self._host.networks.detach_container(self._id)
         await self._engine.call("DELETE", f"/containers/{self._id}", timeout=CREATE_TIMEOUT)
         await self._create()
         await self._start()

@@ -184,7 +184,7 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         assert engine.docker("info", "--format", "{{.LiveRestoreEnabled}}") == "false\n"
         await_page(swarm, "m1", "guest", "web", "db", "proxy", "mesh", "tool")
         swarm.mixed.eventually_pings("m1", "office-tool-1", "visitor")
-        for port in (8000, 5432):
+        for port in (80, 8000, 5432):
             url = f"http://{engine.address}:{port}/"
             assert cluster.lab.run("m1", "busybox", "wget", "-qO-", url).stdout == PAGE
         engine.docker("start", "stopped")

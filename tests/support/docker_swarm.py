@@ -46,6 +46,7 @@ services:
   proxy:
     <<: *task
     volumes: [{{type: bind, source: "SOCKET", target: /docker.sock}}, {{type: volume, target: /cache}}]
+    ports: [{{target: 8080, published: 80, mode: host}}]
     deploy:
       mode: global
       endpoint_mode: dnsrr
