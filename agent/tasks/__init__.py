@@ -10,6 +10,7 @@ each, which runs the task's command or image as a container on the task's networ
 - ``task``: the task lifecycle. ``ServiceTask.run`` reads from top to bottom.
 - ``container``: what a task needs of its container. ``process`` provides it for commands (:mod:`agent.runtime`), and
   ``image`` for images, with the host's container engine (``host``).
+- ``adoption``: containers that ``swarm migrate`` hands over.
 - ``outage``: when a task is lost because that engine does not answer.
 - ``image_spec``: what the engine is asked to create. ``wiring`` and ``podman_wiring`` have it connect the container,
   ``secrets`` writes its files.

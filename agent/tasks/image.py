@@ -32,7 +32,7 @@ from agent.tasks.spec import workload_id
 from agent.tasks.wiring import Wiring
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import DOCKER_SOCKET, REPLACE_SUFFIX
+from swarm.contract import DOCKER_SOCKET
 from swarm.docker.client import EngineError
 from swarm.docker.task_templates import expand_payload, task_name
 from swarm.errors import SwarmError, UnavailableError
@@ -55,7 +55,6 @@ CREATE_TIMEOUT: Final = 300.0
 STOP_TIMEOUT: Final = 30.0
 """Seconds that an engine may take to stop a container, in addition to the grace period."""
 
-DEFAULT_GRACE: Final = 10.0
 START_POLL: Final = 0.5
 MIN_HEALTH_INTERVAL: Final = 1.0
 """Seconds between two looks at a health that no event reports: until it is healthy, and at least afterwards."""
@@ -86,8 +85,6 @@ class ImageContainer:
         self._guard = OutageGuard(host, task)
         self._health_interval = 0.0  # without a check
         self._finished_at = ""
-        self._inspected: Mapping[str, Any] = {}  # only until the task is resumed
-        self._was_healthy = False
 
     @cached_property
     def _spec(self) -> specs_pb2.ContainerSpec:
@@ -143,7 +140,6 @@ class ImageContainer:
                 raise
             self.observed = self._leftover  # somebody has removed it
             return self.observed
-        self._inspected = found if self.observed is None else {}
         health, self._finished_at = Health(found), found["State"].get("FinishedAt", "")
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
         observed = _observed(found, health)
@@ -281,42 +277,12 @@ class ImageContainer:
 
     async def resume(self) -> None:
         await self._wiring.refresh()
-        if self._pause_id:
-            return
-        is_running = self._task.status.state is TaskState.RUNNING
-        is_podman = isinstance(self._wiring, PodmanWiring)
-        if not is_podman and not self._wiring.is_connected:
-            connected = self._inspected["NetworkSettings"].get("Networks") or ()
-            await self._wiring.adopt(self._id, self._spec, connected)
-            self._was_healthy = is_running  # a restart of the engine resets the health check
-        elif not is_running:
+        if not self._pause_id and self._task.status.state is not TaskState.RUNNING:
             async with self._wiring.starting(self._id, self._spec):
                 pass
-        if self._inspected.get("Name", "").endswith(REPLACE_SUFFIX):
-            self._was_healthy = False
-            await self._replace()
-
-    async def _replace(self) -> None:
-        """Give the task a new container with the volumes of its old one, including those without a name."""
-        named = {mount.target for mount in self._spec.mounts if mount.source}
-        volumes = {
-            mount["Destination"]: mount["Name"]
-            for mount in self._inspected["Mounts"]
-            if mount["Type"] == "volume" and mount["Destination"] not in named
-        }
-        for mount in self._spec.mounts:
-            mount.source = volumes.pop(mount.target, mount.source)
-        for target, name in volumes.items():
-            self._spec.mounts.add(type=specs_pb2.MOUNT_TYPE_VOLUME, source=name, target=target)
-        await self.stop(DEFAULT_GRACE if self.grace is None else self.grace)
-        await self._host.networks.detach_container(self._id)
-        await self._engine.call("DELETE", f"/containers/{self._id}", timeout=CREATE_TIMEOUT)
-        await self._create()
-        await self._start()
 
     async def healthy(self) -> None:
-        if not self._was_healthy:
-            await self._follow(until_healthy=True)
+        await self._follow(until_healthy=True)
 
     async def wait(self) -> None:
         await self._follow(until_healthy=False)

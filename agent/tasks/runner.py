@@ -142,9 +142,12 @@ class TaskRunner:
     def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
         container: TaskContainer = ProcessContainer(self._runtime, self._host.networks, task)
         if has_image:
-            from agent.tasks.image import ImageContainer  # other hosts never load the HTTP library
+            # Other hosts never load the HTTP library.
+            from agent.tasks.adoption import AdoptedContainer
+            from agent.tasks.image import ImageContainer
 
-            container = ImageContainer(self._host, task)
+            is_new = task.status.state is TaskState.ASSIGNED
+            container = (ImageContainer if is_new else AdoptedContainer)(self._host, task)
         return ServiceTask(
             task,
             session=self._session,
