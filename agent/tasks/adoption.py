@@ -2,17 +2,23 @@
 
 ``swarm migrate`` leaves such a container running without its overlay networks. If it holds the
 engine's socket, the command also renames it, and the task gets a new container with our socket.
+The old one is deleted last, because only it knows the names of the task's anonymous volumes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-from agent.tasks.image import CREATE_TIMEOUT, ImageContainer
+from agent.runtime.spec import State
+from agent.tasks.container import Observed
+from agent.tasks.image import CREATE_TIMEOUT, NOT_FOUND, ImageContainer
 from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.task import TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import REPLACE_SUFFIX
+from swarm.docker.client import EngineError
 from swarm.model import TaskState
 
 
@@ -20,36 +26,78 @@ class AdoptedContainer(ImageContainer):
     """The container of a task that was already under way when this agent heard of it."""
 
     _was_healthy = False
+    _is_outdated = False
+    _spare_id = ""  # during a replacement: the new container until it has run, then the old one
+
+    def _recognize(self, containers: Sequence[Mapping[str, Any]]) -> None:
+        outdated = [listed for listed in containers if listed["Names"][0].endswith(REPLACE_SUFFIX)]
+        others = [listed for listed in containers if listed not in outdated]
+        super()._recognize(others)
+        if outdated and all(listed["State"] == "created" for listed in others):
+            self._id, self._spare_id, self._is_outdated = outdated[0]["Id"], self._id, True
+        elif outdated:
+            self._spare_id = outdated[0]["Id"]
+
+    async def observe(self, *, patient: bool = False) -> Observed | None:
+        observed = await super().observe(patient=patient)
+        is_interrupted = self._is_outdated and self._spare_id
+        if observed and is_interrupted and self._task.status.state <= TaskState.RUNNING:
+            return replace(observed, state=State.RUNNING)  # resume() completes the replacement
+        return observed
 
     async def resume(self) -> None:
-        if self._pause_id or isinstance(self._wiring, PodmanWiring):
-            return await super().resume()
-        inspected = await self._call("GET", "json")
-        if self._wiring.is_connected:
-            await super().resume()
-        else:
+        is_running = self.observed is not None and self.observed.state is State.RUNNING
+        is_docker = not self._pause_id and not isinstance(self._wiring, PodmanWiring)
+        if is_running and is_docker and not self._wiring.is_connected:
             # Also before a replacement: Docker never frees the host ports of a container
             # that stops without a network.
-            await self._wiring.refresh()
-            connected = inspected["NetworkSettings"].get("Networks") or ()
-            await self._wiring.adopt(self._id, self._spec, connected)
-            # A restart of the engine resets the health check.
-            self._was_healthy = self._task.status.state is TaskState.RUNNING
-        if inspected["Name"].endswith(REPLACE_SUFFIX):
-            await self._replace(inspected["Mounts"])
+            await self._reconnect()
+        elif is_running:
+            await super().resume()
+        if self._is_outdated:
+            await self._replace()
+        await self._delete_spare()
+
+    async def _reconnect(self) -> None:
+        await self._wiring.refresh()
+        settings = (await self._call("GET", "json"))["NetworkSettings"]
+        await self._wiring.adopt(self._id, self._spec, settings.get("Networks") or ())
+        # A restart of the engine resets the health check.
+        self._was_healthy = self._task.status.state is TaskState.RUNNING
+
+    async def _replace(self) -> None:
+        self._is_outdated = self._was_healthy = False
+        old_id = self._id
+        _reuse_anonymous_volumes(self._spec, (await self._call("GET", "json"))["Mounts"])
+        await self._delete_spare()  # it may lack some of its networks
+        try:
+            await self._create()
+        finally:
+            if self._id != old_id:
+                self._id, self._spare_id = old_id, self._id
+        await self.stop(TaskTiming().grace if self.grace is None else self.grace)
+        await self._host.networks.detach_container(old_id)
+        self._id, self._spare_id, self.observed = self._spare_id, old_id, None
+        await self._start()
 
     async def healthy(self) -> None:
         if not self._was_healthy:
             await super().healthy()
 
-    async def _replace(self, mounts: list[dict[str, Any]]) -> None:
-        _reuse_anonymous_volumes(self._spec, mounts)
-        await self.stop(TaskTiming().grace if self.grace is None else self.grace)
-        await self._host.networks.detach_container(self._id)
-        await self._engine.call("DELETE", f"/containers/{self._id}", timeout=CREATE_TIMEOUT)
-        self._was_healthy = False
-        await self._create()
-        await self._start()
+    async def remove(self) -> None:
+        await super().remove()
+        await self._delete_spare()
+
+    async def _delete_spare(self) -> None:
+        """Its volumes stay."""
+        if self._spare_id:
+            path = f"/containers/{self._spare_id}"
+            try:
+                await self._engine.call("DELETE", path, timeout=CREATE_TIMEOUT)
+            except EngineError as error:
+                if error.code != NOT_FOUND:
+                    raise
+            self._spare_id = ""
 
 
 def _reuse_anonymous_volumes(spec: specs_pb2.ContainerSpec, mounts: list[dict[str, Any]]) -> None:

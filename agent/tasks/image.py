@@ -173,11 +173,14 @@ class ImageContainer:
     async def _find(self) -> None:
         """Look for containers that an earlier agent created."""
         engine = await self._engine.require()
-        for found in await engine.containers(f"{TASK_LABEL}={self._task.id}"):
-            if PAUSE_LABEL in found["Labels"]:
-                self._pause_id = found["Id"]
+        self._recognize(await engine.containers(f"{TASK_LABEL}={self._task.id}"))
+
+    def _recognize(self, containers: Sequence[Mapping[str, Any]]) -> None:
+        for container in containers:
+            if PAUSE_LABEL in container["Labels"]:
+                self._pause_id = container["Id"]
             else:
-                self._id = found["Id"]
+                self._id = container["Id"]
 
     async def fetch(self) -> None:
         await self._despite_outages(self._fetch, self._fetch)

@@ -14,6 +14,7 @@ import pytest
 from support.docker_swarm import SECONDS, DockerSwarm, docker_swarm, stack_files
 
 from swarmctl.lab.demo_migrate import lossless_ping
+from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
@@ -190,6 +191,22 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         engine.docker("start", "stopped")
         swarm.mixed.eventually_pings("m1", "stopped", "db")
         deploy_again(swarm, command)
+
+        # The daemon dies while it replaces the proxy: the old container has been stopped.
+        cluster.lab.kill("m1")
+        (old,) = json.loads(engine.docker("inspect", proxy))
+        engine.docker("rename", proxy, f"{proxy}.replace")
+        labels = [f"--label={key}={value}" for key, value in old["Config"]["Labels"].items()]
+        engine.docker("create", "--name", proxy, *labels, IMAGE, "true")
+        engine.docker("kill", old["Id"])
+        cluster.lab.start("m1")
+        wait_until(
+            lambda: old["Id"] not in swarm.containers(),
+            seconds=SECONDS,
+            what="the replacement is not completed",
+        )
+        assert swarm.running("shop_proxy.") == [("m1", proxy)]
+        assert read(swarm, "shop_proxy.", "/cache/rows") == ["precious\n"]
 
 
 def test_three_working_managers_are_migrated_to_the_end(tmp_path: Path) -> None:
