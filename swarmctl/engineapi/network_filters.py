@@ -4,35 +4,36 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
 from swarm.docker.convert import Json
+from swarmctl.engineapi import expressions
 from swarmctl.engineapi.errors import RefusedError
 
 Filters = Mapping[str, Sequence[str]]
-
-MAX_REPETITIONS: Final = 4
-MAX_GROUPS: Final = 4
-"""In the regular expression of a filter. Matching time grows exponentially with both."""
 
 _UNITS: Final = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 _DURATION: Final = re.compile(r"(\d{1,12}(?:\.\d{1,9})?)(h|ms|m|s|us|ns)")
 
 
+async def select(networks: Iterable[Json], filters: Filters) -> list[Json]:
+    """Return the networks that pass all filters except ``dangling`` and ``until``."""
+    selected = [network for network in networks if matches(network, filters)]
+    for key in ("Name", "Id"):
+        if patterns := filters.get(key.lower()):
+            texts = await expressions.search(patterns, {network[key] for network in selected})
+            selected = [network for network in selected if network[key] in texts]
+    return selected
+
+
 def matches(network: Json, filters: Filters) -> bool:
-    """Return whether a network passes all filters except ``dangling`` and ``until``."""
-    tests: dict[str, Callable[[str], object]] = {
-        "driver": lambda text: text == network["Driver"],
-        "name": lambda text: _search(text, network["Name"]),
-        "id": lambda text: _search(text, network["Id"]),
-        "scope": lambda text: text == network["Scope"],
-        "type": lambda text: text == "custom",
-    }
+    """Return whether a network passes the filters for its driver, scope, type and labels."""
+    exact = {"driver": network["Driver"], "scope": network["Scope"], "type": "custom"}
     labels, excluded = network["Labels"] or {}, filters.get("label!")
     return (
-        all(any(map(test, filters[name])) for name, test in tests.items() if filters.get(name))
+        all(value in filters[name] for name, value in exact.items() if filters.get(name))
         and has_labels(labels, filters.get("label", ()))
         and not (excluded and has_labels(labels, excluded))
     )
@@ -76,18 +77,3 @@ def has_labels(labels: Mapping[str, str], texts: Sequence[str]) -> bool:
         key in labels and (not equals or labels[key] == value)
         for key, equals, value in (text.partition("=") for text in texts)
     )
-
-
-def _search(pattern: str, text: str) -> bool:
-    repetitions = sum(map(pattern.count, "*+?{"))
-    repeats_group = re.search(r"\)[*+{]", pattern)
-    if repeats_group or repetitions > MAX_REPETITIONS or pattern.count("(") > MAX_GROUPS:
-        raise RefusedError(
-            400,
-            f"the filter {pattern[:64]!r} is too complex: use at most {MAX_REPETITIONS} repetitions"
-            f" and {MAX_GROUPS} groups, and do not repeat a group",
-        )
-    try:
-        return re.search(pattern, text) is not None
-    except re.error:
-        return False  # as dockerd

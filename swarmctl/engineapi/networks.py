@@ -57,7 +57,7 @@ async def list_(call: Call) -> web.Response:
         unused = network_filters.dangling(filters["dangling"])
         used = await _used_networks(call)
         ours = [each for each in ours if (each["Id"] in used or each["Ingress"]) != unused]
-    ours = [each for each in ours if network_filters.matches(each, filters)]
+    ours = await network_filters.select(ours, filters)
     return answer([*ours, *_without_copies(others, networks)])
 
 

@@ -25,10 +25,12 @@ def set_key(body: Json, key: str, value: object) -> None:
 
 
 def parse_filters(data: str) -> dict[str, list[str]]:
-    """Return the values of each filter; clients send them as lists or as maps."""
+    """Return the distinct values of each filter; clients send them as lists or as maps."""
     try:
         found = json_untrusted(data or "{}")
-        return {name: list(map(str, values)) for name, values in (found or {}).items()}
+        return {
+            name: list(dict.fromkeys(map(str, values))) for name, values in (found or {}).items()
+        }
     except (ValueError, TypeError, AttributeError) as error:
         raise RefusedError(400, "invalid filter") from error
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import pytest
 
-from swarmctl.engineapi import names
+from swarm.errors import InvalidArgumentError, UnavailableError
+from swarmctl.engineapi import expressions, names
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.network_filters import MAX_GROUPS, MAX_REPETITIONS, matches, until
+from swarmctl.engineapi.network_filters import select, until
 
 BLUE = {"Name": "blue", "Id": "abc", "Driver": "overlay", "Scope": "swarm", "Labels": None}
 
@@ -17,16 +19,37 @@ BLUE = {"Name": "blue", "Id": "abc", "Driver": "overlay", "Scope": "swarm", "Lab
     ("pattern", "found"),
     [("lu", True), ("^b.*e$", True), ("^(red|blue)$", True), ("^lu", False), ("[", False)],
 )
-def test_a_name_filter_is_a_regular_expression(pattern, found):
-    assert matches(BLUE, {"name": [pattern]}) is found
+async def test_a_name_filter_is_a_regular_expression(pattern, found):
+    assert await select([BLUE], {"name": [pattern], "id": ["x", "^a"]}) == [BLUE] * found
+
+
+@pytest.mark.parametrize("pattern", [r"^(\w)+\z", "^[[:lower:]]+$", r"^\pL{4}$", r"\Qblue\E"])
+async def test_the_syntax_is_dockers(pattern):
+    assert await expressions.search([pattern], ["blue", "a-1"]) == {"blue"}
+
+
+async def test_pythons_syntax_still_works():
+    patterns = ["^r(?!a)", r"ue\Z", r"(e)\1", "^pi{,2}nk", "(?x) t a n", "a{99999999999999999999}"]
+    colours = {"red", "blue", "green", "pink", "tan"}
+    assert await expressions.search(patterns, {*colours, "rain"}) == colours
 
 
 @pytest.mark.parametrize(
-    "pattern", ["(a+)+$", ".*" * (MAX_REPETITIONS + 1), "(a|a)" * (MAX_GROUPS + 1)]
+    "pattern", ["(a+)+!", ".*" * 50 + "!", f"({'.|' * 5000}.)" * 4 + "!"], ids=len
 )
-def test_an_expression_that_could_take_long_is_refused(pattern):
-    with pytest.raises(RefusedError, match="too complex"):
-        matches(BLUE, {"name": [pattern]})
+async def test_nothing_backtracks(pattern):
+    assert await expressions.search([pattern], ["a" * 63, "aaaa!"]) == {"aaaa!"}
+
+
+async def test_a_slow_search_is_refused_and_delays_no_cheap_one(monkeypatch):
+    slow = asyncio.create_task(expressions.search(["(?=a)(a+)+!"], ["a" * 63]))
+    await asyncio.sleep(0)
+    monkeypatch.setattr(expressions, "MAX_WAIT_SECONDS", 0)
+    assert await expressions.search(["^b"], ["blue"]) == {"blue"}
+    with pytest.raises(UnavailableError, match="try again"):
+        await expressions.search(["(?=b)"], ["blue"])
+    with pytest.raises(InvalidArgumentError, match="too complex"):
+        await slow
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,109 @@
+"""Matches clients' regular expressions without delaying other clients.
+
+RE2 matches in linear time, with the syntax that Docker has, so the cost is known beforehand. Cheap
+searches run in the caller. The others run in a child process with a CPU time limit, and so do
+expressions in Python's syntax, such as ``^(?!test)``, which releases up to 0.3.0 accepted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import resource
+import subprocess
+import sys
+from collections.abc import Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+import re2
+
+from swarm.errors import InvalidArgumentError, UnavailableError
+
+MAX_CPU_SECONDS: Final = 1
+MAX_MEMORY: Final = 512 << 20
+"""Limits of the child process."""
+MAX_WAIT_SECONDS: Final = 30.0
+"""Includes the wait for other clients' searches: only one child runs at a time."""
+
+_INLINE_LENGTH: Final = 2048  # characters of all expressions
+_INLINE_MEMORY: Final = 64 << 10  # for one compiled expression
+_INLINE_STEPS: Final = 2_000_000  # RE2's instructions times the characters searched
+_COMPILE_STEPS: Final = 64  # the cost of compiling one instruction
+
+_children: Final = ThreadPoolExecutor(max_workers=1)
+
+
+async def search(patterns: Sequence[str], texts: Collection[str]) -> set[str]:
+    """Return the texts that any pattern matches. An invalid one matches nothing, as in Docker.
+
+    Raises:
+        InvalidArgumentError: the search exceeds a limit.
+        UnavailableError: too many expensive searches are waiting.
+    """
+    if (expressions := _compile_if_cheap(patterns, texts)) is not None:
+        return _matching(expressions, texts)
+    try:
+        async with asyncio.timeout(MAX_WAIT_SECONDS):
+            return await asyncio.wrap_future(_children.submit(_search_in_child, patterns, texts))
+    except TimeoutError:
+        raise UnavailableError(
+            "too many complex filters are waiting: try again, or simplify the regular expression"
+        ) from None
+
+
+def _compile_if_cheap(patterns: Sequence[str], texts: Collection[str]) -> list[Any] | None:
+    if sum(map(len, patterns)) > _INLINE_LENGTH:
+        return None
+    expressions, instructions = [], _INLINE_STEPS // (_COMPILE_STEPS + sum(map(len, texts)))
+    for pattern in patterns:
+        expression = _compile_re2(pattern, _INLINE_MEMORY)
+        if expression is None or (instructions := instructions - expression.programsize) < 0:
+            return None
+        expressions.append(expression)
+    return expressions
+
+
+def _compile_re2(pattern: str, memory: int) -> Any:
+    """Return None if RE2 cannot compile the pattern."""
+    if "{," in pattern:  # RE2 would take Python's a{,3} literally, and no name has braces
+        return None
+    options = re2.Options()
+    options.max_mem, options.never_capture, options.log_errors = memory, True, False
+    try:
+        return re2.compile(pattern, options)
+    except re2.error:
+        return None
+
+
+def _matching(expressions: Sequence[Any], texts: Collection[str]) -> set[str]:
+    return {text for text in texts if any(expression.search(text) for expression in expressions)}
+
+
+def _search_in_child(patterns: Sequence[str], texts: Collection[str]) -> set[str]:
+    request = json.dumps([patterns, list(texts)]).encode()
+    command = [sys.executable, "-P", "-m", __name__]
+    child = subprocess.run(command, input=request, capture_output=True, check=False)
+    if child.returncode:
+        raise InvalidArgumentError(
+            "the filter is too complex: use fewer or simpler regular expressions, in RE2's syntax"
+        )
+    return set(json.loads(child.stdout))
+
+
+def _child() -> None:
+    seconds = MAX_CPU_SECONDS + round(resource.getrusage(resource.RUSAGE_SELF).ru_utime)
+    resource.setrlimit(resource.RLIMIT_CPU, (seconds, seconds))
+    resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY, MAX_MEMORY))
+    patterns, texts = json.load(sys.stdin)
+    expressions = []
+    for pattern in patterns:
+        with contextlib.suppress(re.error, OverflowError):
+            expressions.append(_compile_re2(pattern, re2.Options().max_mem) or re.compile(pattern))
+    json.dump(list(_matching(expressions, texts)), sys.stdout)
+
+
+if __name__ == "__main__":
+    _child()
