@@ -2,7 +2,8 @@
 
 - ``client`` calls a container engine, and ``frames`` reads its output streams.
 - ``convert`` translates between SwarmKit's messages and Docker's JSON, whose keys ``json_fields`` lists.
-- ``template`` implements Go templates, with ``template_functions``, ``go_format`` and ``go_literals``.
+- ``template`` implements Go templates, with ``template_functions``, ``template_costs``,
+  ``go_format`` and ``go_literals``.
   ``task_templates`` expands those of services, secrets and configs.
 - ``jobs`` says what a zero means in the spec of a job.
 - ``predefined`` has the networks ``host`` and ``bridge``, and ``network_options`` the options of overlay networks.

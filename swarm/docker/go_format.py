@@ -100,9 +100,14 @@ class _Verb:
         return "-" if is_negative else next((each for each in "+ " if each in self.flags), "")
 
 
+_PLAIN: Final = _Verb()
+
+
 def show(value: object) -> str:
     """Return a value as ``%v`` does."""
-    return value if type(value) is str else "".join(_argument(value, _Verb()))
+    if type(value) is list and set(map(type, value)) == {str}:  # split can make it very long
+        return f"[{' '.join(value)}]"
+    return value if type(value) is str else "".join(_argument(value, _PLAIN))
 
 
 def sprint(*values: object) -> str:
@@ -223,7 +228,9 @@ def _argument(value: object, verb: _Verb) -> Iterator[str]:
 
 
 def _element(value: object, verb: _Verb) -> Iterator[str]:
-    if value is None:
+    if verb is _PLAIN and type(value) is str:
+        yield value
+    elif value is None:
         yield "interface {}(nil)" if verb.as_source else "<nil>"
     elif isinstance(value, Stringer) and verb.letter in "vsq":
         yield from _element(value.text(), verb)
@@ -246,12 +253,12 @@ def _bad_verb(value: object, verb: _Verb) -> Iterator[str]:
 
 def _collection(value: Mapping[str, Any] | Sequence[Any], verb: _Verb) -> Iterator[str]:
     """Apply a verb to each element."""
-    is_struct = isinstance(value, Struct)
+    is_struct, has_keys = isinstance(value, Struct), isinstance(value, Mapping)
     if verb.as_source or is_struct:
         yield (type_name(value) if verb.as_source else "") + "{"
     else:
-        yield "map[" if isinstance(value, Mapping) else "["
-    items: Iterable[Any] = sorted(value) if isinstance(value, Mapping) and not is_struct else value
+        yield "map[" if has_keys else "["
+    items: Iterable[Any] = sorted(value) if has_keys and not is_struct else value
     for place, item in enumerate({**value.zeros, **value} if isinstance(value, Struct) else items):
         if place:
             yield ", " if verb.as_source else " "
@@ -259,7 +266,7 @@ def _collection(value: Mapping[str, Any] | Sequence[Any], verb: _Verb) -> Iterat
             yield from _element(item, verb)
         elif verb.as_source or verb.with_names:
             yield f"{item}:"
-        if isinstance(value, Mapping):
+        if has_keys:
             yield "" if is_struct else ":"
             yield from _element(value[item], verb)
     yield "}" if verb.as_source or is_struct else "]"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from typing import Final
 
 _DIGITS: Final = r"\d(?:_?\d)*+"
@@ -38,6 +39,11 @@ def from_bytes(data: bytes) -> str:
 def is_raw_byte(character: str) -> bool:
     """Return whether a character stands for a byte that is not UTF-8."""
     return "\udc80" <= character <= "\udcff"
+
+
+def map_characters(convert: Callable[[str], str], text: str) -> str:
+    """Convert every character of a text, with one call for each distinct one."""
+    return text.translate({ord(character): convert(character) for character in set(text)})
 
 
 def parse_number(word: str) -> int | float:
@@ -103,4 +109,4 @@ def quote(text: str, mark: str = '"', *, ascii_only: bool = False) -> str:
             return _SHORT.get(character, f"\\x{code & 0xFF:02x}")
         return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
-    return mark + "".join(map(escape, text)) + mark
+    return mark + map_characters(escape, text) + mark

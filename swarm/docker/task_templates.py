@@ -15,7 +15,7 @@ from typing import Any, Final
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.go_format import NumericString, Struct
 from swarm.docker.go_literals import is_raw_byte
-from swarm.docker.template import MAX_COST, Budget, TemplateError, render
+from swarm.docker.template import MAX_COST, Budget, TemplateError, TemplateLimitError, render
 from swarm.errors import PreconditionError
 from swarm.model import Annotations, Driver, NodeDescription, Platform, Task
 
@@ -27,6 +27,10 @@ MAX_PAYLOAD_COST: Final = 8 * MAX_COST
 _SAMPLE_NODE: Final = NodeDescription(
     hostname="node", platform=Platform(architecture="x86_64", os="linux")
 )
+
+
+class _TargetError(TemplateError):
+    """The service lacks a secret or config that a template includes. The message is safe to show."""
 
 
 def task_name(task: Task) -> str:
@@ -122,6 +126,7 @@ def expand_payload(
     task: Task,
     node: NodeDescription,
     read: Callable[[str, str], bytes | None],
+    is_secret: bool = True,
 ) -> bytes:
     """Return the content of a secret or config for a task. The result may contain secrets: keep it off the disk.
 
@@ -133,15 +138,17 @@ def expand_payload(
         task: the task.
         node: the node that runs the task.
         read: takes ``"secret"`` or ``"config"`` and an ID; returns the stored content, or None if this node does not have it.
+        is_secret: False for a config, whose text errors may quote.
 
     Raises:
-        TemplateError: the template or its driver is invalid.
+        TemplateError: the template or its driver is invalid. The error never quotes a secret.
         PreconditionError: this node does not have a secret or config that the template includes.
     """
     check_driver(templating)
     if templating is None:
         return data
-    budget = Budget(MAX_PAYLOAD_COST)
+    source, budget = data.decode(errors="surrogateescape"), Budget(MAX_PAYLOAD_COST)
+    has_secrets = is_secret
     ids = {
         "secret": {secret.file.name: secret.secret_id for secret in spec.secrets},
         "config": {config.file.name: config.config_id for config in spec.configs},
@@ -150,22 +157,38 @@ def expand_payload(
     env = dict(entry.split("=", 1) for entry in reversed(entries) if "=" in entry)
 
     def include(kind: str, target: str) -> str:
+        nonlocal has_secrets
         if target not in ids[kind]:
-            raise TemplateError(f"{kind} target {target:.200} not found: add it to the service")
+            is_literal = f'{kind} "{target}"' in source
+            shown = f"{target:.200} " if is_literal or not has_secrets else ""
+            raise _TargetError(f"{kind} target {shown}not found: add it to the service")
+        has_secrets |= kind == "secret"
         content = read(kind, ids[kind][target])
         if content is None:
             raise PreconditionError(f"{kind} {target} is not available on this node")
         budget.spend(len(content))
         return content.decode(errors="surrogateescape")
 
+    def variable(name: str) -> str:
+        value = env.get(name, "")
+        budget.spend(0 if value.isascii() else len(value))  # such results are encoded again
+        return value
+
     functions: dict[str, Callable[..., str]] = {
         "join": _join,
         "secret": partial(include, "secret"),
         "config": partial(include, "config"),
-        "env": lambda name: env.get(name, ""),
+        "env": variable,
     }
-    text = render(data.decode(errors="surrogateescape"), context(task, node), budget, functions)
-    return text.encode(errors="surrogateescape")
+    try:
+        text = render(source, context(task, node), budget, functions)
+        return text.encode(errors="surrogateescape")
+    except TemplateError as error:
+        line, reason = error.line, str(error)
+        if has_secrets and not isinstance(error, TemplateLimitError | _TargetError):
+            reason = "invalid action; the details are hidden because they could reveal a secret"
+    # Raised out here, so that no traceback includes the original error.
+    raise TemplateError(f"line {line} of the template: {reason}" if line else reason)
 
 
 def _join(separator: Any, *strings: Any) -> str:

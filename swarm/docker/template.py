@@ -13,23 +13,22 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from swarm.docker import go_literals
 from swarm.docker.go_format import show, sprintf
+from swarm.docker.template_costs import ITEM_COST, STEP_COST, call_costs
 from swarm.docker.template_functions import FUNCTIONS, NO_VALUE
 from swarm.errors import InvalidArgumentError
 
 MAX_COST: Final = 1024 * 1024
 """Limits the time and memory for untrusted templates. Copying one character costs 1."""
-STEP_COST: Final = 16
-"""The cost of evaluating one character of an action, or of visiting one item of a list."""
 
 _STRING: Final = r'"(?:[^"\\]|\\.)*+"|`[^`]*+`'
 _QUOTED: Final = rf"{_STRING}|'(?:[^'\\]|\\.)*+'"
-_ACTION = re.compile(
-    r"\{\{(-?\s*/\*.*?\*/\s*-?|(?:" + _QUOTED + r"""|[^}"`']|\}(?!\}))*)\}\}""", re.DOTALL
-)
+_ACTION = re.compile(r"\{\{((?:" + _QUOTED + r"""|[^}"`']|\}(?!\}))*)\}\}""", re.DOTALL)
+_COMMENT = re.compile(r"\{\{(-?\s*/\*.*?\*/\s*-?)\}\}", re.DOTALL)
+_COMMENT_END = re.compile(r"\*/\s*-?\}\}")
 _KEYWORD = re.compile(
     r"(range|if|with|else|end|define|template|block|break|continue)\b\s*(.*)", re.DOTALL
 )
@@ -48,7 +47,24 @@ _NOTHING: Final = object()
 
 
 class TemplateError(InvalidArgumentError):
-    """The template is malformed, or refers to a field that does not exist."""
+    """The template is malformed, or refers to a field that does not exist.
+
+    The message may quote the template and its values.
+
+    Attributes:
+        line: where the mistake is, from 1; 0 if that is unknown.
+    """
+
+    line = 0
+
+    def at(self, line: int) -> Self:
+        """Record the line, unless an inner action already has."""
+        self.line = self.line or line
+        return self
+
+
+class TemplateLimitError(TemplateError):
+    """The template exceeds a limit. The message quotes nothing."""
 
 
 @dataclass(slots=True)
@@ -60,7 +76,7 @@ class Budget:
     def spend(self, cost: int) -> None:
         self.left -= cost
         if self.left < 0:
-            raise TemplateError(
+            raise TemplateLimitError(
                 "the templates need too much time or memory: use fewer loops and shorter strings"
             )
 
@@ -83,7 +99,6 @@ def render(
         TemplateError: the template cannot be rendered.
     """
     budget = budget or Budget(math.inf)
-    texts = []
 
     def printf(form: str, *values: object) -> str:
         return sprintf(form, values, lambda length: budget.spend(STEP_COST + length))
@@ -93,12 +108,10 @@ def render(
         body = _parse(template, definitions)
         known = {**FUNCTIONS, "printf": printf, **(functions or {})}
         run = _Run(budget, known, definitions)
-        for text in _render(body, _Scope(value, run, {"$": [value]})):
-            budget.spend(STEP_COST + len(text))
-            texts.append(text)
+        _render(body, _Scope(value, run, {"$": [value]}))
     except RecursionError:
-        raise TemplateError("the template is nested too deeply") from None
-    return _joined_bytes("".join(texts))
+        raise TemplateLimitError("the template is nested too deeply") from None
+    return _joined_bytes("".join(run.output))
 
 
 def _joined_bytes(text: str) -> str:
@@ -110,7 +123,7 @@ def fields(template: str) -> list[str]:
     """Return the names of the top-level fields that a template uses, in order."""
     return [
         token[1:].split(".", maxsplit=1)[0]
-        for _, action in _split(template)
+        for _, action, _ in _split(template)
         for token in _TOKEN.findall(action or "")
         if token.startswith(".") and len(token) > 1
     ]
@@ -125,6 +138,7 @@ class _Block:
 
     keyword: str = ""
     expression: str = ""
+    line: int = 0
     is_else_if: bool = False
     """Whether it shares the ``end`` of the enclosing block."""
     body: list[str | _Block] = field(default_factory=list)
@@ -144,6 +158,11 @@ class _Run:
     budget: Budget
     functions: Mapping[str, Callable[..., Any]]
     definitions: Mapping[str, _Block]
+    output: list[str] = field(default_factory=list)
+
+    def write(self, text: str) -> None:
+        self.budget.spend(STEP_COST + len(text))
+        self.output.append(text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,39 +192,45 @@ class _Jump(Exception):  # noqa: N818
     """``break`` or ``continue``, on its way to the enclosing ``range``."""
 
 
-def _split(template: str) -> Iterator[tuple[str, str | None]]:
-    """Yield each piece of literal text with the action that follows it; None after the last one."""
-    position, trim = 0, False
+def _split(template: str) -> Iterator[tuple[str, str | None, int]]:
+    """Yield each piece of literal text with the next action (None at the end) and its line."""
+    position, trim, line = 0, False, 1
+    # Without this bound, each unterminated comment would search the rest of the template.
+    comments_end = max((end.end() for end in _COMMENT_END.finditer(template)), default=0)
     while True:
         start = template.find("{{", position)
         text = template[position : None if start < 0 else start]
         text = text.lstrip(_SPACE) if trim else text
         if start < 0:
-            yield text, None
+            yield text, None, line
             return
-        match = _ACTION.match(template, start)
+        line += template.count("\n", position, start)
+        match = _COMMENT.match(template, start, comments_end) or _ACTION.match(template, start)
         if match is None:
-            raise TemplateError("the template has a {{ without }}, or an unterminated string")
+            raise TemplateError("the template has a {{ without }}, or an unterminated string").at(
+                line
+            )
         action, position = match[1], match.end()
         if action.startswith("-") and not _NUMBER_START.match(action):
             text, action = text.rstrip(_SPACE), action[1:]
         trim = action.endswith("-")
-        yield text, action.removesuffix("-").strip()
+        yield text, action.removesuffix("-").strip(), line
+        line += action.count("\n")
 
 
 def _parse(template: str, definitions: dict[str, _Block]) -> list[str | _Block]:
     stack = [_Block()]
     named = []
     loops = 0
-    for text, action in _split(template):
+    for text, action, line in _split(template):
         stack[-1].append(text)
         if action is None or action.startswith("/*"):
             continue
-        block = _block(action)
+        block = _block(action, line)
         if block.keyword in {"else", "end"}:
             loops -= _close(stack, block)
         elif block.keyword in {"break", "continue"} and not loops:
-            raise TemplateError(f"{block} is outside of a {{{{range}}}}")
+            raise TemplateError(f"{block} is outside of a {{{{range}}}}").at(line)
         else:
             stack[-1].append(block)
             if block.keyword in {"range", "if", "with", "define", "block"}:
@@ -214,7 +239,7 @@ def _parse(template: str, definitions: dict[str, _Block]) -> list[str | _Block]:
                 named.append(block)
             loops += block.keyword == "range"
     if len(stack) > 1:
-        raise TemplateError(f"{stack[-1]} has no {{{{end}}}}")
+        raise TemplateError(f"{stack[-1]} has no {{{{end}}}}").at(stack[-1].line)
     for block in named:
         name = _template_call(block)[0]
         is_empty = all(isinstance(part, str) and not part.strip() for part in block.body)
@@ -223,9 +248,9 @@ def _parse(template: str, definitions: dict[str, _Block]) -> list[str | _Block]:
     return stack[0].body
 
 
-def _block(action: str) -> _Block:
+def _block(action: str, line: int) -> _Block:
     match = _KEYWORD.fullmatch(action)
-    return _Block(match[1], match[2]) if match else _Block("", action)
+    return _Block(match[1], match[2], line) if match else _Block("", action, line)
 
 
 def _close(stack: list[_Block], action: _Block) -> bool:
@@ -234,17 +259,17 @@ def _close(stack: list[_Block], action: _Block) -> bool:
     ends_loop = current.keyword == "range" and current.otherwise is None
     if action.keyword == "end":
         if len(stack) == 1 or action.expression:
-            raise TemplateError(f"unexpected {action}")
+            raise TemplateError(f"unexpected {action}").at(action.line)
         while stack.pop().is_else_if:
             pass
         return ends_loop
     if current.keyword not in {"range", "if", "with"} or current.otherwise is not None:
-        raise TemplateError("unexpected {{else}}")
+        raise TemplateError("unexpected {{else}}").at(action.line)
     current.otherwise = []
     if action.expression:
-        chained = _block(action.expression)
+        chained = _block(action.expression, action.line)
         if chained.keyword not in {"if", "with"}:
-            raise TemplateError(f"{action} is not supported")
+            raise TemplateError(f"{action} is not supported").at(action.line)
         chained.is_else_if = True
         current.append(chained)
         stack.append(chained)
@@ -255,25 +280,29 @@ def _template_call(block: _Block) -> tuple[str, str]:
     """Return the name and the argument of ``define``, ``template`` or ``block``."""
     match = _TEMPLATE_NAME.fullmatch(block.expression)
     if match is None:
-        raise TemplateError(f"{block} needs the name of a template in double quotes")
+        raise TemplateError(f"{block} needs the name of a template in double quotes").at(block.line)
     return str(_literal(match[1])), match[2]
 
 
-def _render(parts: Sequence[str | _Block], scope: _Scope) -> Iterator[str]:
+def _render(parts: Sequence[str | _Block], scope: _Scope) -> None:
     for part in parts:
         if isinstance(part, str):
-            yield part
+            scope.run.write(part)
             continue
         scope.run.budget.spend(STEP_COST * (len(part.keyword) + len(part.expression)))
         if part.keyword in {"break", "continue"}:
             raise _Jump(part.keyword)
-        if part.keyword in {"template", "block"}:
-            yield from _render_template(part, scope)
-        elif part.keyword != "define":
-            yield from _render_action(part, scope)
+        try:
+            if part.keyword in {"template", "block"}:
+                _render_template(part, scope)
+            elif part.keyword != "define":
+                _render_action(part, scope)
+        except TemplateError as error:
+            error.at(part.line)
+            raise
 
 
-def _render_action(block: _Block, scope: _Scope) -> Iterator[str]:
+def _render_action(block: _Block, scope: _Scope) -> None:
     match = _ASSIGNMENT.fullmatch(block.expression)
     names = [name for name in match.group(1, 2) if name] if match else []
     value = _Expression(match[4] if match else block.expression).evaluate(scope)
@@ -285,28 +314,29 @@ def _render_action(block: _Block, scope: _Scope) -> Iterator[str]:
     for name in names:
         scope.set(name, value, declare=declare)
     if block.keyword == "range":
-        yield from _render_range(block, names, value, scope)
+        _render_range(block, names, value, scope)
     elif block.keyword:
-        yield from _render(block.body if value else block.otherwise or (), scope)
+        _render(block.body if value else block.otherwise or (), scope)
     elif not match:
-        yield NO_VALUE if value is None else show(value)
+        scope.run.write(NO_VALUE if value is None else show(value))
 
 
-def _render_template(block: _Block, scope: _Scope) -> Iterator[str]:
+def _render_template(block: _Block, scope: _Scope) -> None:
     name, argument = _template_call(block)
     if name not in scope.run.definitions:
         raise TemplateError(f"template {name!r} is not defined")
     value = _Expression(argument).evaluate(scope) if argument else None
     inner = _Scope(value, scope.run, {"$": [value]})
     try:
-        yield from _render(scope.run.definitions[name].body, inner)
+        _render(scope.run.definitions[name].body, inner)
     except _Jump as jump:
         raise TemplateError(f"{{{{{jump}}}}} is outside of a {{{{range}}}}") from None
 
 
-def _render_range(block: _Block, names: list[str], value: Any, scope: _Scope) -> Iterator[str]:
+def _render_range(block: _Block, names: list[str], value: Any, scope: _Scope) -> None:
     items: Iterable[tuple[Any, Any]]
     if isinstance(value, Mapping):
+        scope.run.budget.spend(ITEM_COST * len(value))
         items = sorted(value.items(), key=lambda item: str(item[0]))
     elif isinstance(value, list | tuple | bytes | None):
         items = enumerate(value or ())
@@ -320,12 +350,12 @@ def _render_range(block: _Block, names: list[str], value: Any, scope: _Scope) ->
         for name, each in zip(reversed(names), (item, key), strict=False):
             inner.set(name, each, declare=False)
         try:
-            yield from _render(block.body, inner)
+            _render(block.body, inner)
         except _Jump as jump:
             if str(jump) == "break":
                 break
     if not value:
-        yield from _render(block.otherwise or (), scope.inner(scope.dot))
+        _render(block.otherwise or (), scope.inner(scope.dot))
 
 
 # Expressions
@@ -403,14 +433,17 @@ class _Expression:
             if arguments:
                 raise TemplateError(f"unknown function {name!r} in the template")
             raise TemplateError(f"{name!r} is not a field, a string or a function")
-        run.budget.spend(_call_cost(name, arguments))
+        for cost in call_costs(name, arguments):
+            run.budget.spend(cost)
         return self._apply(function, arguments)
 
     def _apply(self, function: Callable[..., Any], arguments: list[Any]) -> Any:
         try:
             result = function(*arguments)
         except (TypeError, LookupError, ValueError) as error:
-            raise TemplateError(f"cannot evaluate {{{{{self._text.strip()}}}}}: {error}") from error
+            raise TemplateError(
+                f"cannot evaluate {{{{{self._text.strip():.200}}}}}: {error}"
+            ) from error
         return _joined_bytes(result) if type(result) is str else result
 
     def _operand(self, scope: _Scope) -> Any:
@@ -452,28 +485,3 @@ def _member(value: Any, path: str) -> Any:
             known = ", ".join(sorted(map(str, found))) or "none"
             raise TemplateError(f"no field {name!r} (fields: {known})") from None
     return value
-
-
-# The cost of calls
-
-
-def _call_cost(name: str, arguments: list[Any]) -> int:
-    match name, arguments:
-        case "join", [str() | list() | Mapping() as items, separator]:
-            return _size(items) + len(items) * _size(separator)
-        case "join", [separator, *items]:
-            return _size(items) + len(items) * _size(separator)
-        case "printf", [str(form), *values]:  # each %[N] may read a value again
-            return _size(form) + (1 + form.count("[")) * _size(values)
-        case "pad", [text, int(before), int(after)]:
-            return _size(text) + max(before, 0) + max(after, 0)
-    return _size(arguments)
-
-
-def _size(value: object) -> int:
-    """Return the cost of reading a value."""
-    if isinstance(value, Mapping):
-        value = [*value, *value.values()]
-    if isinstance(value, list | tuple):
-        return STEP_COST + sum(map(_size, value))
-    return STEP_COST + len(str(value))

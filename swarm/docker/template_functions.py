@@ -11,11 +11,10 @@ import operator
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
-from itertools import pairwise
 from typing import Any, Final
 
 from swarm.docker.go_format import MAX_WIDTH, NIL, Byte, Nil, shortest, show, sprint
-from swarm.docker.go_literals import from_bytes, is_raw_byte, to_bytes
+from swarm.docker.go_literals import from_bytes, is_raw_byte, map_characters, to_bytes
 
 NO_VALUE: Final = "<no value>"
 
@@ -90,7 +89,7 @@ def _js(*values: Any) -> str:
         is_plain = character.isprintable() or character == "\x7f" or is_raw_byte(character)
         return character if is_plain and character not in "<>&=" else f"\\u{ord(character):04X}"
 
-    return "".join(map(escape, _unescaped(values)))
+    return map_characters(escape, _unescaped(values))
 
 
 def _urlquery(*values: Any) -> str:
@@ -123,7 +122,7 @@ def _recase(character: str, case: Callable[[str], str]) -> str:
 
 
 def _with_case(case: Callable[[str], str], text: Any) -> str:
-    return "".join(_recase(character, case) for character in show(text))
+    return map_characters(partial(_recase, case=case), show(text))
 
 
 def _title(text: Any) -> str:
@@ -134,9 +133,12 @@ def _title(text: Any) -> str:
             return not (character.isalnum() or character == "_")
         return character.isspace()
 
+    plain = _with_case(str, text)
+    capitals = _with_case(str.title, plain)
+    separators = set(filter(separates, {" ", *plain}))
     return "".join(
-        _recase(character, str.title if separates(before) else str)
-        for before, character in pairwise(f" {show(text)}")
+        capital if before in separators else character
+        for before, character, capital in zip(f" {plain}", plain, capitals, strict=False)
     )
 
 

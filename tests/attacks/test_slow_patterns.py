@@ -25,3 +25,8 @@ def test_a_long_template_without_an_end_is_refused(filling: str) -> None:
 def test_a_long_text_without_a_closing_quote_is_refused() -> None:
     with pytest.raises(InvalidArgumentError):
         render("{{" + '"\\' * (MAX_SPEC // 2) + "}}", {})
+
+
+def test_unterminated_comments_do_not_search_the_rest_of_the_template() -> None:
+    text = "*" * 4_000_000
+    assert render("{{/*}}" * 20_000 + text, {}) == text

@@ -34,6 +34,10 @@ ATTACKS = {
     "rereading": [doubled(14) + '{{printf "' + "%.0[1]x" * 1000 + '" $a}}'],
     "padding": ['{{$a := pad "x" 999999 999999}}'],
     "long output": [doubled(16) + "{{$a}}" * 100],
+    "one list many times": [doubled(17) + '{{$a = split $a ""}}{{len' + " $a" * 3000 + "}}"],
+    "comparing": [doubled(16) + "{{eq $a" + ' ""' * 1000 + "}}"],
+    "sorting": ["{{range 2000}}{{range $.Service.Labels}}{{break}}{{end}}{{end}}"],
+    "splitting": [doubled(16) + '{{$b := split $a ""}}' * 8],
     "many templates": [doubled(16)] * 100,
 }
 

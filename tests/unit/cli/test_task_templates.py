@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import traceback
 
 import pytest
 
@@ -26,10 +27,16 @@ SPEC = ContainerSpec(
 )
 
 
-def payload(data, driver="golang"):
+def payload(data, driver="golang", **options):
     templating = Driver(name=driver) if driver else None
     return expand_payload(
-        data, templating, spec=SPEC, task=TASK, node=NODE, read=lambda *key: STORED.get(key)
+        data,
+        templating,
+        spec=SPEC,
+        task=TASK,
+        node=NODE,
+        read=lambda *key: STORED.get(key),
+        **options,
     )
 
 
@@ -125,3 +132,43 @@ def test_payload_errors():
 def test_the_largest_config_is_within_the_budget():
     data = (b"x" * 990 + b"{{.Task.Slot}}") * 1000
     assert len(payload(data)) == 991_000
+
+
+def logged_error(template, **options):
+    with pytest.raises(TemplateError) as caught:
+        payload(template.encode(), **options)
+    assert caught.value.__context__ is None
+    return "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize("value", ['(secret "pw")', '(slice (secret "pw") 1 | upper)'])
+@pytest.mark.parametrize(
+    "action",
+    [
+        "X | truncate 8",
+        "range X}}{{end",
+        "config X",
+        "secret X",
+        "X 1",
+        "slice X 0 1 2",
+        "pad 1 X X",
+    ],
+)
+def test_an_error_does_not_depend_on_an_included_secret(monkeypatch, action, value):
+    template, errors = "{{/*\n*/}}{{if 1}}\n{{" + action.replace("X", value) + "}}{{end}}", set()
+    for content in (b"correct horse", b"battery"):
+        monkeypatch.setitem(STORED, ("secret", "id1"), content)
+        errors.add(logged_error(template, is_secret=False))
+    (error,) = errors
+    assert "line 3 of the template" in error
+
+
+@pytest.mark.parametrize(
+    "action",
+    ["staple", ".staple", "$staple", "1staple", "if staple", "end staple", "define staple"],
+)
+def test_an_error_quotes_a_config_but_not_a_secret(action):
+    template = "\n{{" + action + "}}"
+    assert "staple" in logged_error(template, is_secret=False)
+    assert "staple" not in logged_error(template)
+    assert "line 2 of the template" in logged_error(template)
