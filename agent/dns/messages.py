@@ -37,6 +37,12 @@ MAX_UDP: Final = 4096
 """Maximum size of a UDP reply to any client, in bytes."""
 MAX_ADDITIONAL: Final = 3
 """Maximum number of additional records in a query (EDNS, TSIG or SIG(0), and one to spare)."""
+MAX_QUERY: Final = 4096
+"""Maximum size of a query, in bytes. One with the longest name and padding has 468."""
+MAX_OPTIONS: Final = 16
+"""Maximum number of EDNS options in a query."""
+MAX_OTHER_DATA: Final = 32
+"""Maximum size of an additional record's data in a query, except for EDNS and signatures."""
 MAX_ANSWERS: Final = 128
 """Maximum number of records that :func:`parse_answer_untrusted` reads."""
 
@@ -50,6 +56,7 @@ _FIELDS: Final = struct.Struct(">HHiH")  # the same without the owner; a huge TT
 _OWNER_IS_QUESTION: Final = 0xC000 | _HEADER.size  # a compressed name: see the question
 _SRV: Final = struct.Struct(">HHH")  # priority, weight, port; the target follows
 _ADDRESS_SIZES: Final = {dns.rdatatype.A: 4, dns.rdatatype.AAAA: 16}
+_MAX_NAME: Final = 255
 _MAX_POINTER: Final = 0x3FFF
 _OPT_SIZE: Final = 11  # of an EDNS record without options
 _PARSER_ERRORS: Final = (dns.exception.DNSException, ValueError, struct.error, IndexError)
@@ -111,6 +118,7 @@ def parse_query_untrusted(data: bytes) -> Query:
     if questions != 1 or answers or authorities or additionals > MAX_ADDITIONAL:
         raise BadQueryError("wrong number of records", _refusal(data, dns.rcode.FORMERR))
     try:
+        _check_limits(data, additionals)
         message = dns.message.from_wire(data)
         name = message.question[0].name.to_text(omit_final_dot=True).lower()
     except _PARSER_ERRORS as error:
@@ -127,6 +135,34 @@ def parse_query_untrusted(data: bytes) -> Query:
     )
     query.message = message
     return query
+
+
+def _check_limits(data: bytes, additionals: int) -> None:
+    """Raise ValueError if a query is slow to parse: each string, name or option takes its time."""
+    if len(data) > MAX_QUERY:
+        raise ValueError("the query is too large")
+    end = _name_end(data, HEADER_SIZE) + 4
+    for _ in range(additionals):
+        start = _name_end(data, end) + _FIELDS.size
+        kind, _, _, length = _FIELDS.unpack_from(data, start - _FIELDS.size)
+        end = start + length
+        if kind == dns.rdatatype.OPT:
+            for _ in range(MAX_OPTIONS):
+                start += 4 + int.from_bytes(data[start + 2 : start + 4], "big")
+            if start < end:
+                raise ValueError("too many EDNS options")
+        elif length > MAX_OTHER_DATA and kind not in {dns.rdatatype.SIG, dns.rdatatype.TSIG}:
+            raise ValueError("an additional record is too large")
+
+
+def _name_end(data: bytes, start: int) -> int:
+    """Return the offset after a name, without following a compression pointer."""
+    end = start
+    while 0 < data[end] < 64:  # the length of a label
+        end += data[end] + 1
+        if end - start > _MAX_NAME:
+            raise ValueError("a name is too long")
+    return end + (2 if data[end] else 1)
 
 
 def _refusal(data: bytes, rcode: dns.rcode.Rcode) -> bytes:
@@ -243,8 +279,10 @@ def parse_reply_untrusted(data: bytes, query: Query) -> dns.rcode.Rcode:
     """
     if _repeats_question(data, query):
         return dns.rcode.Rcode(data[3] & 0xF)
+    if int.from_bytes(data[4:6], "big") > 1:
+        raise WireError("reply with several questions")
     try:
-        reply = dns.message.from_wire(data, question_only=True)
+        reply = dns.message.from_wire(data[: HEADER_SIZE + _MAX_NAME + 4], question_only=True)
     except _PARSER_ERRORS as error:
         raise WireError("malformed reply") from error
     if not query.message.is_response(reply):

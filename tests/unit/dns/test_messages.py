@@ -6,6 +6,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from random import Random
 
+import dns.edns
 import dns.flags
 import dns.message
 import dns.opcode
@@ -268,3 +269,45 @@ def test_a_reply_that_is_too_long_is_truncated_to_the_question() -> None:
     assert truncated.flags & dns.flags.TC
     assert truncated.question == query.message.question
     assert messages.truncate(b"\0" * 512, query, 512) == b"\0" * 512
+
+
+def with_padding(size):
+    def query(length):
+        padding = dns.edns.GenericOption(dns.edns.PADDING, bytes(length))
+        return dns.message.make_query("db", "A", options=[padding], payload=65535).to_wire()
+
+    return query(size - len(query(0)))
+
+
+def with_options(count):
+    options = [dns.edns.GenericOption(65001, b"x")] * count
+    return dns.message.make_query("db", "A", options=options).to_wire()
+
+
+def with_strings(count):
+    message = dns.message.make_query("db", "A")
+    message.additional.append(dns.rrset.from_text("db.", 0, "IN", "TXT", '"" ' * count))
+    return message.to_wire()
+
+
+@pytest.mark.parametrize(
+    ("query", "limit"),
+    [
+        (with_padding, messages.MAX_QUERY),
+        (with_options, messages.MAX_OPTIONS),
+        (with_strings, messages.MAX_OTHER_DATA),
+    ],
+)
+def test_a_query_beyond_a_limit_is_refused_without_parsing_it(monkeypatch, query, limit):
+    assert messages.parse_query_untrusted(query(limit)).name == "db"
+    monkeypatch.delattr(dns.message, "from_wire")
+    with pytest.raises(messages.BadQueryError) as caught:
+        messages.parse_query_untrusted(query(limit + 1))
+    assert caught.value.reply[3] & 0xF == dns.rcode.FORMERR
+
+
+def test_a_reply_with_thousands_of_questions_is_refused():
+    query = messages.parse_query_untrusted(with_options(0))
+    reply = query.data[:2] + b"\x80\0\x30\0" + bytes(6) + b"\0\0\1\0\1" * 0x3000
+    with pytest.raises(WireError, match="several questions"):
+        messages.parse_reply_untrusted(reply, query)
