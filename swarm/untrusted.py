@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+import itertools
 import json
-from typing import Any
+from typing import Any, Final
+
+MAX_OBJECTS: Final = 1 << 17
+"""Objects in one document, each of which is slow to convert. No valid spec has room for more."""
 
 
 def json_untrusted(data: str | bytes | bytearray) -> Any:
     """Parse JSON.
 
     Raises:
-        ValueError: it is malformed, is nested too deeply, or contains an unpaired surrogate. Python accepts those, but
-            protobuf, files and the kernel do not.
+        ValueError: it is malformed, too large or too deep, or contains an unpaired surrogate.
+            Python accepts those, but protobuf, files and the kernel do not.
     """
+    numbers = itertools.count(1)
+
+    def count(item: object) -> object:
+        if next(numbers) > MAX_OBJECTS:
+            raise ValueError(f"it has more than {MAX_OBJECTS} objects")
+        return item
+
     try:
-        value = json.loads(data)
+        value = json.loads(data, object_hook=count)
         json.dumps(value, ensure_ascii=False).encode()
     except RecursionError:
         raise ValueError("it is nested too deeply") from None

@@ -19,6 +19,6 @@ def natural(text: str) -> list[tuple[int, int | str, int]]:
     """Return a sort key that puts ``w2`` before ``w10``, as docker does."""
     return [
         (0, int(part), len(part)) if part.isdecimal() else (1, part, 0)
-        for part in re.split(r"(\d+)", text)
+        for part in re.split(r"(\d{1,64})", text)  # int() refuses thousands of digits
         if part
     ]

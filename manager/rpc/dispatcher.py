@@ -22,6 +22,9 @@ from swarm.model import NodeDescription, Secret, TaskStatus
 MAX_DESCRIPTION: Final = 256 * 1024
 """Largest node description in bytes; an engine's has about 3 KiB."""
 
+MAX_NAME: Final = 255
+"""Longest host name and engine version, which widen every row of a table; the rest is cut off."""
+
 MAX_PROBLEM: Final = 1024
 """Longest text with which a node says why it cannot run tasks; the rest is cut off."""
 
@@ -44,12 +47,7 @@ class DispatcherService:
     async def Session(
         self, request: pb.SessionRequest, caller: Caller
     ) -> AsyncGenerator[pb.SessionMessage]:
-        description = required_field(request, "description")
-        if description.ByteSize() > MAX_DESCRIPTION:
-            raise InvalidArgumentError(
-                f"the node description is larger than {MAX_DESCRIPTION} bytes"
-            )
-        node = codec.decode(NodeDescription, description)
+        node = _description_untrusted(required_field(request, "description"))
         messages = self._dispatcher.session(
             caller.node_id, request.session_id, node, caller.address, _printable(request.problem)
         )
@@ -104,6 +102,15 @@ class DispatcherService:
 def _printable(problem: str) -> str:
     """Return a node's problem as one line for the terminals of users."""
     return "".join(each if each.isprintable() else " " for each in problem[:MAX_PROBLEM])
+
+
+def _description_untrusted(message: types_pb2.NodeDescription) -> NodeDescription:
+    if message.ByteSize() > MAX_DESCRIPTION:
+        raise InvalidArgumentError(f"the node description is larger than {MAX_DESCRIPTION} bytes")
+    message.hostname = message.hostname[:MAX_NAME]
+    if message.HasField("engine"):
+        message.engine.engine_version = message.engine.engine_version[:MAX_NAME]
+    return codec.decode(NodeDescription, message)
 
 
 def _status_untrusted(message: types_pb2.TaskStatus) -> TaskStatus:

@@ -40,7 +40,10 @@ def parse_address(text: str) -> Address:
     if getattr(address, "scope_id", None) is not None:
         raise InvalidArgumentError(f"{text!r} carries a scope; give the address without it")
     if slash and not (
-        length.isascii() and length.isdigit() and int(length) <= address.max_prefixlen
+        length.isascii()
+        and length.isdigit()
+        and len(length) < 10
+        and int(length) <= address.max_prefixlen
     ):
         raise InvalidArgumentError(f"{text!r} is not an IP address with a prefix length")
     return address

@@ -212,9 +212,9 @@ def _fill_time(message: Any, value: int) -> None:
 
 def _read_time(message: Any) -> int:
     """Return nanoseconds; refuse times and durations that protobuf does not allow and nothing can show."""
-    if not _FIRST_SECOND <= message.seconds <= _LAST_SECOND:
-        raise WireError(f"timestamp {message.seconds} is out of range")
     nanoseconds: int = message.seconds * _SECOND + message.nanos
+    if not _FIRST_SECOND <= nanoseconds // _SECOND <= _LAST_SECOND:
+        raise WireError(f"timestamp {message.seconds} is out of range")
     return nanoseconds
 
 

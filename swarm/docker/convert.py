@@ -7,12 +7,14 @@ message again: any difference in a task's spec would restart the task.
 from __future__ import annotations
 
 import base64
+import contextlib
 import functools
 import json
 import re
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
+from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
 from google.protobuf import message_factory
@@ -23,6 +25,7 @@ from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.caching import bytes_cache
 from swarm.contract import PROCESS_KIND
+from swarm.docker import times
 from swarm.docker.jobs import job_size, take_literally
 from swarm.docker.json_fields import FORMS, OTHER_KEYS
 from swarm.errors import InvalidArgumentError, UnimplementedError
@@ -30,11 +33,12 @@ from swarm.errors import InvalidArgumentError, UnimplementedError
 Json = dict[str, Any]
 M = TypeVar("M", bound=Message)
 
-NO_TIME: Final = "0001-01-01T00:00:00Z"
 MAX_SHOWN: Final = 256
 """Characters of an invalid value in an error."""
 
 _SECOND: Final = 1_000_000_000
+_SECRET_KEYS: Final = frozenset({"data", "signingcakey"})
+"""Errors never quote their values."""
 _DASHED: Final = frozenset({"RestartCondition", "UpdateOrder"})
 """Enumerations whose values have dashes in Docker's API; others have underscores, or one word."""
 
@@ -51,7 +55,7 @@ def to_json(message: Message) -> Json:
 
 
 def to_text(message: Message) -> str:
-    """Return the JSON form of a message as text.
+    """Return the JSON form of a message as text, for a list.
 
     Clients ask for the same lists again and again, so the texts of objects are remembered.
     """
@@ -62,7 +66,24 @@ def to_text(message: Message) -> str:
 def _text(name: str, data: bytes) -> str:
     message = _message_class(_find(name))()
     message.ParseFromString(data)
+    if name == "Service":
+        _drop_invalid_name_servers(message.spec.task)
+        _drop_invalid_name_servers(message.previous_spec.task)
+    elif name == "Task":
+        _drop_invalid_name_servers(message.spec)
     return json.dumps(_form(name).write(message), separators=(",", ":"))
+
+
+def _drop_invalid_name_servers(spec: specs_pb2.TaskSpec) -> None:
+    """Docker's client 29 refuses a whole list if one name server is not an IP address."""
+    servers = spec.container.dns_config.nameservers
+    if servers:
+        valid = []
+        for server in servers:
+            with contextlib.suppress(ValueError):
+                ip_address(server)
+                valid.append(server)
+        servers[:] = valid
 
 
 def from_json(kind: type[M], data: object) -> M:
@@ -96,10 +117,7 @@ def fields(data: object, name: str = "the body") -> Json:
 
 def rfc3339(time: Any) -> str:
     """Return a ``Timestamp`` as Docker writes it: in UTC, without trailing zeros."""
-    if not time.seconds and not time.nanos:
-        return NO_TIME
-    text = datetime.fromtimestamp(time.seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-    return f"{text}.{time.nanos:09d}".rstrip("0").rstrip(".") + "Z"
+    return times.rfc3339(time.seconds * _SECOND + time.nanos or None)
 
 
 def _seconds(text: str) -> dict[str, int]:
@@ -140,7 +158,9 @@ class _Form:
                 continue
             try:
                 reader(message, value, f"{path}.{key}" if path else key)
-            except (TypeError, ValueError) as error:
+            except (TypeError, ValueError, OverflowError) as error:
+                if key in _SECRET_KEYS:
+                    raise InvalidArgumentError(f"invalid {key}: check its encoding") from None
                 shown = json.dumps(value)[:MAX_SHOWN]
                 raise InvalidArgumentError(f"invalid {key}: {shown}") from error
         if self._parse is not None:
@@ -242,7 +262,7 @@ def _field(
         if message.HasField(name):
             result[key] = to_value(getattr(message, name))
         elif always:
-            result[key] = NO_TIME if to_value is rfc3339 else {}
+            result[key] = times.NO_TIME if to_value is rfc3339 else {}
 
     def read(message: Any, value: Any, path: str) -> None:
         if value or field.containing_oneof is None:  # else it would replace the one that is set
@@ -295,12 +315,19 @@ def _element(
         return _enumeration(field.enum_type)
     if field.type == field.TYPE_BYTES:
         if is_text:
-            return bytes.decode, lambda value, _: str.encode(value)
+            return lambda value: value.decode(errors="replace"), lambda value, _: str.encode(value)
         return (
             lambda value: base64.b64encode(value).decode(),
             lambda value, _: base64.b64decode(value, validate=True),
         )
+    if field.full_name == "docker.swarmkit.v1.Task.slot":
+        return _int64, lambda value, _: value
     return _shortest if field.type == field.TYPE_FLOAT else _unchanged, lambda value, _: value
+
+
+def _int64(value: int) -> int:
+    """Clamp a number: Docker's client refuses a whole list if one does not fit its type."""
+    return max(-(1 << 63), min(value, (1 << 63) - 1))
 
 
 def _shortest(value: float) -> float:
@@ -333,7 +360,7 @@ def _special(
             return rfc3339, lambda value, _: create(**_seconds(value))
         case "google.protobuf.Duration":
             return (
-                lambda value: value.seconds * _SECOND + value.nanos,
+                lambda value: _int64(value.seconds * _SECOND + value.nanos),
                 lambda value, _: create(seconds=value // _SECOND, nanos=value % _SECOND),
             )
         case "google.protobuf.BoolValue" | "google.protobuf.Int64Value":
@@ -484,8 +511,11 @@ def _complete_network_spec(message: specs_pb2.NetworkSpec, result: Json) -> None
 
 
 def _complete_tmpfs(message: specs_pb2.TmpfsOptions, result: Json) -> None:
-    if message.options:
-        result["Options"] = json.loads(message.options)
+    """Add the options, unless they are not lists of strings: no client could read those."""
+    with contextlib.suppress(ValueError, TypeError, RecursionError):
+        options = json.loads(message.options)
+        if options == [list(map(str, option)) for option in options]:
+            result["Options"] = options
 
 
 def _parse_tmpfs(message: specs_pb2.TmpfsOptions, values: Json) -> None:

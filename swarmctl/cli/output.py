@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import swarmctl.text
+from swarm.docker.times import rfc3339 as rfc3339  # noqa: PLC0414
 from swarmctl.cli import legacy
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
@@ -187,17 +188,6 @@ def _print_table(rows: Iterable[Iterable[str]]) -> None:
         print("".join([*cells, line[-1]]).rstrip())
 
 
-def rfc3339(nanoseconds: int | None) -> str:
-    """Return a time as docker's JSON shows it."""
-    from datetime import UTC, datetime
-
-    if nanoseconds is None:
-        return "0001-01-01T00:00:00Z"
-    seconds, rest = divmod(nanoseconds, _NANOSECONDS)
-    text = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-    return f"{text}.{rest:09d}".rstrip("0").rstrip(".") + "Z"
-
-
 def timestamp(text: str) -> int:
     """Parse what :func:`rfc3339` returns, up to microseconds; times before 1970 are negative."""
     from datetime import UTC, datetime, timedelta
@@ -260,7 +250,7 @@ def show_task_ports(ports: Iterable[Row]) -> str:
     if legacy.is_selected():
         return show_ports(ports, "host")
     return ",".join(
-        f"{address}:{port.get('PublishedPort', 0)}->{port['TargetPort']}/{port['Protocol']}"
+        f"{address}:{port.get('PublishedPort', 0)}->{port.get('TargetPort', 0)}/{port['Protocol']}"
         for port in ports
         for address in _addresses(port)
     )
@@ -274,7 +264,8 @@ def _ranges(ports: Iterable[Row]) -> Iterator[tuple[str, list[int], list[int]]]:
     """Join consecutive published ports whose targets are consecutive too, or the same."""
     groups: list[tuple[str, list[int], list[int]]] = []
     for protocol, published, target in sorted(
-        (port["Protocol"], port.get("PublishedPort", 0), port["TargetPort"]) for port in ports
+        (port["Protocol"], port.get("PublishedPort", 0), port.get("TargetPort", 0))
+        for port in ports
     ):
         last, numbers, targets = groups[-1] if groups else ("", [0], [0])
         steps = {0, 1} if targets[0] == targets[-1] else {1}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import time
 from typing import Any, Final
 from urllib.parse import quote_plus
 
@@ -12,11 +11,14 @@ from aiohttp import web
 
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.docker.frames import error_frame, frame
+from swarm.docker.times import format_second
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 
 _STREAMS: Final = {pb.LOG_STREAM_STDOUT: "stdout", pb.LOG_STREAM_STDERR: "stderr"}
 _PREFIX: Final = "com.docker.swarm"
+_MAX_DIGITS: Final = 20
+_LAST_SECOND: Final = 253_402_300_799  # of the year 9999
 _FRAMES_SINCE: Final = (1, 42)
 """API version that has a content type for frames."""
 
@@ -69,7 +71,7 @@ def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes
     prefix = b""
     if timestamps:
         at = message.timestamp
-        prefix = b"%b.%09dZ " % (_second(at.seconds), at.nanos)
+        prefix = b"%b.%09dZ " % (_second(at.seconds), at.nanos % 10**9)
     if details:
         context = message.context
         attrs = message.attrs  # usually empty, and slow to iterate over
@@ -80,7 +82,7 @@ def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes
 
 @functools.lru_cache(maxsize=64)
 def _second(seconds: int) -> bytes:
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)).encode()
+    return format_second(seconds).encode()
 
 
 @functools.lru_cache(maxsize=1024)
@@ -96,13 +98,14 @@ def _tail(text: str) -> int:
     """Return what SwarmKit understands: 0 for everything, else -(N + 1)."""
     if text in {"", "all"}:
         return 0
-    if not text.isdecimal():
+    if not text.isdecimal() or len(text) > _MAX_DIGITS:
         raise RefusedError(400, 'tail value must be a positive integer or "all"')
-    return -int(text) - 1
+    return max(-int(text) - 1, -(1 << 63))
 
 
 def _nanoseconds(text: str) -> int:
     seconds, _, fraction = text.partition(".")
-    if not seconds.isdecimal() or (fraction and not fraction.isdecimal()):
-        raise RefusedError(400, f'invalid value for "since": {text}')
+    is_number = seconds.isdecimal() and len(seconds) <= _MAX_DIGITS and f"0{fraction}".isdecimal()
+    if not is_number or int(seconds) > _LAST_SECOND:
+        raise RefusedError(400, f'invalid value for "since": {text:.64}')
     return int(seconds) * 10**9 + int(fraction[:9].ljust(9, "0"))

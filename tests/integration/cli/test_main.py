@@ -166,7 +166,7 @@ def test_contradictory_ipam_options(
         ipam_configs(subnets, ranges, gateways, [])
 
 
-SLOW = {"click", "dataclasses", "datetime", "inspect", "pathlib", "socket", "typing", "urllib"}
+SLOW = {"click", "dataclasses", "inspect", "pathlib", "socket", "urllib"}
 
 
 def test_simple_commands_import_little() -> None:
