@@ -669,6 +669,15 @@ class JobStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Edit:
+    """A change that a user has made to a service; ``objects.proto`` describes the fields."""
+
+    version: Version = Version()
+    time: int | None = None
+    stack: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Service:
     id: str = ""
     meta: Meta = Meta()
@@ -680,6 +689,7 @@ class Service:
     spec_version: Version | None = None
     previous_spec_version: Version | None = None
     job_status: JobStatus | None = None
+    last_edit: Edit | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

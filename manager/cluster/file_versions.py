@@ -22,10 +22,16 @@ from swarm.features import Feature
 from swarm.label_values import is_on
 from swarm.labels import Place, check_values
 from swarm.model import Secret, TaskState
+from swarm.policy import STACK_LABEL
 
 
-def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> None:
-    """Change the labels of a secret or config, and its content if they allow that."""
+def update_file(
+    tx: Transaction, item: File, spec: FileSpec, *, new_id: str, deploying: bool = False
+) -> None:
+    """Change the labels of a secret or config, and its content if they allow that.
+
+    ``deploying`` says that this is a step of a stack's deployment, which always sends the content.
+    """
     table: Table[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
     current, labels = item.spec, spec.annotations.labels
     if item.retired:
@@ -34,6 +40,11 @@ def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> 
         )
     check_labels(labels)
     check_values(labels, Place.FILE, current.annotations.labels)
+    if deploying and not spec.data and is_on(labels, UPDATABLE_LABEL):
+        raise InvalidArgumentError(
+            f"the file of {name_of(item)} is empty, which a {table.id.noun} cannot be, so it keeps"
+            " its old content: put at least a line break into the file, and deploy again"
+        )
     if not spec.data:  # clients may leave it out, and do not know that of a secret
         spec = replace(spec, data=current.data)
     if spec.annotations != replace(current.annotations, labels=labels):
@@ -64,7 +75,7 @@ def update_file(tx: Transaction, item: File, spec: FileSpec, *, new_id: str) -> 
     target = earlier.id if earlier else new_id
     ids = {version.id: target for version in versions if version.id != target}
     for service in tx.services.using_files(ids):
-        switch_files(tx, service, ids)
+        switch_files(tx, service, ids, labels.get(STACK_LABEL, "") if deploying else "")
 
 
 def retired_files(view: View) -> set[str]:

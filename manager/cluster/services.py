@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from manager.cluster import homes, schedules
+from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
 from manager.cluster.requirements import use_features
@@ -40,6 +41,7 @@ from swarm.model import (
     UpdateStatus,
     Version,
 )
+from swarm.policy import STACK_LABEL
 
 ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 """States of an update in which tasks are being replaced."""
@@ -60,7 +62,7 @@ def create_service(tx: Transaction, spec: ServiceSpec, *, service_id: str) -> Se
         raise ConflictError(
             f"name conflicts with an existing object: service {spec.annotations.name} already exists"
         )
-    service = Service(id=service_id, spec=spec, spec_version=Version())
+    service = edited(tx, Service(id=service_id, spec=spec, spec_version=Version()))
     if is_job(spec):
         service = replace(service, job_status=schedules.first_status(spec, tx.now))
     return tx.create(_with_endpoint(tx, service))
@@ -72,25 +74,26 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
     Even an unchanged spec resumes a paused update, and runs a job without a schedule again.
     """
     _check_change(service.spec, spec)
+    stack = spec.annotations.labels.get(STACK_LABEL, "")
+    _update(tx, edited(tx, service), spec, continues=continues_deployment(service, stack, tx.now))
+
+
+def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: bool) -> None:
+    """Store a spec. If it ``continues`` the last change, a rollback undoes both."""
     current, status = service.spec, service.update_status
     state = status.state if status else UpdateState.UNKNOWN
     same_tasks = _for_tasks(spec) == _for_tasks(current)
     if spec == current:
         # Clients expect a new version.
         updated = replace(service, spec_version=_next_spec_version(service))
-    elif (
-        (same_tasks or _has_only_new_files(service))
-        and state in {UpdateState.UPDATING, UpdateState.PAUSED}
-        and service.previous_spec is not None
-        and not is_rebalance(service)
-    ):
-        # The update is unfinished. If it fails, the service must go back to what worked, in its new size.
-        previous = replace(service.previous_spec, replicated=spec.replicated)
-        updated = replace(
-            service, spec=spec, spec_version=_next_spec_version(service), previous_spec=previous
-        )
     else:
-        updated = _with_spec(service, spec)
+        # If an unfinished update fails, the service must go back to what worked.
+        joins_update = (
+            (same_tasks or _has_only_new_files(service))
+            and state in {UpdateState.UPDATING, UpdateState.PAUSED}
+            and not is_rebalance(service)
+        )
+        updated = _with_spec(service, spec, keeps_previous=continues or joins_update)
     if not (same_tasks and state in ACTIVE):
         status = None
         is_external = has_external_scheduler(tx, updated)
@@ -101,13 +104,18 @@ def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None
     _store(tx, updated, status)
 
 
-def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str]) -> None:
-    """Update a service to other versions of its secrets and configs. A job uses them when it next runs."""
+def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str], stack: str) -> None:
+    """Update a service to other versions of its secrets and configs. A job uses them when it next runs.
+
+    ``stack`` is set if this is a step of its deployment.
+    """
     spec = replace(service.spec, task=with_file_ids(service.spec.task, ids))
+    continues = continues_deployment(service, stack, tx.now, ids)
+    service = edited(tx, service, stack=stack)
     if service.job_status is None:
-        update_service(tx, service, spec)
+        _update(tx, service, spec, continues=continues)
     else:
-        tx.update(_with_spec(service, spec))
+        tx.update(_with_spec(service, spec, keeps_previous=continues))
 
 
 def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -> None:
@@ -121,6 +129,8 @@ def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -
     updated = _with_spec(service, service.previous_spec)
     if failure:
         updated = replace(updated, previous_spec=None, previous_spec_version=None)
+    else:
+        updated = edited(tx, updated)
     message = failure or "manually requested rollback"
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=tx.now, message=message)
     _store(tx, updated, status)
@@ -143,7 +153,7 @@ def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
     annotations = service.spec.annotations
     labels = {**annotations.labels, SCHEDULER_LABEL: "detected"}
     spec = replace(service.spec, annotations=replace(annotations, labels=labels))
-    tx.update(replace(service, spec=spec))
+    tx.update(edited(tx, replace(service, spec=spec)))
 
 
 def _for_tasks(spec: ServiceSpec) -> object:
@@ -153,10 +163,7 @@ def _for_tasks(spec: ServiceSpec) -> object:
 
 
 def _has_only_new_files(service: Service) -> bool:
-    """Return whether the last update only changed the content of secrets or configs.
-
-    ``docker stack deploy`` sends each file and then the service. A rollback must undo all of these updates.
-    """
+    """Return whether the last update only changed the content of secrets or configs."""
     if service.previous_spec is None:
         return False
     old, new = service.previous_spec.task, service.spec.task
@@ -173,7 +180,12 @@ def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
         raise UnimplementedError("networks must be migrated to TaskSpec before being changed")
 
 
-def _with_spec(service: Service, spec: ServiceSpec) -> Service:
+def _with_spec(service: Service, spec: ServiceSpec, *, keeps_previous: bool = False) -> Service:
+    if keeps_previous and service.previous_spec is not None:
+        previous = replace(service.previous_spec, replicated=spec.replicated)  # in its new size
+        return replace(
+            service, spec=spec, spec_version=_next_spec_version(service), previous_spec=previous
+        )
     return replace(
         service,
         spec=spec,

@@ -15,6 +15,7 @@ from manager.clock import utc
 from manager.cluster.annotations import check_labels
 from manager.cluster.changes import transact_in_batches
 from manager.cluster.cluster import check_cluster_spec, redacted, update_cluster
+from manager.cluster.edits import check_no_conflict
 from manager.cluster.features import lacks
 from manager.cluster.networks import create_network, prepare_networks, remove_network
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
@@ -187,7 +188,7 @@ class Control(FileCalls):
 
         def build(tx: Transaction) -> None:
             service = tx.services.require(service_id)
-            check_version(service, version)
+            check_no_conflict(service, version)
             if spec is None:
                 roll_back_service(tx, service)
             else:

@@ -62,7 +62,7 @@ class Files:
         def build(tx: Transaction) -> None:
             item = self._table(tx).require(item_id)
             check_version(item, version)
-            update_file(tx, item, spec, new_id=caller.new_id())
+            update_file(tx, item, spec, new_id=caller.new_id(), deploying=request.deploying)
 
         try:
             table = self._table(await self._client.write(caller, build))

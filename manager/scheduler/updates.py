@@ -1,7 +1,7 @@
 """Rolling updates: which slots are next, and whether the update has failed or is complete. No I/O.
 
 An update is identified by its start time, and its progress is in the states of the slots. The service is written only
-when the status changes, because every write makes a client's concurrent update fail.
+when the status changes.
 
 Source: SwarmKit ``manager/orchestrator/update``, also for the messages.
 """

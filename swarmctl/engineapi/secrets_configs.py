@@ -44,6 +44,9 @@ async def update(call: Call) -> web.Response:
     request = _request(
         "Update", kind, **{f"{kind}_id": item.id, f"{kind}_version": version, "spec": spec}
     )
+    # The docker command makes this call only in "stack deploy". Its body looks the same for an
+    # empty file as for a program that leaves the content out.
+    request.deploying = call.request.headers.get("User-Agent", "").startswith("Docker-Client/")
     await call.daemon.manager(f"Update{kind.title()}", request)
     return answer()
 

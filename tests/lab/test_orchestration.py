@@ -113,8 +113,7 @@ def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: 
         for kind in ("config", "secret"):
             (tmp_path / kind).write_text(f"{kind} {version} ")
             files[f"{kind}s"] = {kind: {"file": str(tmp_path / kind), "labels": labels}}
-        # While the update is monitored, all steps of the deployment count as one.
-        policies = {"update_config": {"monitor": "1h"}, "rollback_config": {"monitor": "1s"}}
+        policies = {"update_config": {"monitor": "1ms"}, "rollback_config": {"monitor": "1s"}}
         web = {
             "command": ["sh", "-c", IDLE],
             "configs": ["config"],
@@ -122,7 +121,8 @@ def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: 
             "environment": {"VERSION": str(version)},
             "deploy": policies | {"placement": {"constraints": ["node.hostname==w1"]}},
         }
-        return deploy_command(tmp_path, {"web": web}, **files)
+        job = web | {"deploy": {"mode": "replicated-job", "replicas": 0}}
+        return deploy_command(tmp_path, {"web": web, "job": job}, **files)
 
     def contents() -> list[str]:
         script = "cat /config /run/secrets/secret; echo $VERSION"
@@ -144,10 +144,22 @@ def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: 
     hosts.docker("m1", "service", "rollback", "-d", "app_web")
     eventually(contents, ["config 1 secret 1 1"])
 
+    hosts.docker("m1", "service", "rollback", "-d", "app_job")
+    specs = "{{json .Spec.TaskTemplate.ContainerSpec}}"
+    web, job = hosts.docker("m1", "service", "inspect", "-f", specs, "app_web", "app_job").split(
+        "\n"
+    )
+    assert job == web
+
+    for kind in ("config", "secret"):
+        emptied = command(2, {"overswarm.updatable": "true"})
+        (tmp_path / kind).write_text("")
+        assert f"the file of app_{kind} is empty" in hosts.refusal("m1", *emptied)
+
     (tmp_path / "config").write_text("config 3 ")
     swarm(hosts, "config", "update", "app_config", str(tmp_path / "config"))
     eventually(contents, ["config 3 secret 1 1"])
-    hosts.docker("m1", "service", "rm", "app_web")
+    hosts.docker("m1", "service", "rm", "app_web", "app_job")
     eventually(lambda: hosts.lab.run("m1", "docker", "config", "inspect", first).returncode, 1)
 
 

@@ -27,6 +27,7 @@ from swarm import model
 from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
+from swarm.policy import STACK_LABEL
 
 EPOCH = 1_700_000_000 * SECOND
 
@@ -174,9 +175,10 @@ class World:
 
         self.write(build)
 
-    def put_config(self, name, data):
-        """Create an updatable config, or change its content."""
-        annotations = model.Annotations(name=name, labels={UPDATABLE_LABEL: "true"})
+    def put_config(self, name, data, stack=""):
+        """Create an updatable config, or change its content, perhaps in a stack's deployment."""
+        labels = {UPDATABLE_LABEL: "true", STACK_LABEL: stack}
+        annotations = model.Annotations(name=name, labels=labels)
         spec, new_id = (
             model.ConfigSpec(annotations=annotations, data=data),
             f"c{next(self._numbers)}",
@@ -184,7 +186,7 @@ class World:
 
         def build(tx):
             if config := tx.configs.find(name):
-                update_file(tx, config, spec, new_id=new_id)
+                update_file(tx, config, spec, new_id=new_id, deploying=bool(stack))
                 if config.spec.data != data:
                     self.checker.files.changed(tx, name)
             else:

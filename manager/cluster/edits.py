@@ -1,0 +1,53 @@
+"""Tells users' changes of a service from those that managers make themselves.
+
+Only the former conflict with an update. ``docker stack deploy`` makes several: one for each changed
+secret or config, and then one for the service. A rollback undoes them together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Final
+
+from manager.cluster.errors import SequenceError
+from manager.cluster.runtime_spec import files_of
+from manager.store import Transaction
+from swarm.model import Edit, Service
+
+MAX_DEPLOYMENT: Final = 15 * 60 * 1_000_000_000
+"""Nanoseconds without a further step, after which a deployment counts as abandoned."""
+
+
+def edited(tx: Transaction, service: Service, *, stack: str = "") -> Service:
+    """Record a user's change; ``stack`` is set if a deployment of that stack will continue it."""
+    return replace(service, last_edit=Edit(version=tx.fresh.version, time=tx.now, stack=stack))
+
+
+def check_no_conflict(service: Service, seen: int) -> None:
+    """Check that no user has changed a service since a caller saw the version ``seen``."""
+    oldest = current = service.meta.version.index
+    if service.last_edit is not None:
+        oldest = service.last_edit.version.index
+    elif service.spec_version is not None:  # Docker or an earlier release has written the service
+        oldest = service.spec_version.index + 1
+    if not min(oldest, current) <= seen <= current:
+        raise SequenceError
+
+
+def continues_deployment(
+    service: Service, stack: str, now: int, replaced: Collection[str] = ()
+) -> bool:
+    """Return whether a change belongs to the same deployment as the last one.
+
+    ``replaced`` has the ids of the file that it replaces. No deployment replaces a file twice.
+    """
+    edit, previous = service.last_edit, service.previous_spec
+    if not stack or edit is None or previous is None:
+        return False
+    new_files = set(files_of(service.spec.task)) - set(files_of(previous.task))
+    return (
+        edit.stack == stack
+        and now - (edit.time or 0) <= MAX_DEPLOYMENT
+        and not any(file.id in replaced for file in new_files)
+    )
