@@ -20,7 +20,7 @@ from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
 
 PATIENCE = 180
-_FAILURES = (OSError, http.client.HTTPException)
+FAILURES = (OSError, http.client.HTTPException)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Client:
     """
 
     def __init__(
-        self, netns: Path, targets: Sequence[str], *, pause: float = 0.1, timeout: float = 60
+        self, netns: Path, targets: Sequence[str], *, pause: float = 0.2, timeout: float = 60
     ) -> None:
         self.targets, self.pause, self.timeout = list(targets), pause, timeout
         self.requests: list[Request] = []
@@ -61,8 +61,8 @@ class Client:
     def write(self, target: str) -> Request:
         number, began = next(self._numbers), time.time()
         try:
-            outcome = self._call(target, "PUT", f"/orders/{number}")
-        except _FAILURES as error:
+            outcome = self.call(target, "PUT", f"/orders/{number}")
+        except FAILURES as error:
             outcome = {"error": repr(error)}
         request = Request(number, target, began, time.time(), **outcome)
         self.requests.append(request)
@@ -120,9 +120,10 @@ class Client:
     def lost(self, target: str = "") -> set[int]:
         """Return the acknowledged rows that the database lacks."""
         acknowledged = self.acknowledged()
-        return acknowledged - set(self._call(target or self.targets[0], "GET", "/orders"))
+        return acknowledged - set(self.call(target or self.targets[0], "GET", "/orders"))
 
-    def _call(self, target: str, method: str, path: str) -> Any:
+    def call(self, target: str, method: str, path: str) -> Any:
+        """Return the JSON of an answer with status 200; raises one of ``FAILURES``."""
         with closing(http.client.HTTPConnection(target, timeout=self.timeout)) as connection:
             with in_netns(self._netns):
                 connection.connect()

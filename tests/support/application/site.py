@@ -14,6 +14,7 @@ from support.application.registry import Registry
 from support.application.stack import MESH_PORT, PROXY_PORT, Stack
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.cluster import Lab
+from swarmctl.lab.faults import Partition
 
 
 @dataclass(frozen=True)
@@ -34,6 +35,42 @@ class Site:
 
     def mesh(self, host: str) -> str:
         return f"{self.lab.state.require(host).address}:{MESH_PORT}"
+
+    def stateless_worker(self) -> str:
+        """Return a worker without the database, preferably one with a web replica."""
+        workers = {name for name, host in self.lab.state.hosts.items() if host.role == "worker"}
+        replicas = [task["Node"] for task in self.stack.tasks("web", "Running")]
+        return max(sorted(workers - {self.stack.node_of("db")}), key=replicas.count)
+
+    def kill(self, service: str) -> None:
+        """Kill a container of a service."""
+        task = self.stack.tasks(service, "Running")[0]
+        self.stack.docker("kill", f"{task['Name']}.{task['ID']}", socket=self.socket(task["Node"]))
+
+    def await_replacement(self, service: str, tasks: set[str]) -> None:
+        """Wait until one of these tasks has a successor, and the application works."""
+        self.stack.wait(lambda: self.stack.running(service) - tasks, f"{service} has no new task")
+        self.stack.await_converged()
+        self.client.await_service(self.proxy("m1"))
+
+    @contextmanager
+    def unplugged(self, host: str) -> Iterator[None]:
+        """Cut a worker off from the other hosts; the block begins once it is shown as down."""
+
+        def await_state(state: str) -> None:
+            inspect = ("node", "inspect", "--format={{.Status.State}}", host)
+            self.stack.wait(lambda: self.stack.docker(*inspect) == state, f"{host} is not {state}")
+
+        others = tuple(self.lab.state.hosts.keys() - {host})
+        self.lab.set_faults(
+            [Partition(sources=(host,), targets=others), Partition(sources=others, targets=(host,))]
+        )
+        try:
+            await_state("down")
+            yield
+        finally:
+            self.lab.set_faults([])
+        await_state("ready")
 
     def restore_dumps(self) -> dict[str, dumps.Dump]:
         state = self.lab.state

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import secrets
 from typing import Any
@@ -12,6 +13,7 @@ from support.application.registry import ADDRESS, PASSWORD, USER, Registry
 from swarmctl.lab.processes import wait_until
 
 NAME = "shop"
+SECRET = "shop_db_password"
 PROXY_PORT, MESH_PORT = 80, 8000
 PATIENCE = 240
 
@@ -29,6 +31,7 @@ class Stack:
         self.operator, self.registry = operator, registry
         self.docker = operator.docker
         self.release = "1"
+        self._files = itertools.count(1)
         self.postgres = registry.publish("postgres:lab", images.postgres())
         self._services: dict[str, Any] = {
             "proxy": {"image": registry.publish("traefik:lab", images.traefik())},
@@ -43,22 +46,29 @@ class Stack:
 
     def install(self) -> None:
         """Follow the example's README, and wait until everything runs."""
-        self.docker("login", "--username", USER, "--password-stdin", ADDRESS, stdin=PASSWORD)
-        self.docker("secret", "create", "shop_db_password", "-", stdin=secrets.token_hex() + "\n")
+        self.log_in()
+        self.docker("secret", "create", SECRET, "-", stdin=secrets.token_hex() + "\n")
         self.deploy()
         self.await_converged()
 
+    def log_in(self) -> None:
+        self.docker("login", "--username", USER, "--password-stdin", ADDRESS, stdin=PASSWORD)
+
     def deploy(self, release: str = "", *flags: str, **options) -> str:
-        """Publish a release of the web application, by default the last, and deploy the stack."""
+        """Deploy the stack with a release of the web application, by default the last one."""
         self.release = release or self.release
-        image = self.registry.publish(f"shop:{self.release}", images.web(self.release))
+        return self.docker(*self.prepare(self.release), *flags, **options)
+
+    def prepare(self, release: str, **sections: dict) -> tuple[str, ...]:
+        """Publish a release, and return the arguments of ``docker`` that deploy it."""
+        image = self.registry.publish(f"shop:{release}", images.web(release))
         self.operator.variables["WEB_IMAGE"] = image
-        return self.docker(
-            *("stack", "deploy", "--with-registry-auth", "-c", "stack.yml", "-c", "-"),
-            *(*flags, NAME),
-            stdin=json.dumps({"version": "3.8", "services": self._services}),
-            **options,
-        )
+        web = {"image": image, **self._services.get("web", {})}
+        content = {"version": "3.8", "services": {**self._services, "web": web}, **sections}
+        file = self.operator.home / f"lab-{next(self._files)}.yml"
+        file.write_text(json.dumps(content, indent=1))
+        flags = ("--with-registry-auth", "--resolve-image=changed")
+        return "stack", "deploy", *flags, "-c", "stack.yml", "-c", file.name, NAME
 
     def configure_database(self, setting: str) -> None:
         """Add a line to ``postgresql.conf``, for the next deployment."""
@@ -79,6 +89,10 @@ class Stack:
 
     def node_of(self, service: str) -> str:
         return self.tasks(service, "Running")[0]["Node"]
+
+    def running(self, service: str = "") -> set[str]:
+        """Return the ids of the running tasks."""
+        return {task["ID"] for task in self.tasks(service, "Running")}
 
     def await_converged(self) -> None:
         """Wait until the proxy, the web application and the database have all their replicas."""

@@ -1,0 +1,181 @@
+"""The example stack on three hosts, run by an ordinary user and judged by what its client sees.
+
+The tests share one installation, and each leaves it working.
+"""
+
+from __future__ import annotations
+
+import signal
+from contextlib import suppress
+
+import pytest
+from support import releases
+from support.application.client import FAILURES
+from support.application.images import BROKEN
+from support.application.site import site_on
+from support.docker_clients import docker_lab
+from support.waiting import eventually
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
+
+HOSTS = ("m1", "w1", "w2")
+
+
+@pytest.fixture(scope="module")
+def site():
+    with docker_lab("shop", *HOSTS) as hosts:
+        hosts.form(*HOSTS)
+        # On a worker, so that the manager can watch the loss of its node.
+        database = {"deploy": {"placement": {"constraints": ["node.role == worker"]}}}
+        with site_on(hosts.lab, db=database) as site:
+            site.install()
+            yield site
+
+
+def releases_served(site):
+    return {site.client.write(target).release for target in site.client.targets * 6}
+
+
+def run_in(site, service, *command):
+    task = site.stack.tasks(service, "Running")[0]
+    container, socket = f"{task['Name']}.{task['ID']}", site.socket(task["Node"])
+    return site.stack.operator.attempt("exec", container, *command, socket=socket)
+
+
+def test_a_deployment_from_a_slow_registry_fails_no_request(site):
+    stack = site.stack
+    others = stack.running("db") | stack.running("proxy")
+    with site.client.undisturbed(), stack.registry.slow(0.3):
+        stack.deploy("2")
+        stack.await_update("web")
+    assert releases_served(site) == {"2"}
+    assert others <= stack.running()
+
+
+def test_a_broken_release_rolls_back_and_fails_no_request(site):
+    stack = site.stack
+    with site.client.undisturbed():
+        stack.docker(*stack.prepare(BROKEN))
+        stack.await_update("web", "rollback_completed")
+    assert releases_served(site) == {stack.release}
+
+
+def test_a_release_that_the_registry_refuses_rolls_back_and_fails_no_request(site):
+    stack = site.stack
+    with site.client.undisturbed(), stack.registry.refusing():
+        stack.docker(*stack.prepare("refused"))
+        stack.await_update("web", "rollback_completed")
+    assert any("cannot pull" in task["Error"] for task in stack.tasks("web", "Rejected"))
+    assert releases_served(site) == {stack.release}
+
+
+def test_a_drain_and_a_rebalance_fail_no_request(site):
+    stack, node = site.stack, site.stateless_worker()
+
+    def has_replica():
+        return any(task["Node"] == node for task in stack.tasks("web", "Running"))
+
+    def rebalance():
+        result = site.lab.run(
+            "m1", "swarm", "service", "rebalance", "--detach=false", "shop_web", timeout=240
+        )
+        assert result.returncode == 0, result.stderr
+        stack.await_converged()
+
+    with site.client.undisturbed():
+        if not has_replica():
+            rebalance()
+        assert has_replica()
+        stack.docker("node", "update", "--availability=drain", node)
+        stack.wait(lambda: not has_replica(), f"{node} is not drained")
+        stack.await_converged()
+        stack.docker("node", "update", "--availability=active", node)
+        rebalance()
+    assert has_replica()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=["stopped", "killed"])
+def test_restarts_of_the_daemons_fail_no_request_and_the_proxy_still_finds_routes(site, number):
+    stack, lab, route = site.stack, site.lab, number.name.lower()
+    tasks = stack.running()
+
+    def is_routed():
+        with suppress(*FAILURES):
+            return site.client.call(site.proxy("m1"), "GET", f"/{route}")
+
+    with site.client.undisturbed():
+        for host in HOSTS:
+            releases.stop(lab, host) if number == signal.SIGTERM else lab.kill(host)
+            for target in site.client.targets:
+                assert not site.client.write(target).error
+            lab.start(host)
+            lab.await_ready("m1", len(HOSTS))
+        assert not is_routed()
+        stack.docker(
+            "service", "update", "--detach", "shop_web",
+            f"--label-add=traefik.http.routers.{route}.rule=PathPrefix(`/{route}`)",
+            f"--label-add=traefik.http.routers.{route}.middlewares={route}",
+            f"--label-add=traefik.http.middlewares.{route}.replacepath.path=/health",
+        )  # fmt: skip
+        eventually(is_routed, bool)
+    assert stack.running() == tasks
+
+
+def test_a_dump_restores_with_all_rows_from_before_it(site):
+    with site.client.undisturbed():
+        site.stack.back_up()
+    site.check_dumps()
+
+
+def test_a_changed_config_reaches_the_database_and_loses_no_row(site):
+    stack = site.stack
+    database, web = stack.running("db"), stack.running("web")
+    with site.client.writing():
+        stack.configure_database("work_mem = 7MB")
+        stack.deploy()
+        site.await_replacement("db", database)
+        stack.await_update("db")
+    site.client.await_service()
+    assert run_in(site, "db", "psql", "-Ushop", "-Atc", "SHOW work_mem").stdout == "7MB\n"
+    assert stack.running("web") == web
+    assert not site.client.lost()
+
+
+def test_a_crashed_database_returns_without_the_registry_and_loses_no_row(site):
+    database = site.stack.running("db")
+    with site.client.writing(), site.stack.registry.absent():
+        site.kill("db")
+        site.await_replacement("db", database)
+    site.client.await_service()
+    assert not site.client.lost()
+
+
+def test_the_database_waits_for_its_lost_node_and_loses_no_row(site):
+    stack = site.stack
+    home, database = stack.node_of("db"), stack.running("db")
+    with site.client.writing():
+        with site.unplugged(home):
+            stack.wait(
+                lambda: any(home in task["Error"] for task in stack.tasks("db", "Pending")),
+                f"the database does not wait for {home}",
+            )
+        site.await_replacement("db", database)
+    site.client.await_service()
+    assert stack.node_of("db") == home
+    assert not site.client.lost()
+
+
+def test_the_database_refuses_other_services_on_its_network(site):
+    stack = site.stack
+    stack.docker(
+        "service", "create", "--detach", "--name=other", "--network=shop_back",
+        "--with-registry-auth", f"--constraint=node.hostname=={stack.node_of('db')}",
+        "--restart-condition=none", stack.postgres, "psql", "--host=db", "--no-password",
+    )  # fmt: skip
+    try:
+        assert "Connection refused" in eventually(
+            lambda: stack.operator.attempt("service", "logs", "other").stderr,
+            lambda output: "psql:" in output,
+        )
+    finally:
+        stack.docker("service", "rm", "other")
