@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import islice
 from typing import Final
 
@@ -11,6 +11,16 @@ from swarm.errors import InvalidArgumentError
 
 SECOND: Final = 1_000_000_000
 MAX_EXPRESSION: Final = 256
+
+_NAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 _MAX_REPEATED: Final = 3 * 3600
 """Matches, one per second, that can lie in the past after the clocks were set back."""
@@ -28,20 +38,43 @@ def next_time(expression: str, zone_name: str, after: int) -> int:
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:
         raise InvalidArgumentError(
             f"label {TIMEZONE_LABEL}: unknown time zone {zone_name[:64]!r}; use a name such as"
-            " Europe/Paris, and install tzdata on the managers"
+            " Europe/Paris"
         ) from error
     if len(expression) > MAX_EXPRESSION:
         raise InvalidArgumentError(
             f"label {SCHEDULE_LABEL} is longer than {MAX_EXPRESSION} characters"
         )
+    fields = _fields(expression)
+    # As in Debian's cron, a fixed time of day follows the wall clock and so comes once a day.
+    is_fixed = not any(field.startswith("*") for field in fields[-5:-3])
+    start = datetime.fromtimestamp(after // SECOND, zone)
     try:
-        matches = CronSim(expression, datetime.fromtimestamp(after // SECOND, zone))
+        matches = CronSim(" ".join(fields), start.replace(tzinfo=None) if is_fixed else start)
     except (CronSimError, ValueError) as error:
         raise InvalidArgumentError(
             f"label {SCHEDULE_LABEL}: {expression!r} is not a cron expression ({str(error).lower()});"
             " for example, '30 2 * * *' is every day at 02:30"
         ) from error
     for match in islice(matches, _MAX_REPEATED):
-        if (time := int(match.timestamp()) * SECOND) > after:
+        moment = _first_reached(match, zone) if is_fixed else match
+        if (time := int(moment.timestamp()) * SECOND) > after:
             return time
     raise InvalidArgumentError(f"label {SCHEDULE_LABEL}: {expression!r} matches no date")
+
+
+def _fields(expression: str) -> list[str]:
+    name = expression.strip().lower()
+    if name.startswith("@") and name not in _NAMES:
+        raise InvalidArgumentError(
+            f"label {SCHEDULE_LABEL}: unknown schedule {expression!r};"
+            f" use a cron expression or one of {', '.join(_NAMES)}"
+        )
+    return _NAMES.get(name, expression).split()
+
+
+def _first_reached(wall: datetime, zone: tzinfo) -> datetime:
+    """Return when a zone's clocks first show a time, or skip it."""
+    moment = wall.replace(tzinfo=zone, fold=0)
+    while moment.astimezone(UTC).astimezone(zone) != moment:
+        moment = moment.replace(second=0) + timedelta(minutes=1)
+    return moment

@@ -30,6 +30,8 @@ class Feature(StrEnum):
     """Outbound rules may have host names."""
     EXEC = "exec"
     DEVICES = "devices"
+    JOB_CONTROLS = "job-controls"
+    """Sticky jobs, and schedules with a time limit, a pause or a name such as ``@daily``."""
     BOOLEANS = "booleans"
     """Labels may have ``yes``, ``True`` and the like in place of ``true``."""
 

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from swarm import addressing, balancing, contract, cron, devices, network_options, policy
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
-from swarm.label_values import parse_boolean
+from swarm.label_values import parse_boolean, parse_duration
 from swarm.routes import ROUTES_LABEL
 
 PREFIX: Final = "overswarm."
@@ -134,7 +134,7 @@ LABELS: Final = (
         key=contract.SCHEDULE_LABEL,
         parse=lambda _, value: cron.next_time(value, "UTC", 0),
         change=Change.NEXT_RUN,
-        values="a cron expression",
+        values="a cron expression, or a name such as `@daily`",
         meaning="runs a job at these times",
         for_scheduler=True,
     ),
@@ -144,6 +144,24 @@ LABELS: Final = (
         change=Change.NEXT_RUN,
         values="a name such as `Europe/Paris`",
         meaning="the time zone of the schedule; UTC by default",
+        needs=contract.SCHEDULE_LABEL,
+        for_scheduler=True,
+    ),
+    Label(
+        key=contract.TIMEOUT_LABEL,
+        parse=parse_duration,
+        change=Change.AT_ONCE,
+        values="a duration such as `1h30m`",
+        meaning="stops and fails a run that takes longer",
+        needs=contract.SCHEDULE_LABEL,
+        for_scheduler=True,
+    ),
+    Label(
+        key=contract.PAUSED_LABEL,
+        parse=parse_boolean,
+        change=Change.NEXT_RUN,
+        values="boolean",
+        meaning="skips the scheduled runs",
         needs=contract.SCHEDULE_LABEL,
         for_scheduler=True,
     ),

@@ -20,7 +20,8 @@ _NETWORK_FILESYSTEMS: Final = ("nfs", "cifs", "smb", "ceph", "glusterfs")
 
 def is_sticky(spec: ServiceSpec) -> bool:
     """Return whether each slot of a service stays on the node where it first ran."""
-    return is_on(spec.annotations.labels, STICKY_LABEL) and spec.replicated is not None
+    has_slots = spec.replicated is not None or spec.replicated_job is not None
+    return has_slots and is_on(spec.annotations.labels, STICKY_LABEL)
 
 
 def unprotected_data(spec: ServiceSpec) -> list[str]:
@@ -46,14 +47,19 @@ def risk_of(spec: ServiceSpec, nodes: Iterable[Node]) -> str:
     )
 
 
-def _is_local(mount: specs_pb2.Mount) -> bool:
+def is_data(mount: specs_pb2.Mount) -> bool:
+    """Return whether a task can keep data in a mount beyond its own end."""
     if mount.read_only or not mount.source:
         return False
     if mount.type == specs_pb2.MOUNT_TYPE_BIND:
         return not (f"{mount.source}/".startswith(_SYSTEM_PATHS) or mount.source.endswith(".sock"))
+    return mount.type == specs_pb2.MOUNT_TYPE_VOLUME
+
+
+def _is_local(mount: specs_pb2.Mount) -> bool:
     driver = mount.volume_options.driver_config
     return (
-        mount.type == specs_pb2.MOUNT_TYPE_VOLUME
+        is_data(mount)
         and driver.name in {"", "local"}
         and not driver.options.get("type", "").startswith((*_NETWORK_FILESYSTEMS, "tmpfs"))
     )

@@ -5,13 +5,11 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
-from swarm.local_data import is_sticky
+from swarm.local_data import is_data, is_sticky
 from swarm.model import ServiceSpec
 from swarm.specs import container_of, placement_of, update_config_of
 
-_SYSTEM_PATHS: Final = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/", "/var/run/")
 _PER_TASK: Final = re.compile(r"\.Task\.(ID|Name)\b")
 
 
@@ -24,7 +22,7 @@ class Risk(NamedTuple):
 
 def inherited_data(spec: ServiceSpec) -> list[str]:
     """Return the volumes and host paths that both a task and its replacement write to."""
-    sources = {mount.source for mount in container_of(spec.task).mounts if _is_data(mount)}
+    sources = {mount.source for mount in container_of(spec.task).mounts if is_data(mount)}
     return sorted(source for source in sources if not _PER_TASK.search(source))
 
 
@@ -65,11 +63,3 @@ def two_writers(spec: ServiceSpec) -> list[Risk]:
         )
         return [Risk(text, fix)]
     return []
-
-
-def _is_data(mount: specs_pb2.Mount) -> bool:
-    if mount.read_only or not mount.source:
-        return False
-    if mount.type == specs_pb2.MOUNT_TYPE_BIND:
-        return not (f"{mount.source}/".startswith(_SYSTEM_PATHS) or mount.source.endswith(".sock"))
-    return mount.type == specs_pb2.MOUNT_TYPE_VOLUME

@@ -11,8 +11,10 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final
 
+from manager.cluster.tasks import is_active, is_assigned
 from manager.store import Transaction, View, name_of
 from swarm.contract import STICKY_LABEL
+from swarm.docker.jobs import job_size
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
 from swarm.label_values import is_on
@@ -28,13 +30,25 @@ MAX_HOMES: Final = 2000
 
 def check_sticky(spec: ServiceSpec) -> None:
     """Check the label of a service against the rest of its spec."""
-    if is_on(spec.annotations.labels, STICKY_LABEL) and spec.replicated is None:
-        raise InvalidArgumentError(f"label {STICKY_LABEL}: only replicated services can be sticky")
+    if is_on(spec.annotations.labels, STICKY_LABEL) and not is_sticky(spec):
+        raise InvalidArgumentError(
+            f"label {STICKY_LABEL}: only replicated services and replicated jobs can be sticky"
+        )
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
     if is_sticky(spec):
         yield Feature.SCHEDULING, f"label {STICKY_LABEL}"
+        if spec.replicated_job is not None:
+            yield Feature.JOB_CONTROLS, f"label {STICKY_LABEL} on a job"
+
+
+def keep_sticky(current: ServiceSpec, spec: ServiceSpec) -> ServiceSpec:
+    """Return ``spec``, sticky if the current one is and it does not say otherwise."""
+    if not is_sticky(current):
+        return spec
+    labels = {STICKY_LABEL: current.annotations.labels[STICKY_LABEL], **spec.annotations.labels}
+    return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
 
 def homes_of(view: View, spec: ServiceSpec) -> dict[int, SlotHome]:
@@ -49,7 +63,10 @@ def admit(tx: Transaction, service: Service) -> None:
     """Prepare for storing a service. One that is not sticky loses its homes, which would become wrong."""
     if is_sticky(service.spec):
         specs = [service.spec, *(it.spec for it in tx.services.sticky() if it.id != service.id)]
-        total = sum(spec.replicated.replicas for spec in specs if spec.replicated)
+        total = sum(
+            spec.replicated.replicas if spec.replicated else job_size(spec).completions
+            for spec in specs
+        )
         if total > MAX_STICKY_SLOTS:
             raise InvalidArgumentError(
                 f"all sticky services together may have at most {MAX_STICKY_SLOTS} replicas"
@@ -76,8 +93,10 @@ def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) ->
     tx.update(replace(cluster, slot_homes=tuple(homes)))
 
 
-def release_slot(tx: Transaction, service: Service, slot: int, node_id: str = "") -> None:
-    """Let a slot start without its data: on a given node, or on any."""
+def release_slot(
+    tx: Transaction, service: Service, slot: int, node_id: str = "", *, force: bool = False
+) -> None:
+    """Let a slot start on a given node, or on any; a running one only with ``force``."""
     name = service.spec.annotations.name
     if not is_sticky(service.spec):
         raise PreconditionError(f"service {name} is not sticky, so its slots can move already")
@@ -88,16 +107,18 @@ def release_slot(tx: Transaction, service: Service, slot: int, node_id: str = ""
         tx.nodes.require(node_id)
     for task in tasks:
         node = tx.nodes.get(task.node_id)
-        if node is None or task.desired_state > TaskState.RUNNING:
+        if not (is_assigned(task) and is_active(task)) or task.node_id == node_id:
             continue
         if (
             task.status.state is TaskState.RUNNING
+            and not force
+            and node is not None
             and node.status.state is not NodeState.DOWN
             and node.spec.availability is not NodeAvailability.DRAIN
         ):
             raise PreconditionError(
                 f"{name}.{slot} is running with its data on {name_of(node) or node.id}:"
-                " drain that node or scale the service down first"
+                " drain that node first, or use --force to leave that data behind"
             )
         tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
     set_homes(tx, service, {slot: node_id})

@@ -46,7 +46,13 @@ _OF_NETWORKS: Final[tuple[Callable[[NetworkSpec], Iterable[Requirement]], ...]] 
 
 
 _PER_TASK: Final = frozenset(
-    {Feature.SCHEDULING, Feature.POLICY, Feature.OUTBOUND_NAMES, Feature.BOOLEANS}
+    {
+        Feature.SCHEDULING,
+        Feature.JOB_CONTROLS,
+        Feature.POLICY,
+        Feature.OUTBOUND_NAMES,
+        Feature.BOOLEANS,
+    }
 )
 """Features that only managers must have. Other nodes stay, and get no containers that need them."""
 

@@ -10,11 +10,15 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from swarm.contract import SCHEDULE_LABEL, TIMEZONE_LABEL
+from swarm.contract import PAUSED_LABEL, SCHEDULE_LABEL, TIMEOUT_LABEL, TIMEZONE_LABEL
 from swarm.cron import SECOND, next_time
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
-from swarm.model import JobStatus, ServiceSpec, Version
+from swarm.label_values import is_on, parse_duration
+from swarm.model import JobStatus, ServiceSpec, UpdateState, UpdateStatus, Version
+
+MAX_ERROR: Final = 1024
+"""Characters that are kept of the reason why a run failed."""
 
 RETRY_PAUSE: Final = 60 * SECOND
 """After a manager could not evaluate a schedule."""
@@ -32,8 +36,28 @@ def check_schedule(spec: ServiceSpec) -> None:
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
-    if SCHEDULE_LABEL in spec.annotations.labels:
-        yield Feature.SCHEDULING, f"label {SCHEDULE_LABEL}"
+    labels = spec.annotations.labels
+    if SCHEDULE_LABEL not in labels:
+        return
+    yield Feature.SCHEDULING, f"label {SCHEDULE_LABEL}"
+    if "@" in labels[SCHEDULE_LABEL]:
+        yield Feature.JOB_CONTROLS, f"a name such as @daily in label {SCHEDULE_LABEL}"
+    if TIMEOUT_LABEL in labels:
+        yield Feature.JOB_CONTROLS, f"label {TIMEOUT_LABEL}"
+    if is_on(labels, PAUSED_LABEL):
+        yield Feature.JOB_CONTROLS, f"label {PAUSED_LABEL}"
+
+
+def is_scheduled(status: JobStatus) -> bool:
+    return status.next_execution is not None or status.paused
+
+
+def time_limit(spec: ServiceSpec) -> int | None:
+    """Return how many nanoseconds a run may take; None without a valid limit."""
+    try:
+        return parse_duration(TIMEOUT_LABEL, spec.annotations.labels.get(TIMEOUT_LABEL, ""))
+    except InvalidArgumentError:
+        return None
 
 
 def next_run(spec: ServiceSpec, after: int) -> int:
@@ -44,7 +68,7 @@ def next_run(spec: ServiceSpec, after: int) -> int:
 def first_status(spec: ServiceSpec, now: int) -> JobStatus:
     """Return the status of a new job: it runs at once, unless it has a schedule."""
     if SCHEDULE_LABEL in spec.annotations.labels:
-        return JobStatus(next_execution=next_run(spec, now))
+        return _rescheduled(JobStatus(), spec, now)
     return JobStatus(last_execution=now)
 
 
@@ -52,14 +76,27 @@ def after_update(status: JobStatus, old: ServiceSpec, new: ServiceSpec, now: int
     """Return the status of an updated job: it runs again at once, unless it has a schedule and is not forced to."""
     labels = new.annotations.labels
     # An earlier release may have stored a label that never was a schedule.
-    is_unreadable = status.next_execution is None and not _is_readable(new)
+    is_unreadable = not is_scheduled(status) and not _is_readable(new)
     if SCHEDULE_LABEL not in labels or is_unreadable:
         return JobStatus(job_iteration=_following(status), last_execution=now)
-    if status.next_execution is None:  # its last run without a schedule may not be over
-        status = replace(status, running=True, next_execution=next_run(new, now))
-    elif _schedule(old) != _schedule(new):
-        status = replace(status, next_execution=next_run(new, now))
+    if not is_scheduled(status):  # its last run without a schedule may not be over
+        status = _rescheduled(replace(status, running=True), new, now)
+    elif _schedule(old) != _schedule(new) or status.paused != is_on(labels, PAUSED_LABEL):
+        status = _rescheduled(status, new, now)
     return _started(status, now) if new.task.force_update > old.task.force_update else status
+
+
+def update_status(status: JobStatus, now: int) -> UpdateStatus | None:
+    """Return the update status of a job that is being created or updated.
+
+    Clients wait for a job's tasks unless its update is complete, which it is if it starts no run.
+    """
+    if not is_scheduled(status) or status.last_execution == now:
+        return None
+    message = "the job's schedule is paused" if status.paused else "the job runs on its schedule"
+    return UpdateStatus(
+        state=UpdateState.COMPLETED, started_at=now, completed_at=now, message=message
+    )
 
 
 def start_run(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
@@ -80,7 +117,25 @@ def _is_readable(spec: ServiceSpec) -> bool:
         return False
 
 
+def end_run(status: JobStatus, *, completed: int, total: int, error: str, time: int) -> JobStatus:
+    """Return the status of a job whose run is over; ``error`` applies if tasks did not complete."""
+    status = replace(status, running=False, last_finished=time, last_error="")
+    if completed < total:
+        result = f"failed: {completed} of {total} tasks completed"
+        return replace(status, last_result=result, last_error=error[:MAX_ERROR])
+    if not total:
+        return replace(status, last_result="no task was run")
+    return replace(status, last_result="completed", last_success=time)
+
+
+def _rescheduled(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
+    paused = is_on(spec.annotations.labels, PAUSED_LABEL)
+    return replace(status, paused=paused, next_execution=None if paused else next_run(spec, now))
+
+
 def _started(status: JobStatus, now: int) -> JobStatus:
+    if status.last_result == "completed" and not (status.last_success or status.running):
+        status = replace(status, last_success=status.last_execution)  # 0.3 did not record it
     # The first run keeps the iteration for which ``docker service create`` waits.
     iteration = status.job_iteration if status.last_execution is None else _following(status)
     return replace(status, job_iteration=iteration, last_execution=now, running=True)

@@ -64,7 +64,9 @@ def create_service(tx: Transaction, spec: ServiceSpec, *, service_id: str) -> Se
         )
     service = edited(tx, Service(id=service_id, spec=spec, spec_version=Version()))
     if is_job(spec):
-        service = replace(service, job_status=schedules.first_status(spec, tx.now))
+        job = schedules.first_status(spec, tx.now)
+        status = schedules.update_status(job, tx.now)
+        service = replace(service, job_status=job, update_status=status)
     return tx.create(_with_endpoint(tx, service))
 
 
@@ -128,7 +130,8 @@ def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -
         raise PreconditionError(f"service {service.id} does not have a previous spec")
     updated = _with_spec(service, service.previous_spec)
     if failure:
-        updated = replace(updated, previous_spec=None, previous_spec_version=None)
+        spec = homes.keep_sticky(service.spec, updated.spec)
+        updated = replace(updated, spec=spec, previous_spec=None, previous_spec_version=None)
     else:
         updated = edited(tx, updated)
     message = failure or "manually requested rollback"
@@ -221,7 +224,7 @@ def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> No
     if service.job_status is not None:  # a job has no rolling update
         old = tx.services.require(service.id).spec
         job = schedules.after_update(service.job_status, old, service.spec, tx.now)
-        service, status = replace(service, job_status=job), None
+        service, status = replace(service, job_status=job), schedules.update_status(job, tx.now)
     tx.update(_with_endpoint(tx, replace(service, update_status=status)))
 
 

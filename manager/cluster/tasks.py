@@ -125,6 +125,17 @@ def ended_by_itself(task: Task) -> bool:
     return task.status.state in _OWN_ENDS
 
 
+def has_run(task: Task) -> bool:
+    """Return whether a task's node has reported that its command runs, or ran."""
+    status = task.status
+    if status.state is TaskState.FAILED:
+        return status.message == "started"  # a task that fails keeps its last message
+    if status.state in {TaskState.RUNNING, TaskState.COMPLETE}:
+        return True
+    has_container = status.container is not None and bool(status.container.container_id)
+    return status.state > TaskState.RUNNING and has_container
+
+
 def status_time(task: Task) -> int:
     """Return when a task reached its state, by the managers' clock if possible."""
     return task.status.applied_at or task.status.timestamp or task.meta.updated_at or 0

@@ -6,10 +6,12 @@ from manager.clock import Clock
 from manager.cluster.homes import release_slot
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient, required
+from manager.scheduler.drain import Effect, rehearse_drain
 from manager.scheduler.rebalance import Move, plan_moves, start_rebalance
 from manager.store import RepeatedError, Transaction
 from swarm.api.overswarm.v1 import slots_pb2 as pb
 from swarm.errors import PreconditionError
+from swarm.identity.ids import new_id
 
 
 class Slots:
@@ -26,7 +28,7 @@ class Slots:
         node_id = request.node_id and required(request.node_id, "node ID")
 
         def build(tx: Transaction) -> None:
-            release_slot(tx, tx.services.resolve(name), request.slot, node_id)
+            release_slot(tx, tx.services.resolve(name), request.slot, node_id, force=request.force)
 
         await self._client.write(caller, build)
         return pb.ReleaseSlotResponse()
@@ -52,4 +54,17 @@ class Slots:
                 pb.SlotMove(slot=task.slot, from_node_id=task.node_id, to_node_id=node_id)
                 for task, _, node_id in moves
             ]
+        )
+
+    async def ExplainDrain(
+        self, request: pb.ExplainDrainRequest, caller: Caller
+    ) -> pb.ExplainDrainResponse:
+        node_id = required(request.node_id, "node ID")
+
+        def build(tx: Transaction) -> list[Effect]:
+            return rehearse_drain(tx, node_id, new_id)
+
+        effects = await self._client.transact(caller, build)
+        return pb.ExplainDrainResponse(
+            effects=[pb.DrainEffect(**effect._asdict()) for effect in effects]
         )

@@ -7,7 +7,7 @@ gRPC API (``manager.rpc.scheduler``).
 - ``scheduler``: the loop, and the only module with I/O; ``executor`` writes its plans into transactions;
 - ``planner``: which slots a service has, and what happens to each; ``plan`` and ``slots`` are its data;
 - ``restarts``, ``updates``: restart policies and rolling updates; ``rebalance``: which slots to move;
-- ``runs``: the runs of a scheduled job;
+- ``runs``: the runs of a scheduled job; ``drain``: what a drain would do;
 - ``starts``: when a task may start; ``volumes``: why it waits for its data;
 - ``nodes``, ``capacity``: which node gets a task, and why none does.
 

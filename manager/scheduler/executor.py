@@ -12,6 +12,7 @@ from manager.cluster.services import roll_back_service
 from manager.cluster.tasks import (
     ended_by_itself,
     has_ended,
+    has_run,
     is_active,
     is_assigned,
     job_iteration,
@@ -70,7 +71,10 @@ def write_slots(
         if is_released or (slot.key in stored and _is_stale(slot, stored[slot.key])):
             outcome.is_complete = False
             continue
-        if slot.home and slot.stored_home is None:
+        if is_sticky(service.spec) and _has_new_evidence(slot, stored.get(slot.key, ())):
+            outcome.is_complete = False
+            continue
+        if slot.has_new_home:
             new_homes[slot.key[0]] = slot.home
         for task in slot.tasks:
             if task.id in slot.changes:
@@ -88,8 +92,6 @@ def write_slots(
                     desired_state=new.desired_state,
                 )
                 placer.place(placement, task_id, slot_state=slot.state, resources=new.resources)
-                if not slot.home:
-                    new_homes[slot.key[0]] = new.node_id
                 continue
             except PlacementError as error:
                 reason = f"{error.refusal.message}; {error.refusal.help}"
@@ -98,7 +100,7 @@ def write_slots(
                     continue
                 new = replace(new, error=f"no suitable node ({reason})")
         _write_pending(tx, _pending(tx, service, slot, new, task_id, hides_node=hides_nodes))
-    if new_homes and is_sticky(service.spec):
+    if new_homes:
         set_homes(tx, service, new_homes)
     return outcome
 
@@ -158,6 +160,14 @@ def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
         and not ended_by_itself(head)
         and any(task.id == head.id and ended_by_itself(task) for task in tasks)
     )
+
+
+def _has_new_evidence(slot: Slot, tasks: Sequence[Task]) -> bool:
+    """Return whether a task of a slot without a stored home has run since the plan was made."""
+    if slot.stored_home is not None and slot.stored_home.node_id:
+        return False
+    known = {task.id for task in slot.tasks if has_run(task)}
+    return any(has_run(task) and task.id not in known for task in tasks)
 
 
 def _active(tasks: Sequence[Task]) -> set[tuple[str, bool]]:

@@ -28,7 +28,7 @@ from manager.scheduler.capacity import Capacity
 from manager.scheduler.nodes import NodeChooser, has_engine_outage, runs_first_release
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import after_restart, delay_start, ended_unstarted
-from manager.scheduler.runs import end_of_run, plan_between_runs
+from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
@@ -60,8 +60,6 @@ def plan_service(
         refused: why tasks of the service could not be placed on some nodes recently, by node id.
         only: slots among the last plan's :attr:`~ServicePlan.steady` ones, if nothing but their tasks has changed.
     """
-    if (plan := plan_between_runs(service, now)) is not None:
-        return plan
     planner = _Planner(view, service, now, refused or {})
     return (planner.plan_slots(only) if only else None) or planner.plan_all()
 
@@ -76,6 +74,7 @@ class _Planner:
         self._refused = refused
         self._plan = ServicePlan()
         self._update = Update(service, now)
+        self._runs = Runs(view, service, now, self._plan)
         self._start_first = self._update.config.start_first and not must_stop_first(service.spec)
         self._satisfied: dict[str, bool] = {}
         self._is_sticky = is_sticky(service.spec)
@@ -120,6 +119,9 @@ class _Planner:
         service, plan = self._service, self._plan
         groups = group_by_slot(service, self._view.tasks.by_service(service.id))
         slots = {key: self._slot(key, groups[key]) for key in sorted(groups)}
+        if self._runs.is_idle:
+            self._runs.plan_next(slots.values())
+            return self._finish(slots.values())
         if service.job_status is not None:
             self._end_earlier_iterations(slots.values())
         frozen: list[Slot] = []
@@ -144,7 +146,8 @@ class _Planner:
         self._roll(wanted)
         self._start([*wanted, *frozen])
         plan.status = self._update.completion(wanted, plan)
-        plan.job = end_of_run(self._view, service, slots.values())
+        if self._runs.is_running:
+            self._runs.plan_end(slots.values(), awaits_nodes=self._awaits_nodes)
         if (
             service.spec.replicated is not None
             and len(wanted) == service.spec.replicated.replicas
@@ -156,7 +159,7 @@ class _Planner:
 
     def _slot(self, key: SlotKey, tasks: list[Task]) -> Slot:
         slot = Slot(self._view, self._service, key, tasks)
-        if self._is_sticky and key[0]:
+        if self._is_sticky and (key[0] or self._service.job_status is not None):
             slot.stick(self._homes.get(key[0]))
         return slot
 
@@ -224,7 +227,8 @@ class _Planner:
         if missing <= 0:
             return []
         pending = sum(slot.head is not None and not is_assigned(slot.head) for slot in used)
-        with_data = [] if has_stable_slots(spec) else sorted(self._homes.keys() - taken)
+        is_consecutive = has_stable_slots(spec) or spec.replicated_job is not None
+        with_data = [] if is_consecutive else sorted(self._homes.keys() - taken)
         taken.update(with_data)
         free = chain(with_data, (number for number in count(first) if number not in taken))
         added = []
@@ -325,7 +329,8 @@ class _Planner:
     def _successor(self, slot: Slot, head: Task) -> SlotState | None:
         """Return the slot's state for the next task; None if the restart policy allows none."""
         if ended_by_itself(head) and not slot.state.vacated:
-            return after_restart(head, slot.state, self._now)
+            is_given_up = self._runs.gives_up(head, slot.state)
+            return None if is_given_up else after_restart(head, slot.state, self._now)
         policy = restart_policy_of(head.spec)
         has_started = head.desired_state >= TaskState.RUNNING
         if not policy.after_failure and has_started and not slot.is_outdated:

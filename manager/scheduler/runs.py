@@ -3,53 +3,121 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 from typing import Final
 
-from manager.cluster.schedules import SECOND, start_run
-from manager.cluster.tasks import is_live
+from manager.cluster.schedules import end_run, is_scheduled, start_run, time_limit
+from manager.cluster.tasks import is_active, is_assigned, is_live, status_time
 from manager.scheduler.plan import ServicePlan
-from manager.scheduler.slots import Slot
-from manager.store import View
+from manager.scheduler.slots import Slot, is_global
+from manager.store import View, name_of
+from swarm.contract import TIMEOUT_LABEL
+from swarm.cron import SECOND
 from swarm.docker.jobs import job_size
-from swarm.model import JobStatus, NodeState, Service, Task, TaskState
+from swarm.model import JobStatus, NodeState, Service, SlotState, Task, TaskState
+from swarm.specs import restart_policy_of
 
 MAX_SLEEP: Final = 60 * SECOND
 """The clock may be set while a job waits for its time."""
 
 
-def plan_between_runs(service: Service, now: int) -> ServicePlan | None:
-    """Return the plan for a scheduled job that is not running; None for any other service."""
-    status = service.job_status
-    if status is None or status.next_execution is None or status.running:
-        return None
-    plan = ServicePlan()
-    if status.next_execution <= now:
-        plan.job = start_run(status, service.spec, now)
-    else:
-        plan.wake(min(status.next_execution, now + MAX_SLEEP))
-    return plan
+class Runs:
+    """Adds the start or the end of a run to a plan.
+
+    Attributes:
+        is_running: the service is a scheduled job with a run in progress.
+        is_idle: it is a scheduled job between two runs.
+    """
+
+    def __init__(self, view: View, service: Service, now: int, plan: ServicePlan) -> None:
+        self._view = view
+        self._service = service
+        self._now = now
+        self._plan = plan
+        self._status = status = service.job_status or JobStatus()
+        self._is_next_due = status.next_execution is not None and status.next_execution <= now
+        self.is_running = status.running
+        self.is_idle = is_scheduled(status) and not status.running
+
+    def plan_next(self, slots: Collection[Slot]) -> None:
+        """Stop what the last run has left, and begin the next one if it is due."""
+        for slot in slots:
+            for task in slot.tasks:
+                if is_active(task) and task.status.state is not TaskState.COMPLETE:
+                    slot.retire(task)
+        # In a global job, each node waits only for its own task.
+        must_wait = not is_global(self._service) and any(map(self._has_live_task, slots))
+        if self._is_next_due and not must_wait:
+            self._plan.job = start_run(self._status, self._service.spec, self._now)
+        self._wake(self._status.next_execution)
+
+    def gives_up(self, task: Task, state: SlotState) -> bool:
+        """Return whether a task that could be retried for ever must make way for the next run."""
+        policy = restart_policy_of(task.spec)
+        is_endless = not policy.max_attempts or policy.window > 0
+        return self._is_next_due and is_endless and state.restarts > 0
+
+    def plan_end(self, slots: Collection[Slot], *, awaits_nodes: bool) -> None:
+        """End the run if its tasks are done or its time is up.
+
+        Tasks without a node have until the next run is due, and the nodes have found the leader.
+        """
+        spec, status = self._service.spec, self._status
+        drops_pending = self._is_next_due and not awaits_nodes
+        is_busy = any(
+            self._has_live_task(slot)
+            or (slot.is_occupied and not (drops_pending and _is_pending(slot)))
+            for slot in slots
+        )
+        limit = time_limit(spec)
+        deadline = None if limit is None else (status.last_execution or 0) + limit
+        if is_busy and (deadline is None or self._now < deadline):
+            self._wake(deadline)
+            self._wake(status.next_execution)
+            return
+        used = [slot for slot in slots if slot.head is not None or slot.new is not None]
+        ends = [status_time(slot.head) for slot in used if slot.head and _is_complete(slot)]
+        total = max(len(used), job_size(spec).completions)
+        errors = [self._error(slot) for slot in used if not _is_complete(slot)]
+        errors = list(filter(None, errors))[:1]
+        if is_busy:
+            errors.insert(
+                0, f"it exceeded its time limit of {spec.annotations.labels[TIMEOUT_LABEL]}"
+            )
+        self._plan.job = end_run(
+            status,
+            completed=len(ends),
+            total=total,
+            error="; ".join(errors) or "a task was stopped, or its node was lost",
+            time=max(ends) if 0 < len(ends) == total else self._now,
+        )
+
+    def _error(self, slot: Slot) -> str:
+        """Return the latest error of a slot in this run."""
+        tasks = [
+            task
+            for task in slot.tasks
+            if task.status.err and task.job_iteration == self._status.job_iteration
+        ]
+        if not tasks:
+            return slot.new.error if slot.new else ""
+        task = max(tasks, key=status_time)
+        node = self._view.nodes.get(task.node_id)
+        return f"on {name_of(node) or node.id}: {task.status.err}" if node else task.status.err
+
+    def _wake(self, time: int | None) -> None:
+        if time is not None and time > self._now:
+            self._plan.wake(min(time, self._now + MAX_SLEEP))
+
+    def _has_live_task(self, slot: Slot) -> bool:
+        nodes = (self._view.nodes.get(task.node_id) for task in slot.tasks if is_live(task))
+        return any(node is not None and node.status.state is not NodeState.DOWN for node in nodes)
 
 
-def end_of_run(view: View, service: Service, slots: Collection[Slot]) -> JobStatus | None:
-    """Return the new status of a scheduled job if no task runs or is going to."""
-    status = service.job_status
-    if status is None or not status.running:
-        return None
-    if any(slot.is_occupied or any(_runs(view, it) for it in slot.tasks) for slot in slots):
-        return None
-    states = [slot.head.status.state for slot in slots if slot.head is not None]
-    done, total = (
-        states.count(TaskState.COMPLETE),
-        max(len(states), job_size(service.spec).completions),
-    )
-    if done < total:
-        result = f"failed: {done} of {total} tasks completed"
-    else:
-        result = "completed" if total else "no task was run"
-    return replace(status, running=False, last_result=result)
+def _is_pending(slot: Slot) -> bool:
+    if slot.new is not None:
+        return not slot.new.node_id
+    return slot.head is not None and not is_assigned(slot.head)
 
 
-def _runs(view: View, task: Task) -> bool:
-    node = view.nodes.get(task.node_id)
-    return is_live(task) and node is not None and node.status.state is not NodeState.DOWN
+def _is_complete(slot: Slot) -> bool:
+    return slot.head is not None and slot.head.status.state is TaskState.COMPLETE

@@ -6,7 +6,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
-from manager.cluster.tasks import ended_by_itself, is_active, is_assigned, is_current, status_time
+from manager.cluster.tasks import (
+    ended_by_itself,
+    has_run,
+    is_active,
+    is_assigned,
+    is_current,
+    status_time,
+)
 from manager.store import View
 from swarm.local_data import is_sticky
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
@@ -47,10 +54,12 @@ class Slot:
         new: the task that needs a node, if any.
         home: the node that has the data of a sticky slot; empty if it may run anywhere.
         stored_home: what the store says about that, which may be nothing yet.
+        has_new_home: a task has run at ``home``, which is now to be stored.
     """
 
     __slots__ = (
         "changes",
+        "has_new_home",
         "head",
         "home",
         "is_backing_off",
@@ -71,7 +80,7 @@ class Slot:
         self.head: Task | None = None
         self.home = self.move_to = ""
         self.stored_home: SlotHome | None = None
-        self.is_outdated = self.is_backing_off = False
+        self.is_outdated = self.is_backing_off = self.has_new_home = False
         self.state = EMPTY_STATE
         current: list[Task] = []
         best: tuple[object, ...] = ()
@@ -97,17 +106,25 @@ class Slot:
                 self.is_outdated, self.move_to = True, self.state.move_to
 
     def stick(self, stored: SlotHome | None) -> None:
-        """Tie the slot to its home. One that has only just become sticky stays where it runs, or last ran."""
+        """Tie the slot to its home; without one, to where a task runs, last ran or is starting."""
         self.stored_home = stored
-        if stored is not None:
+        if stored is not None and stored.node_id:
             self.home = stored.node_id
-        elif assigned := list(filter(is_assigned, self.tasks)):
-            self.home = max(assigned, key=_evidence_of_data).node_id
+            return
+        witnesses = [
+            task
+            for task in self.tasks
+            if (has_run(task) or task.status.state is TaskState.STARTING)
+            and (stored is None or is_active(task))  # a release has stopped the earlier tasks
+        ]
+        if witnesses:
+            best = max(witnesses, key=_evidence_of_data)
+            self.home, self.has_new_home = best.node_id, has_run(best)
 
     @property
     def has_changed(self) -> bool:
         """Whether anything is to be written."""
-        return bool(self.changes or self.new or (self.home and self.stored_home is None))
+        return bool(self.changes or self.new or self.has_new_home)
 
     def planned(self, task: Task) -> Task:
         """Return a task with the changes planned for it."""
@@ -177,7 +194,7 @@ def group_by_slot(service: Service, tasks: Iterable[Task]) -> dict[SlotKey, list
 def _evidence_of_data(task: Task) -> tuple[object, ...]:
     state = task.status.state
     is_serving = state is TaskState.RUNNING and is_active(task)
-    return is_serving, state is not TaskState.REJECTED, task.meta.created_at or 0
+    return is_serving, has_run(task), task.meta.created_at or 0
 
 
 def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:

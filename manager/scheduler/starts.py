@@ -55,10 +55,11 @@ class Starter:
                 if is_active(task) and is_live(task) and (stops or slot.new):
                     self.chooser().discount(task, stops=stops)
         # Room that an update has freed goes to the slot that it was taken from.
-        unassigned.sort(key=lambda entry: not entry[0].state.paced)
-        obstacle = why_wait(self.view, self.service, self._may_be_running)
+        # Slots with a home come first, so that the others spread around them.
+        unassigned.sort(key=lambda entry: (not entry[0].home, not entry[0].state.paced))
+        obstacles = why_wait(self.view, self.service, self._may_be_running)
         for slot, new in unassigned:
-            self._assign(slot, new, obstacle)
+            self._assign(slot, new, obstacles.get(None) or obstacles.get(slot.key[0], ""))
 
     def _may_start(self, slot: Slot, own: Task | None) -> bool:
         start_at = slot.state.start_at or 0

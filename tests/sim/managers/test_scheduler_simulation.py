@@ -8,7 +8,8 @@ from support.managers.scheduling import scenario
 
 from manager.cluster import file_versions, schedules
 from manager.process import task_reaper
-from manager.scheduler import planner
+from manager.scheduler import planner, slots, starts
+from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
@@ -31,7 +32,10 @@ def test_the_scheduler_keeps_its_rules(block):
         (planner, "ended_unstarted", lambda _: False, "tasks are created too fast"),
         (planner._Planner, "_must_leave", lambda *_: False, "a task stays on an excluded node"),
         (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
-        (planner, "end_of_run", lambda *_: None, "a run is lost"),
+        (planner, "must_stop_first", lambda _: False, "a volume has two writers"),
+        (starts, "why_wait", lambda *_: {}, "a volume has two writers"),
+        (slots, "has_run", lambda task: bool(task.node_id), "a home has no data"),
+        (Runs, "plan_end", lambda *_, **__: None, "a run is lost"),
         (schedules, "next_run", lambda _, after: after, "a run is early or repeated"),
         (planner._Planner, "_may_linger", lambda *_: False, "a drain causes an outage"),
         (file_versions, "unused", lambda _, ids: set(ids), "deleted while it is needed"),

@@ -16,10 +16,12 @@ from support.managers.scheduling.queries import (
 from support.managers.scheduling.services import labelled, scaled
 
 from manager.scheduler import rebalance
+from manager.scheduler.drain import rehearse_drain
 from manager.scheduler.rebalance import plan_moves
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import STICKY_LABEL
 from swarm.errors import PreconditionError
+from swarm.identity.ids import new_id
 from swarm.model import NodeAvailability, TaskState
 
 
@@ -119,3 +121,36 @@ def test_a_rebalance_never_leaves_data_behind(world):
             moves(world)
     deploy(world, labelled(spec, {STICKY_LABEL: "false"}))
     assert moves(world) == [(2, "n2")]
+
+
+def test_a_rehearsal_predicts_a_drain_and_changes_nothing(world):
+    for node_id in ("n2", "n3"):
+        world.set_availability(node_id, NodeAvailability.PAUSE)
+    sticky = {"overswarm.sticky": "true"}
+    for spec in (
+        world.spec("web", start_first=True),
+        world.spec("files", volume="uploads"),
+        world.spec("agent", "global"),
+        world.spec("once", condition="none"),
+        world.spec("pinned", constraints=["node.ip!=192.0.2.2"]),
+        labelled(world.spec("db"), sticky),
+        labelled(world.spec("dump", "job"), sticky | {"overswarm.schedule": "*/5 * * * *"}),
+    ):
+        deploy(world, spec)
+    world.run(100)
+    world.set_availability("n2", NodeAvailability.ACTIVE)
+    world.run(2)
+    before = world.store.snapshot()
+    effects = world.call(lambda tx: rehearse_drain(tx, "n1", new_id))
+    assert world.store.snapshot() == before
+    world.set_availability("n1", NodeAvailability.DRAIN)
+    world.run(5)
+    assert effects == [
+        ("agent", "stop", "the service is global", ""),
+        ("db.1", "wait", "its data is on this node", ""),
+        ("dump.0", "wait", "its next run needs this node's data", ""),
+        ("files.1", "move", "it leaves uploads behind", running(world, "files")[0].node_id),
+        ("once.1", "stop", "its restart policy allows no replacement", ""),
+        ("pinned.1", "wait", reasons(world, "pinned")[0], ""),
+        ("web.1", "move", "", running(world)[0].node_id),
+    ]

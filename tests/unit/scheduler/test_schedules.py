@@ -2,19 +2,29 @@
 
 from dataclasses import replace
 from datetime import datetime
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, reset_tzpath
 
 import pytest
-from support.managers.scheduling.queries import deploy, running, seconds_until, tasks
+from support.managers.scheduling.queries import deploy, end, running, seconds_until, tasks
+from support.managers.scheduling.queries import status as update_state
 from support.managers.scheduling.runs import OFTEN, RARELY
 from support.managers.scheduling.services import SECOND, labelled, make_spec, with_token
 
-from manager.cluster.schedules import RETRY_PAUSE, next_run, start_run
+from manager.cluster.schedules import MAX_ERROR, RETRY_PAUSE, end_run, next_run, start_run
 from manager.cluster.service_spec import check_service_spec
+from manager.cluster.services import create_service
 from manager.store import Store
-from swarm.contract import SCHEDULE_LABEL, STICKY_LABEL, TIMEZONE_LABEL
-from swarm.errors import InvalidArgumentError
-from swarm.model import JobStatus
+from swarm.contract import (
+    AGENT_VERSION_LABEL,
+    PAUSED_LABEL,
+    SCHEDULE_LABEL,
+    STICKY_LABEL,
+    TIMEOUT_LABEL,
+    TIMEZONE_LABEL,
+)
+from swarm.errors import InvalidArgumentError, PreconditionError
+from swarm.features import FEATURES_LABEL
+from swarm.model import EngineDescription, JobStatus, NodeDescription, NodeRole
 
 
 def job(expression, zone="UTC", mode="job"):
@@ -60,6 +70,105 @@ def test_a_run_that_is_due_waits_for_the_one_before(world):
     assert len(tasks(world)) == 2
 
 
+@pytest.mark.parametrize("obstacle", ["no room", "failures"])
+def test_one_node_does_not_hold_up_a_global_job(world, obstacle):
+    if obstacle == "no room":
+        deploy(world, world.spec("other", gpus=1))
+    deploy(world, labelled(world.spec("web", "global job", gpus=1), {SCHEDULE_LABEL: OFTEN}))
+    for _ in range(120):
+        world.run(0.5)
+        for task in running(world):
+            if task.node_id == "n1" and task.id in world.agents.containers:
+                end(world, task)
+    assert world.checker.counts["scheduled runs"] >= 5
+    assert status(world).last_result == "failed: 2 of 3 tasks completed"
+    assert obstacle == "failures" or "on n1: no suitable node" in status(world).last_error
+
+
+@pytest.mark.parametrize("mode", ["job", "global job"])
+def test_a_run_that_hangs_is_stopped_and_the_last_success_is_kept(world, mode):
+    labels = {SCHEDULE_LABEL: RARELY, TIMEOUT_LABEL: "0.1m2s"}
+    deploy(world, labelled(world.spec("web", mode), labels))
+    seconds_until(world, lambda: status(world).last_success)
+    success = status(world).last_success
+    deploy(world, labelled(world.spec("web", mode, behaviour="hangs"), labels))
+    world.change_leader()
+    world.run(10)
+    assert not running(world)
+    assert status(world).last_error == "it exceeded its time limit of 0.1m2s"
+    assert status(world).last_success == success < status(world).last_finished
+    world.agents.is_calm = True
+    world.run(300)
+    assert (status(world).last_result, status(world).last_error) == ("completed", "")
+
+
+def test_a_paused_job_runs_only_by_force_and_makes_up_for_nothing(world):
+    labels = {SCHEDULE_LABEL: RARELY, PAUSED_LABEL: "yes"}
+    deploy(world, labelled(world.spec("web", "job"), labels))
+    world.run(700)
+    assert (tasks(world), status(world).next_execution) == ([], None)
+    deploy(world, labelled(world.spec("web", "job"), labels))
+    world.run(600)
+    world.update("web", lambda spec: labelled(spec, {PAUSED_LABEL: "no"}))
+    world.run(10)
+    assert len(tasks(world)) == 1
+    world.run(300)
+    assert len(tasks(world)) == 2
+
+
+def test_clients_wait_only_for_a_run_that_they_have_forced(world):
+    first, forced = (labelled(world.spec("web", "job"), {SCHEDULE_LABEL: RARELY}) for _ in "12")
+    for spec, state in ((first, "completed"), (forced, None), (forced, "completed")):
+        deploy(world, spec)
+        assert update_state(world) == state
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        {SCHEDULE_LABEL: "@daily"},
+        {TIMEOUT_LABEL: "1h"},
+        {PAUSED_LABEL: "true"},
+        {STICKY_LABEL: "true"},
+    ],
+)
+def test_a_manager_of_the_previous_release_would_ignore_these(world, labels):
+    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.3.0", FEATURES_LABEL: "scheduling"})
+    old = NodeDescription(engine=engine)
+    world.edit_node("n1", lambda node: replace(node, role=NodeRole.MANAGER, description=old))
+    with pytest.raises(PreconditionError, match=r"n1 runs Overswarm 0\.3"):
+        world.call(lambda tx: create_service(tx, labelled(job(RARELY), labels), service_id="web"))
+
+
+def test_a_long_error_is_cut():
+    ended = end_run(JobStatus(), completed=0, total=1, error="x" * 5000, time=1)
+    assert len(ended.last_error) == MAX_ERROR
+
+
+@pytest.mark.parametrize(
+    ("name", "hours"),
+    [
+        ("@hourly", 1),
+        ("@daily", 24),
+        ("@Midnight", 24),
+        ("@weekly", 72),
+        ("@monthly", 31 * 24),
+        ("@yearly", 365 * 24),
+    ],
+)
+def test_named_schedules(name, hours):
+    assert next_run(job(name), 0) == hours * 3600 * SECOND
+
+
+def test_time_zones_do_not_depend_on_the_host():
+    reset_tzpath([])
+    ZoneInfo.clear_cache()
+    try:
+        assert next_run(job("@daily", "US/Pacific"), 0) == 8 * 3600 * SECOND
+    finally:
+        reset_tzpath()
+
+
 def test_a_snapshot_keeps_what_the_previous_release_does_not_know(world):
     world.put_config("a", b"1")
     deploy(world, labelled(world.spec("db"), {STICKY_LABEL: "true"}))
@@ -94,9 +203,10 @@ def test_a_leader_without_the_time_zone_says_so():
         ("30 * * * *", "2025-10-26T02:30+02:00", "2025-10-26T02:30+01:00"),
     ],
 )
-def test_daylight_saving_time(expression, after, wanted):
+@pytest.mark.parametrize("seconds", ["", "0 "])
+def test_daylight_saving_time(seconds, expression, after, wanted):
     start = int(datetime.fromisoformat(after).timestamp()) * SECOND
-    time = next_run(job(expression, "Europe/Paris"), start) // SECOND
+    time = next_run(job(seconds + expression, "Europe/Paris"), start) // SECOND
     assert (
         datetime.fromtimestamp(time, ZoneInfo("Europe/Paris")).isoformat(timespec="minutes")
         == wanted
@@ -107,6 +217,9 @@ def test_daylight_saving_time(expression, after, wanted):
     ("spec", "error"),
     [
         (job("61 * * * *"), r"not a cron expression \(bad minute\)"),
+        (job("@reboot"), "unknown schedule '@reboot'; use a cron expression or one of @hourly"),
+        (labelled(job(RARELY), {TIMEOUT_LABEL: "60"}), "must be a positive duration"),
+        (labelled(job(RARELY), {TIMEOUT_LABEL: "0s"}), "must be a positive duration"),
         (job(""), "not a cron expression"),
         (job("1," * 200 + "1 * * * *"), "longer than 256"),
         (job("* * */20 * 1L"), "matches no date"),

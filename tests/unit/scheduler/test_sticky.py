@@ -3,14 +3,23 @@
 from dataclasses import replace
 
 import pytest
-from support.managers.scheduling.queries import deploy, reasons, running
+from support.managers.scheduling.queries import (
+    deploy,
+    reasons,
+    running,
+    seconds_until,
+    status,
+    tasks,
+)
+from support.managers.scheduling.runs import OFTEN
 from support.managers.scheduling.services import labelled, scaled
 
 from manager.cluster import homes
+from manager.cluster.nodes import remove_node
 from manager.cluster.service_spec import check_service_spec
 from manager.cluster.services import create_service, remove_service
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import AGENT_VERSION_LABEL, STICKY_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.local_data import risk_of
 from swarm.model import EngineDescription, NodeAvailability, NodeDescription, NodeRole
@@ -35,7 +44,8 @@ def test_a_slot_waits_for_its_node_until_it_is_released(world):
     assert reasons(world) == [
         (
             "waiting for node n1, which has this slot's data and is down;"
-            " 'swarm service release web.1' starts it elsewhere without the data"
+            " 'swarm service release web.1' starts it elsewhere without the data;"
+            " add --to NODE if that node has a copy"
         )
     ]
     world.release("web", 1, "n3")
@@ -63,6 +73,75 @@ def test_a_slot_says_why_it_waits_and_returns(world, cause, reason):
     world.set_label("n1", "yes")
     world.run(5)
     assert places(world) == {1: "n1"}
+
+
+def stored_homes(world):
+    return {home.slot: home.node_id for home in world.store.view.clusters.only().slot_homes}
+
+
+@pytest.mark.parametrize("behaviour", ["rejected", "fails unstarted", "dropped", "slow"])
+def test_a_node_where_nothing_has_run_is_no_home(world, behaviour):
+    world.create(labelled(world.spec("web", behaviour=behaviour), STICKY))
+    world.run(0.5)
+    world.cut_off("n1")
+    world.agents.is_calm = True
+    assert not stored_homes(world)
+    world.run(20)
+    assert places(world) == stored_homes(world) == {1: "n2"}
+
+
+def test_a_slot_that_becomes_sticky_during_a_drain_returns_to_its_data(world):
+    spec = world.spec("web", volume="data")
+    deploy(world, spec)
+    world.set_availability("n1", NodeAvailability.DRAIN)
+    seconds_until(world, lambda: not running(world))
+    deploy(world, labelled(spec, STICKY))
+    assert (places(world), stored_homes(world)) == ({}, {1: "n1"})
+
+
+def test_a_running_slot_is_moved_only_by_force(world):
+    deploy(world, labelled(world.spec("web", volume="data"), STICKY))
+    before = running(world)
+    world.call(lambda tx: homes.release_slot(tx, tx.services.require("web"), 1, "n1"))
+    world.release("web", 1, "n2")
+    world.run(5)
+    assert running(world) == before
+    world.release("web", 1, "n2", force=True)
+    world.run(5)
+    assert places(world) == {1: "n2"}
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_home_that_joins_again_is_offered_but_not_assumed(world, is_removed):
+    deploy(world, labelled(world.spec("web"), STICKY))
+    world.rejoin("n1")
+    world.run(10)
+    world.give_up("n1")
+    if is_removed:
+        world.call(lambda tx: remove_node(tx, "n1", {}, force=False))
+    world.run(1)
+    assert "node n1, which has this slot's data and has joined again" in reasons(world)[0]
+    world.follow_advice()
+    world.run(2)
+    assert places(world) == {1: "n1+0"}
+
+
+def test_an_automatic_rollback_keeps_a_service_sticky(world):
+    world.set_availability("n1", NodeAvailability.PAUSE)
+    deploy(world, world.spec("web"))
+    world.set_availability("n1", NodeAvailability.ACTIVE)
+    deploy(world, labelled(world.spec("web", behaviour="rejected", action="rollback"), STICKY))
+    world.run(30)
+    assert (status(world), places(world)) == ("rollback_completed", {1: "n2"})
+
+
+def test_the_runs_of_a_sticky_job_stay_on_their_nodes(world):
+    world.set_availability("n1", NodeAvailability.PAUSE)
+    deploy(world, labelled(world.spec("web", "job", 2), STICKY | {SCHEDULE_LABEL: OFTEN}))
+    world.run(15)
+    world.set_availability("n1", NodeAvailability.ACTIVE)
+    world.run(20)
+    assert [(task.slot, task.node_id) for task in tasks(world)] == [(0, "n2"), (1, "n3")] * 3
 
 
 def test_a_slot_does_not_forget_a_node_that_was_removed(world):

@@ -1,7 +1,7 @@
 """The data of a sticky slot has one writer."""
 
 import pytest
-from support.managers.scheduling.queries import deploy, running
+from support.managers.scheduling.queries import deploy, reasons, running
 from support.managers.scheduling.services import labelled
 
 from manager.cluster.services import roll_back_service
@@ -44,3 +44,16 @@ def test_a_slot_with_a_volume_stops_first_in_updates_and_rollbacks(world, volume
 def test_which_services_could_have_two_writers(world, settings, labels, fix):
     risks = two_writers(labelled(world.spec("web", **{"volume": "data"} | settings), labels))
     assert fix in risks[0].fix if fix else not risks
+
+
+def test_a_redeployed_slot_waits_for_its_predecessor_on_a_node_that_returns(world):
+    deploy(world, labelled(world.spec("web", replicas=2, volume="data"), STICKY))
+    world.cut_off("n1")
+    world.run(6)
+    world.redeploy("web")
+    world.run(5)
+    world.reconnect("n1")
+    world.run(0.1)
+    assert "of the removed service web to stop on n1" in reasons(world, "web-0")[0]
+    world.run(5)
+    assert len(running(world, "web-0")) == 2

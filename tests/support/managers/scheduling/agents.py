@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from swarm.model import Task, TaskState, TaskStatus
+from swarm.model import ContainerStatus, Task, TaskState, TaskStatus
 
 _EARLY_ENDS = {
     "rejected": TaskState.REJECTED,
@@ -34,6 +34,7 @@ class Agents:
     Attributes:
         containers: by task id, until they have ended.
         cut_off: ids of the nodes that the managers cannot reach. Their containers go on running.
+        started: ids of the tasks whose command was started.
         is_calm: all tasks work, whatever their revision says.
     """
 
@@ -41,6 +42,7 @@ class Agents:
         self._world = world
         self._rng = world.rng
         self._seen = set()
+        self.started = set()
         self._unreported = {}
         self.containers = {}
         self.cut_off = set()
@@ -95,6 +97,10 @@ class Agents:
             self._later(container, grace, lambda it: self.end(it, TaskState.SHUTDOWN))
         elif desired is TaskState.RUNNING and container.state is TaskState.READY:
             container.state = TaskState.STARTING
+            self.started.add(container.task.id)
+            self._world.checker.data.started(container)
+            if self._behaviour(container) == "slow":
+                self._report(container.task, TaskState.STARTING)
             self._later(container, 500, self._started)
 
     def _prepared(self, container):
@@ -119,6 +125,8 @@ class Agents:
         self._report(container.task, TaskState.RUNNING)
         if behaviour in {"crashes", "crashes later"}:
             after(500 if behaviour == "crashes" else 15_000, lambda: self._exit(container))
+        elif behaviour == "hangs":
+            return
         elif behaviour == "exits" or container.task.job_iteration is not None:
             after(3000, lambda: self._exit(container, TaskState.COMPLETE))
 
@@ -135,6 +143,9 @@ class Agents:
             stored = tx.tasks.get(task.id)
             if stored is not None and stored.status.state < state:
                 status = TaskStatus(state=state, timestamp=tx.now, applied_at=tx.now)
+                if task.id in self.started:
+                    container = ContainerStatus(container_id=task.id)
+                    status = replace(status, message="started", container=container)
                 tx.update(replace(stored, status=status))
 
         self._world.write(build)

@@ -18,7 +18,7 @@ CONSTRAINTS = {
     "node.labels.ok==yes": lambda node: node.spec.annotations.labels["ok"] == "yes",
     "node.role!=nothing": lambda _: True,
     "Node.ID!=n1": lambda node: node.id != "n1",
-    "node.ip!=192.0.2.2": lambda node: node.id != "n2",
+    "node.ip!=192.0.2.2": lambda node: node.status.addr != "192.0.2.2",
 }
 SLACK = 3 * SECOND // 2
 """How old the state may be on which a commit was planned: a round, or a retry after a lost answer."""
@@ -295,13 +295,15 @@ class Checker:
 
     def _stopped(self, service, slot, record, task):
         """The task is told to shut down."""
-        if task.status.state is not RUNNING or not self._is_in_place(service, task):
+        is_displaced = self.data.is_released(task) or not self._is_in_place(service, task)
+        if task.status.state is not RUNNING or is_displaced:
             record.taken &= any(map(is_active, self._tasks(service, slot)))
             return
         others = [it for it in self._tasks(service, slot) if is_active(it)]
         if service.job_status or any(it.status.state is RUNNING for it in others):
             return
-        start_first = self._world.revision_of(service.spec.task).start_first
+        revision = self._world.revision_of(service.spec.task)
+        start_first = revision.start_first and not (revision.volume and is_sticky(service))
         starts = (
             self._running_since.get(it.id, 0)
             for it in self._tasks(service, slot)
@@ -482,6 +484,7 @@ class Checker:
             if (
                 (slot[1] == node.id or isinstance(slot[1], int))
                 and node.spec.availability is NodeAvailability.ACTIVE
+                and node.id not in self._world.left
                 and allows(service.spec.task, node)
                 and not (revision.gpus and any(other.gpus for other in others))
                 and not (revision.host_port and any(other.host_port for other in others))
@@ -496,6 +499,9 @@ class Checker:
         if running and (may_be_old or is_same(running[0].spec, service.spec.task)):
             return
         if self._is_pending(service, slot) and not self._has_room(service, slot):
+            home = homes_of(self._view, service.spec).get(slot[1])
+            is_lost = home is not None and home.node_id in self._world.left
+            self.require(not is_lost, "a slot waits for a host that is back", slot)
             return
         is_over = (record.ended is not None and not self._may_restart(record, 0, SLACK)) or any(
             self._world.revision_of(task.spec).condition == "none"

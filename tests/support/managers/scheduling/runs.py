@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from support.managers.scheduling.services import SECOND
-from swarm.contract import SCHEDULE_LABEL
-from swarm.model import NodeState, Service, Task, TaskState
+from swarm.contract import SCHEDULE_LABEL, TIMEOUT_LABEL
+from swarm.model import Node, NodeState, Service, Task, TaskState
 
 OFTEN, RARELY = "*/10 * * * * *", "*/5 * * * *"
 PERIODS = {OFTEN: 10 * SECOND, RARELY: 300 * SECOND}
+LIMIT = 8
+"""Seconds, for the jobs that have a time limit."""
 SLACK = 2 * SECOND
 """A round of the scheduler, or a retry after a lost answer."""
 
@@ -30,19 +32,29 @@ class RunRules:
         elif isinstance(new, Task) and old is None and new.service_id in self._due:
             status = self._world.store.view.services.require(new.service_id).job_status
             self._checker.require(status.running, "a task starts between two runs", new.id)
+        elif isinstance(old, Task) and old.service_id in self._due and _is_stopping(old):
+            self._idle_since[old.service_id] = self._world.now()
+        elif isinstance(new, Node) and new.status.state is NodeState.DOWN:
+            for task in filter(_is_stopping, self._world.store.view.tasks.by_node(new.id)):
+                self._idle_since[task.service_id] = self._world.now()
 
     def check_converged(self):
         for service_id, due in self._due.items():
-            status = self._world.store.view.services.require(service_id).job_status
             is_on_time = self._world.now() < max(due, self._idle_since[service_id]) + SLACK
             tasks = self._world.store.view.tasks.by_service(service_id)
-            is_busy = status.running and any(it.status.state <= TaskState.RUNNING for it in tasks)
+            is_busy = any(
+                TaskState.ASSIGNED <= it.status.state <= TaskState.RUNNING for it in tasks
+            )
             self._checker.require(is_on_time or is_busy, "a run is lost", service_id)
 
     def _job_changed(self, old, job):
         require, now, status = self._checker.require, job.meta.updated_at, job.job_status
         schedule = job.spec.annotations.labels[SCHEDULE_LABEL]
-        if old is None or old.spec.annotations.labels.get(SCHEDULE_LABEL) != schedule:
+        if (
+            old is None
+            or old.job_status.paused
+            or old.spec.annotations.labels.get(SCHEDULE_LABEL) != schedule
+        ):
             self._due[job.id], self._idle_since[job.id] = _after(now, schedule), now
         if old is None:
             return
@@ -64,11 +76,20 @@ class RunRules:
             require(not running, "two runs overlap", running)
         elif old.job_status.running and not status.running:
             self._idle_since[job.id] = now
+            if TIMEOUT_LABEL in job.spec.annotations.labels:
+                took = now - status.last_execution
+                require(took < LIMIT * SECOND + SLACK, "a run exceeds its time limit", job.id)
+            is_success = status.last_success != old.job_status.last_success
+            require(is_success == (status.last_result == "completed"), "a wrong success", status)
             own = [task for task in tasks if task.job_iteration == status.job_iteration]
             done = {task.slot for task in own if task.status.state is TaskState.COMPLETE}
             if status.last_result == "completed" and job.spec.replicated_job:
                 wanted = job.spec.replicated_job.total_completions
                 require(len(done) >= wanted, "a failed run is reported as completed", job.id)
+
+
+def _is_stopping(task):
+    return task.status.state <= TaskState.RUNNING < task.desired_state
 
 
 def _after(time, schedule):

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from manager.cluster.services import roll_back_service
 from support.managers.scheduling.checks import CONSTRAINTS, Checker
-from support.managers.scheduling.runs import OFTEN, RARELY
+from support.managers.scheduling.runs import LIMIT, OFTEN, RARELY
 from support.managers.scheduling.services import (
     constrained,
     constraints_of,
@@ -15,7 +15,7 @@ from support.managers.scheduling.services import (
     with_token,
 )
 from support.managers.scheduling.world import running_world
-from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL, TIMEOUT_LABEL
 from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription
 
 ACTIONS = 7
@@ -43,6 +43,8 @@ def simulate(seed, checker=Checker):
             user.maintain("a")
         elif seed % 10 == 3:
             user.schedule("a")
+        elif seed % 10 in {5, 7}:
+            user.keep_data("a")
         else:
             user.create("a")
         if seed % 4 == 0:
@@ -52,10 +54,17 @@ def simulate(seed, checker=Checker):
             user.act()
             world.run(world.rng.choice(PAUSES))
         world.agents.is_calm = True
-        for node_id in sorted(world.agents.cut_off):
+        for node_id in sorted(world.agents.cut_off - world.left):
             world.reconnect(node_id)
         if seed % 10 == 3:
             world.update("a", lambda spec: labelled(spec, {SCHEDULE_LABEL: RARELY}))
+        if world.left:
+            world.run(120)
+            for node_id in sorted(world.left):
+                world.give_up(node_id)
+            world.run(5)
+            world.checker.last_action = world.now()
+            world.follow_advice()
         world.run(600)
         world.checker.check_converged()
         return world
@@ -80,6 +89,7 @@ class _User:
         self._world = world
         self._choice = world.rng.choice
         self._modes = {}
+        self._volume = ""
         extensions = (
             self._stick,
             self._release,
@@ -121,17 +131,32 @@ class _User:
             world.set_availability("n1", NodeAvailability.DRAIN)
 
     def schedule(self, name):
-        self._modes[name] = self._choice(("job", "global job"))
+        self._modes[name], self._volume = self._choice(("job", "global job")), "data"
         spec = self._spec(name, self._choice((1, 2, 3)), (), faulty=0.3)
-        self._world.create(labelled(spec, {SCHEDULE_LABEL: OFTEN}))
+        labels = {SCHEDULE_LABEL: OFTEN} | self._choice(({}, {TIMEOUT_LABEL: f"{LIMIT}s"}))
+        if spec.replicated_job and self._choice((True, False)):
+            labels[STICKY_LABEL] = "true"
+        self._world.create(labelled(spec, labels))
         self._actions += (self._leader, self._lost_answer, self._token) * 2
+
+    def keep_data(self, name):
+        """Run a database, mostly sticky from the start, through drains, rejoins and redeployments."""
+        self._modes[name], self._volume = "replicated", "data"
+        spec = self._spec(name, self._choice((1, 1, 2)), (), faulty=0.3)
+        sticky = self._choice(("true", "true", "true", "false"))
+        self._world.create(labelled(spec, {STICKY_LABEL: sticky}))
+        self._actions += (self._rejoin, self._redeploy, self._connection) * 3
+        self._actions += (self._stick, self._availability, self._release, self._advice) * 2
 
     def act(self):
         action = self._choice(self._actions)
         self._world.checker.counts[f"fault {action.__name__[1:].replace('_', ' ')}"] += 1
         self._world.checker.last_action = self._world.now()
-        nodes = [node.id for node in self._world.store.view.nodes]
-        action(self._choice(list(self._modes)), self._choice(nodes))
+        nodes = [
+            node.id for node in self._world.store.view.nodes if node.id not in self._world.left
+        ]
+        if nodes:  # else all are joining again
+            action(self._choice(list(self._modes)), self._choice(nodes))
 
     def _spec(self, name, replicas, constraints, faulty, **fixed):
         choice = self._choice
@@ -149,6 +174,7 @@ class _User:
             "action": choice(("pause", "rollback", "rollback", "continue")),
             "ratio": choice((0, 0, 0.4)),
             "start_first": choice((False, False, True)),
+            "volume": self._volume,
         }
         return self._world.spec(name, self._modes[name], replicas, constraints, **settings | fixed)
 
@@ -169,7 +195,7 @@ class _User:
             self._world.update(name, lambda spec: scaled(spec, replicas))
 
     def _roll_back(self, name, _):
-        self._world.write(lambda tx: roll_back_service(tx, tx.services.require(name)))
+        self._world.write(lambda tx: roll_back_service(tx, tx.services.resolve(name)))
 
     def _resume(self, name, _):
         self._world.update(name, lambda spec: spec)
@@ -197,7 +223,19 @@ class _User:
         self._world.rebalance(name)
 
     def _release(self, name, node_id):
-        self._world.release(name, self._choice((1, 2)), self._choice(("", node_id)))
+        target, force = self._choice(("", node_id)), self._choice((False, True))
+        self._world.release(name, self._choice((1, 2)), target, force=force)
+
+    def _rejoin(self, _, node_id):
+        self._world.rejoin(node_id)
+
+    def _redeploy(self, name, _):
+        self._world.redeploy(name)
+
+    def _advice(self, *_):
+        self._world.run(2)  # the messages may not reflect the last action yet
+        self._world.checker.last_action = self._world.now()
+        self._world.follow_advice()
 
     def _label(self, _, node_id):
         self._world.set_label(node_id, self._choice(("yes", "no", "no")))

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+import re
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -13,7 +14,8 @@ from manager.clock import Clock
 from manager.cluster.file_versions import update_file
 from manager.cluster.homes import release_slot
 from manager.cluster.runtime_spec import files_of
-from manager.cluster.services import create_service, update_service
+from manager.cluster.services import create_service, remove_service, update_service
+from manager.cluster.tasks import give_up_task
 from manager.process import task_reaper
 from manager.scheduler import scheduler
 from manager.scheduler.rebalance import plan_moves, start_rebalance
@@ -22,6 +24,7 @@ from support.managers.clock import VirtualClock
 from support.managers.loop import VirtualLoop
 from support.managers.scheduling.agents import Agents
 from support.managers.scheduling.checks import Checker
+from support.managers.scheduling.data import host_of
 from support.managers.scheduling.services import MS, SECOND, Revision, make_spec, with_configs
 from swarm import model
 from swarm.contract import UPDATABLE_LABEL
@@ -65,6 +68,7 @@ class World:
 
     Attributes:
         latency: longest time that a commit takes, in milliseconds.
+        left: ids of the nodes whose hosts have left the swarm.
         loses_answer: the next commit succeeds, but its writers get an error.
     """
 
@@ -76,6 +80,7 @@ class World:
         self.agents = Agents(self)
         self.checker = checker(self)
         self.revisions = {}
+        self.left = set()
         self.latency = 0
         self.loses_answer = False
         self._watch = self.store.watch()
@@ -170,7 +175,7 @@ class World:
 
     def update(self, name, change):
         def build(tx):
-            service = tx.services.require(name)
+            service = tx.services.resolve(name)
             update_service(tx, service, _mounting(tx, change(service.spec)))
 
         self.write(build)
@@ -196,19 +201,52 @@ class World:
 
     def rebalance(self, name):
         def build(tx):
-            service = tx.services.require(name)
+            service = tx.services.resolve(name)
             self.checker.moves.planned(tx, service, plan_moves(tx, service, tx.now))
             start_rebalance(tx, service)
 
         self.write(build)
 
-    def release(self, name, slot, node_id=""):
+    def release(self, name, slot, node_id="", *, force=False):
         def build(tx):
-            if tx.tasks.by_slot(name, slot):
-                release_slot(tx, tx.services.require(name), slot, node_id)
-                self.checker.data.released(tx, name, slot, node_id)
+            service = tx.services.resolve(name)
+            if tx.tasks.by_slot(service.id, slot):
+                release_slot(tx, service, slot, node_id, force=force)
+                self.checker.data.released(tx, service, slot, node_id)
 
         self.write(build)
+
+    def redeploy(self, name):
+        """Remove a service, and create it again while its tasks are still stopping."""
+        new_id = f"{name}-{next(self._numbers)}"
+
+        def build(tx):
+            service = tx.services.resolve(name)
+            remove_service(tx, service.id)
+            create_service(tx, service.spec, service_id=new_id)
+
+        self.write(build)
+
+    def rejoin(self, node_id):
+        """Have a host leave, which ends its containers without a report, and join as a new node."""
+        new_id = f"{host_of(node_id)}+{next(self._numbers)}"
+        self.left.add(node_id)
+        self.cut_off(node_id)
+        for container in list(self.agents.containers.values()):
+            if container.task.node_id == node_id:
+                self.agents.end(container)
+        self.write(lambda tx: tx.create(replace(_node(int(host_of(node_id)[1:])), id=new_id)))
+
+    def give_up(self, node_id):
+        self.write(lambda tx: [give_up_task(tx, task.id) for task in tx.tasks.by_node(node_id)])
+
+    def follow_advice(self):
+        """Run the commands that waiting tasks suggest after their home has joined again."""
+        for task in self.store.view.tasks:
+            command = re.search(r"'swarm service release (\S+)\.(\d+) --to (\S+)'", task.status.err)
+            if command and task.service_id in self.store.view.services:
+                self.checker.data.advised(task, command[3])
+                self.release(command[1], int(command[2]), command[3])
 
     def edit_node(self, node_id, change):
         self.write(lambda tx: tx.update(change(tx.nodes.require(node_id))))
@@ -267,6 +305,7 @@ def _node(number):
         spec=model.NodeSpec(annotations=model.Annotations(labels={"ok": "yes"})),
         status=model.NodeStatus(state=NodeState.READY, addr=f"192.0.2.{number % 256}"),
         description=model.NodeDescription(
-            resources=model.Resources(generic=(model.GenericResource(named_resource_spec=gpu),))
+            hostname=f"n{number}",
+            resources=model.Resources(generic=(model.GenericResource(named_resource_spec=gpu),)),
         ),
     )

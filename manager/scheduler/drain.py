@@ -1,0 +1,91 @@
+"""What a drain would do, according to the plans that would carry it out."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Literal, NamedTuple
+
+from manager.cluster.homes import homes_of
+from manager.cluster.services import has_external_scheduler
+from manager.cluster.tasks import is_active, is_live
+from manager.scheduler.executor import write_slots
+from manager.scheduler.planner import plan_service
+from manager.store import Transaction, View
+from swarm.local_data import is_sticky, unprotected_data
+from swarm.model import NodeAvailability, Service, Task
+
+
+class Effect(NamedTuple):
+    """What becomes of a slot; ``slots.proto`` describes the fields."""
+
+    name: str
+    action: Literal["move", "stop", "wait", "stay"]
+    detail: str = ""
+    to_node_id: str = ""
+
+
+class _UndoError(Exception):
+    """Ends a rehearsal."""
+
+
+def rehearse_drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> list[Effect]:
+    """Return the effects of a drain, and leave the transaction as it was."""
+    effects: list[Effect] = []
+    with contextlib.suppress(_UndoError), tx.part():
+        effects += _drain(tx, node_id, new_id)
+        raise _UndoError
+    return effects
+
+
+def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> list[Effect]:
+    node = tx.nodes.require(node_id)
+    tx.update(replace(node, spec=replace(node.spec, availability=NodeAvailability.DRAIN)))
+    local: dict[str, dict[int, Task]] = {}
+    for task in tx.tasks.by_node(node_id):
+        if is_active(task) and is_live(task):
+            local.setdefault(task.service_id, {})[task.slot] = task
+    effects: list[Effect] = []
+    for service in tx.services.all():
+        tasks = local.get(service.id, {})
+        if tasks and not has_external_scheduler(tx, service):
+            plan = plan_service(tx, service, tx.now)
+            write_slots(tx, service, plan.slots, new_id, hides_nodes=plan.hides_nodes)
+        effects += (_effect(tx, service, task) for task in tasks.values())
+        effects += _later_runs(tx, service, node_id, tasks)
+    return sorted(effects)
+
+
+def _effect(view: View, service: Service, task: Task) -> Effect:
+    spec = service.spec
+    is_numbered = spec.replicated is not None or spec.replicated_job is not None
+    name = spec.annotations.name + (f".{task.slot}" if is_numbered else "")
+    if has_external_scheduler(view, service):
+        return Effect(name, "stay", "its external scheduler decides")
+    if not is_numbered:
+        return Effect(name, "stop", "the service is global")
+    successors = [
+        other
+        for other in view.tasks.by_slot(service.id, task.slot)
+        if is_active(other)
+        and other.node_id != task.node_id
+        and other.job_iteration == task.job_iteration
+    ]
+    if not successors:
+        return Effect(name, "stop", "its restart policy allows no replacement")
+    if node_id := successors[0].node_id:
+        data = ", ".join(unprotected_data(spec))
+        return Effect(name, "move", data and f"it leaves {data} behind", node_id)
+    reason = "its data is on this node" if is_sticky(spec) else successors[0].status.err
+    return Effect(name, "wait", reason)
+
+
+def _later_runs(
+    view: View, service: Service, node_id: str, running: dict[int, Task]
+) -> Iterator[Effect]:
+    if service.job_status is None or service.job_status.next_execution is None:
+        return
+    for slot, home in homes_of(view, service.spec).items():
+        if home.node_id == node_id and slot not in running:
+            yield Effect(f"{home.service}.{slot}", "wait", "its next run needs this node's data")
