@@ -25,23 +25,31 @@ BURST: Final = 30.0
 STREAMS: Final = 64
 """Open streams of responses. An agent needs eight, twice as many while it connects again, and one for each command."""
 
+UPLOADS: Final = 192
+"""Open streams of requests. An agent has up to 64 for logs and 32 for commands."""
+
+UPLOAD_FACTOR: Final = 32
+"""How much higher their rates are: this output is passed on to a client, and is not stored."""
+
 
 class Quota:
-    """Counts the calls of each worker. Times are in seconds."""
+    """Counts the calls of each worker. ``factor`` multiplies the rates. Times are in seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, streams: int = STREAMS, factor: int = 1) -> None:
+        self._max_streams = streams
+        self._factor = factor
         self._paid_until: dict[str, float] = {}
         self._streams: Counter[str] = Counter()
 
     @contextmanager
     def stream(self, node_id: str) -> Iterator[None]:
-        """Count a stream of responses while the block runs. Each costs time whenever something changes.
+        """Count a stream while the block runs.
 
         Raises:
             ExhaustedError: the worker has too many.
         """
-        if self._streams[node_id] >= STREAMS:
-            raise ExhaustedError(f"node {node_id} already has {STREAMS} open streams")
+        if self._streams[node_id] >= self._max_streams:
+            raise ExhaustedError(f"node {node_id} already has {self._max_streams} open streams")
         self._streams[node_id] += 1
         try:
             yield
@@ -55,6 +63,7 @@ class Quota:
         if node_id not in self._paid_until:
             # Who has asked for little lately needs no entry.
             self._paid_until = {key: end for key, end in self._paid_until.items() if end > now}
-        end = max(self._paid_until.get(node_id, now), now) + 1 / CALLS + size / BYTES
+        cost = (1 / CALLS + size / BYTES) / self._factor
+        end = max(self._paid_until.get(node_id, now), now) + cost
         self._paid_until[node_id] = end
         return max(end - now - BURST, 0.0)

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import ExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
+from urllib.parse import quote
 
 import grpc
 import grpc.aio
@@ -26,7 +27,7 @@ from google.protobuf.message import DecodeError, Message
 from manager.dispatcher.admission import TermEndedError
 from manager.rpc.access import Access, Authorize, Caller, access_of
 from manager.rpc.forwarding import LEADER_CHANGED, Context, Forwarder
-from manager.rpc.quota import Quota
+from manager.rpc.quota import UPLOAD_FACTOR, UPLOADS, Quota
 from swarm.contract import FROM_MANAGER_KEY, RETRY_AFTER_KEY
 from swarm.errors import (
     BusyError,
@@ -48,6 +49,8 @@ STOP_SECONDS: Final = 0.5
 HEARTBEAT: Final = "Heartbeat"
 
 MAX_METADATA: Final = 16 * 1024
+MAX_ERROR: Final = 7000
+"""Bytes of an error on the wire. From 8 KiB on, clients get a transport error in its place."""
 OPTIONS: Final = grpc_options.ACCEPT_PINGS
 
 log = structlog.get_logger(__name__)
@@ -97,6 +100,7 @@ class RpcServer:
     on_fatal: Callable[[InvariantError], None]
     forwarder: Forwarder | None = None
     quota: Quota = field(default_factory=Quota)
+    uploads: Quota = field(default_factory=lambda: Quota(streams=UPLOADS, factor=UPLOAD_FACTOR))
     pacer: Pacer = field(default_factory=Pacer)
     """Calls of workers and strangers begin one by one, because thousands can arrive at once. Heartbeats do not wait:
     they take little time, and a node that gets no answer gives up its session."""
@@ -138,7 +142,7 @@ class RpcServer:
 
                 async def answer() -> Any:
                     parse = _parse_stream_untrusted if method.client_streaming else _parse_untrusted
-                    response = handler(parse(method, request), caller)
+                    response = handler(parse(method, metered), caller)
                     if not method.server_streaming:
                         return await response
                     async with aclosing(response):
@@ -146,13 +150,12 @@ class RpcServer:
                             await context.write(message)
                     return None
 
-                size = 0 if method.client_streaming else len(request)
-                async with self._within_quota(caller, size, stream=method.server_streaming):
+                async with self._within_quota(caller, method, request) as metered:
                     if access.leader and self.forwarder is not None:
                         if check is not None and not caller.forwarded:
                             check(method.name, lambda: _parse_untrusted(method, request))
                         return await self.forwarder.call_leader(
-                            method, request, caller, context, answer
+                            method, metered, caller, context, answer
                         )
                     return await answer()
             except Exception as error:  # noqa: BLE001  # every failure becomes a status
@@ -170,37 +173,53 @@ class RpcServer:
 
     @asynccontextmanager
     async def _within_quota(
-        self, caller: Caller, size: int, *, stream: bool
-    ) -> AsyncGenerator[None]:
-        """Let a worker wait that asks for too much, and refuse further streams of responses."""
+        self, caller: Caller, method: MethodDescriptor, request: Any
+    ) -> AsyncGenerator[Any]:
+        """Throttle a worker and limit its streams. Yield the request, or the stream of them."""
         identity = caller.peer.identity
         worker = identity is not None and identity.role is Role.WORKER
         if identity is None or (worker and caller.call != HEARTBEAT):
             await self.pacer.next()
         if identity is None or not worker:
-            yield
+            yield request
             return
         # A worker that has much to report is not down.
         key = f"{identity.node_id}/{caller.call == HEARTBEAT}"
+        size = 0 if method.client_streaming else len(request)
         delay = self.quota.count(key, size, asyncio.get_running_loop().time())
         if delay > 0:
             log.debug("rpc.delayed", node=identity.node_id, rpc=caller.call, seconds=delay)
             await asyncio.sleep(delay)
-        with self.quota.stream(identity.node_id) if stream else nullcontext():
-            yield
+        with ExitStack() as streams:
+            if method.server_streaming:
+                streams.enter_context(self.quota.stream(identity.node_id))
+            if method.client_streaming:
+                streams.enter_context(self.uploads.stream(identity.node_id))
+                request = self._throttled(identity.node_id, request)
+            yield request
+
+    async def _throttled(
+        self, node_id: str, requests: AsyncIterator[bytes]
+    ) -> AsyncIterator[bytes]:
+        now = asyncio.get_running_loop().time
+        async for request in requests:
+            if delay := self.uploads.count(node_id, len(request), now()):
+                await asyncio.sleep(delay)
+            yield request
 
     async def _fail(self, method: MethodDescriptor, error: Exception, context: Context) -> None:
         """End a call with the status of an error."""
         if isinstance(error, grpc.aio.AbortError):  # the call has already ended
             raise error
         if isinstance(error, SwarmError) and not isinstance(error, InvariantError):
-            log.debug("rpc.failed", rpc=method.full_name, code=error.status, detail=str(error))
+            text = _shortened(str(error))
+            log.debug("rpc.failed", rpc=method.full_name, code=error.status, detail=text)
             if method.server_streaming:  # thousands of streams end with a leader's term
                 await self.pacer.next()
             metadata = [(FROM_MANAGER_KEY, str(isinstance(error, LEADER_CHANGED)).lower())]
             if isinstance(error, BusyError | TermEndedError) and error.retry_after is not None:
                 metadata.append((RETRY_AFTER_KEY, f"{error.retry_after:.1f}"))
-            await context.abort(grpc.StatusCode[error.status], str(error), tuple(metadata))
+            await context.abort(grpc.StatusCode[error.status], text, tuple(metadata))
         log.error("rpc.internal_error", rpc=method.full_name, exc_info=error)
         if isinstance(error, InvariantError):
             self.on_fatal(error)
@@ -215,6 +234,14 @@ async def serve(server: grpc.aio.Server, started: asyncio.Event) -> None:
         await server.wait_for_termination()
     finally:
         await server.stop(STOP_SECONDS)
+
+
+def _shortened(text: str) -> str:
+    """Cut out the middle of an error that quotes a long value."""
+    text = text.encode(errors="replace").decode()
+    if len(text) <= MAX_ERROR and len(quote(text, safe=" ,:")) <= MAX_ERROR:
+        return text
+    return f"{text[:250]} ... {text[-250:]}"
 
 
 def _unsupported(_request: Message, _caller: Caller) -> Any:

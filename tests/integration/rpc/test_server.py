@@ -14,6 +14,7 @@ import pytest
 from grpc_health.v1 import health_pb2 as grpc_health_pb2
 
 from manager.rpc.access import Access, Authorize, Caller, Metadata
+from manager.rpc.quota import Quota
 from manager.rpc.server import MAX_REQUEST_BYTES, RpcServer, RpcService
 from swarm import errors
 from swarm.api.docker.swarmkit import (
@@ -21,6 +22,8 @@ from swarm.api.docker.swarmkit import (
     dispatcher_pb2_grpc,
     health_pb2,
     health_pb2_grpc,
+    logbroker_pb2,
+    logbroker_pb2_grpc,
 )
 from swarm.errors import InvariantError, PermissionDeniedError, SwarmError
 from swarm.identity.certs import Identity, PeerIdentity, Role
@@ -170,6 +173,42 @@ async def test_heartbeats_do_not_wait_for_other_work_of_nodes(directory: Path) -
         await stub.Heartbeat(dispatcher_pb2.HeartbeatRequest(), timeout=20)
         with pytest.raises(grpc.aio.AioRpcError, match="Deadline Exceeded"):
             await stub.UpdateTaskStatus(dispatcher_pb2.UpdateTaskStatusRequest(), timeout=0.1)
+    await running.stop(None)
+
+
+@pytest.mark.parametrize("value", ["x" * 100_000, "\U0001f40b" * 2000, "\udcff"], ids=len)
+async def test_an_error_arrives_whatever_it_quotes(directory: Path, value: str) -> None:
+    error = errors.InvalidArgumentError(f"name {value} is invalid")
+    async with serving(directory, Handler(error), _never) as stub:
+        code, text = await outcome(stub)
+    assert (code, text[:5], text[-11:]) == ("INVALID_ARGUMENT", "name ", " is invalid")
+
+
+async def test_the_uploads_of_a_worker_are_limited(directory: Path, monkeypatch) -> None:
+    received = asyncio.Queue()
+
+    class Broker(_Heartbeats):
+        async def PublishLogs(self, requests, caller):  # noqa: N802
+            async for request in requests:
+                received.put_nowait(request.subscription_id)
+
+    monkeypatch.setattr("manager.rpc.quota.BYTES", 1)
+    identity = Identity(node_id="n1", cluster_id="c1", role=Role.WORKER)
+    caller = Caller(peer=PeerIdentity(address="192.0.2.1:1", identity=identity))
+    server = RpcServer(authorize=lambda *_: caller, on_fatal=_never, uploads=Quota(streams=1))
+    descriptor = logbroker_pb2.DESCRIPTOR.services_by_name["LogBroker"]
+    running = server.build([RpcService(descriptor=descriptor, handler=Broker())])
+    running.add_insecure_port(f"unix:{directory}/s")
+    await running.start()
+    async with grpc.aio.insecure_channel(f"unix:{directory}/s") as channel:
+        stub = logbroker_pb2_grpc.LogBrokerStub(channel)
+        upload = stub.PublishLogs()
+        for text in ("small", "large" * 1000):
+            await upload.write(logbroker_pb2.PublishLogsMessage(subscription_id=text))
+        assert await received.get() == "small"
+        assert await stub.PublishLogs().code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert received.empty()
+        upload.cancel()
     await running.stop(None)
 
 
