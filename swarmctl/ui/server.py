@@ -56,6 +56,7 @@ class UiServer:
 
     def __init__(self, source: Collected) -> None:
         self.secret = secrets.token_urlsafe(24)
+        self._home = f"/{secrets.token_hex(12)}/"
         self._source = source
         self._files = {
             file.name: file.read_bytes()
@@ -65,7 +66,8 @@ class UiServer:
 
     def application(self) -> web.Application:
         application = web.Application(middlewares=[self._guard])
-        application.add_routes([web.get("/{name:[a-z.]*}", self._page)])
+        for home in ("/", self._home):
+            application.router.add_get(home + "{name:[a-z.]*}", self._page)
         return application
 
     async def answer(self, request: web.BaseRequest, name: str) -> web.StreamResponse:
@@ -87,18 +89,26 @@ class UiServer:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if secrets.compare_digest(request.query.get("secret", "").encode(), self.secret.encode()):
-            response = web.Response(status=302, headers=HEADERS | {"Location": "/"})
-            response.set_cookie(COOKIE, self.secret, httponly=True, samesite="Strict")
+        if self._is_secret(request.query.get("secret", "")):
+            # Browsers send a cookie to every port of a host, and other users can listen on one.
+            # So a browser's cookie is limited to a path that they cannot guess.
+            home = self._home if "text/html" in request.headers.get("Accept", "") else "/"
+            response = web.Response(status=302, headers=HEADERS | {"Location": home})
+            response.set_cookie(COOKIE, self.secret, path=home, httponly=True, samesite="Strict")
             return response
-        if not secrets.compare_digest(
-            request.cookies.get(COOKIE, "").encode(), self.secret.encode()
+        # request.cookies keeps only the last of a name, which may be from an earlier run.
+        cookies = request.headers.get("Cookie", "").split(";")
+        if not any(
+            self._is_secret(cookie.strip().removeprefix(f"{COOKIE}=")) for cookie in cookies
         ):
             text = (
                 "Open the address that 'swarm ui' printed: it contains the secret for this page.\n"
             )
             return web.Response(status=403, text=text, headers=HEADERS)
         return await handler(request)
+
+    def _is_secret(self, text: str) -> bool:
+        return text.isascii() and secrets.compare_digest(text, self.secret)
 
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
         """Send the state and then its changes as server-sent events."""

@@ -82,7 +82,7 @@ class Browser:
         page.on("request", lambda request: self.requests.append(request.url))
         await page.goto(f"{self.address}?secret={server.secret}")
         if path:
-            await page.goto(self.address + path)
+            await page.goto(page.url.partition("#")[0] + path)
         await page.wait_for_selector(".tabs button")
         return page
 
