@@ -45,6 +45,21 @@ MAX_CONTAINER_TEXT: Final = 400
 PORT_PROTOCOLS: Final = ("tcp", "udp", "sctp")
 ANY_ADDRESS: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0"))
 
+_METADATA_SERVICES: Final = tuple(
+    ipaddress.ip_network(prefix)
+    for prefix in (
+        "100.100.100.200",  # Alibaba
+        "168.63.129.16",  # Azure
+        "fd00:42::42",  # Scaleway
+        "fd00:a9fe:a9fe::1",  # Akamai
+        "fd00:c1::a9fe:a9fe",  # Oracle
+        "fd00:ec2::/32",  # Amazon
+        "fd20:ce::254",  # Google
+    )
+)
+"""Those that are not link-local."""
+_NAT64: Final = ipaddress.ip_network("64:ff9b::/96")
+
 _NAME: Final = re.compile(r"[a-zA-Z0-9][-_.a-zA-Z0-9]{0,252}", re.ASCII)
 _HOST_LABEL: Final = r"(?!-)[-_a-z0-9]{1,63}(?<!-)"
 _HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}$)(?:{_HOST_LABEL}\.)+(?=[a-z]){_HOST_LABEL}")
@@ -213,6 +228,10 @@ def matches_name(pattern: str, name: str) -> bool:
 
 def can_be_named(address: IPAddress) -> bool:
     """Return whether a host name can allow an address. Its owner must not be able to choose a cloud's metadata service."""
+    if address in _NAT64:
+        address = ipaddress.IPv4Address(address.packed[-4:])
+    if any(address in prefix for prefix in _METADATA_SERVICES):
+        return False
     local = (address.is_loopback, address.is_link_local, address.is_unspecified)
     return not (any(local) or address.is_multicast or getattr(address, "ipv4_mapped", None))
 

@@ -165,3 +165,10 @@ def test_any_text_is_refused_or_survives_formatting(text):
     except InvalidArgumentError:
         return
     assert parse_allow(format_rules(rules)) == rules
+
+
+def test_no_name_allows_a_metadata_service():
+    allowed = {"100.100.100.201", "fd00:1::254", "64:ff9b::192.0.2.1"}
+    services = {"169.254.169.254", "100.100.100.200", "168.63.129.16", "64:ff9b::169.254.169.254"}
+    services |= {"fd00:ec2::254", "fd00:ec2::23", "fd20:ce::254", "fe80::a9fe:a9fe"}
+    assert {text for text in allowed | services if policy.can_be_named(ip_address(text))} == allowed
