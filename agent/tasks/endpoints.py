@@ -11,7 +11,7 @@ from agent.networks.allocation import allocated_addresses
 from agent.networks.expected import TaskEndpoint
 from agent.networks.network import is_overlay, overlay_network
 from agent.tasks import spec
-from swarm.docker.task_templates import task_name
+from agent.tasks.names import container_name
 from swarm.errors import InvalidArgumentError
 from swarm.model import NetworkAttachment, PublishMode, Task
 from swarm.policy import OUTBOUND
@@ -54,7 +54,7 @@ def task_endpoints(
             request=AttachRequest(
                 target=assigned.network.id,
                 container_id=container_id,
-                container_name=task_name(task),
+                container_name=container_name(task),
                 netns="",
                 aliases=(hostname,) if hostname else (),
                 outbound=False,

@@ -163,7 +163,7 @@ def container_request(
         "User": spec.user,
         "Tty": spec.tty,
         "OpenStdin": spec.open_stdin,
-        "Labels": {**spec.labels, **task.annotations.labels, **task_labels(task)},
+        "Labels": {**task.annotations.labels, **spec.labels, **task_labels(task)},
         "ExposedPorts": {target: {} for target in ports},
         "NetworkingConfig": {"EndpointsConfig": dict(list(network.endpoints.items())[:1])},
         "HostConfig": {

@@ -239,3 +239,10 @@ def test_what_a_node_cannot_do_is_refused() -> None:
         image_spec.container_spec(Task(spec=TaskSpec(container=b"\xff")), "w1")
     with pytest.raises(InvalidArgumentError, match="Nothing"):
         image_spec.container_spec(task(specs_pb2.ContainerSpec(env=["A={{.Nothing}}"])), "w1")
+
+
+def test_a_scheduler_cannot_override_the_labels_of_the_container() -> None:
+    assigned = task(specs_pb2.ContainerSpec(image="nginx", labels={"public": "no"}))
+    given = Annotations(labels={"public": "yes", "rack": "4"})
+    labels = request_for(replace(assigned, annotations=given))["Labels"]
+    assert (labels["public"], labels["rack"]) == ("no", "4")
