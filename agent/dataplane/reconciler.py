@@ -7,6 +7,7 @@ change is undone and nothing is remembered. A caller that is cancelled only lose
 from __future__ import annotations
 
 import contextlib
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -71,6 +72,8 @@ MAX_EXAMINED: Final = 1024
 ROLL_CALL_NETWORKS: Final = 3
 """Networks on which one node is asked for an answer."""
 
+ENGINE_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|(docker|(cni-)?podman|cni)\d+")
+
 T = TypeVar("T")
 
 
@@ -129,8 +132,7 @@ class Reconciler:
         found = {
             each.target
             for each in routes
-            if each.target.version == 4
-            and not each.interface.startswith(("docker", "br-", "podman", "cni"))
+            if each.target.version == 4 and not ENGINE_BRIDGE.fullmatch(each.interface)
         }
         new = not found <= self._known_routes
         self._known_routes |= found
@@ -178,12 +180,14 @@ class Reconciler:
         return tuple(network.endpoints) if network else ()
 
     def stats(self, others: DataplaneStats) -> DataplaneStats:
+        """Add the reconciler's numbers. Any thread may call this, so it iterates over copies."""
+        networks = self._networks.copy().values()
         return replace(
             others,
-            networks=len(self._networks),
-            endpoints=sum(len(network.endpoints) for network in self._networks.values()),
-            peers=sum(len(network.remote) for network in self._networks.values()),
-            path_mtu=min(self.underlay.path_mtus.values(), default=0),
+            networks=len(networks),
+            endpoints=sum(len(network.endpoints) for network in networks),
+            peers=sum(len(network.remote) for network in networks),
+            path_mtu=min(self.underlay.path_mtus.copy().values(), default=0),
             software_checksums=not self.underlay.checksum_offload,
             operations=self._runner.operations,
         )

@@ -547,3 +547,35 @@ def test_damage_of_a_device_is_repaired_with_its_rules(
         kernel.delete_link(held, device)
     assert reconciler.check_router(network.id).failures == ()
     assert_in_wanted_state(reconciler, kernel)
+
+
+@pytest.mark.parametrize(
+    ("interface", "is_reported"),
+    [
+        *((name, True) for name in ("eth1", "br-lan", "br-ex", "br-0", "docker-lan", "cnic0")),
+        *((name, False) for name in ("br-0123456789ab", "docker0", "docker_gwbridge")),
+        *((name, False) for name in ("podman1", "cni-podman0", "cni0")),
+    ],
+)
+def test_new_routes_are_reported_unless_an_engine_added_them(
+    settings, kernel, interface, is_reported
+):
+    reconciler = Reconciler(settings, kernel)
+    reconciler.read_host_routes()
+    kernel.routes = lambda: (HostRoute(ipaddress.ip_network("10.0.1.0/24"), interface, True),)
+    assert reconciler.read_host_routes() is is_reported
+    assert not reconciler.read_host_routes()
+
+
+def test_statistics_can_be_read_while_the_worker_adds_a_network(make, settings, kernel):
+    reconciler = Reconciler(settings, kernel)
+    reconciler.put_network(make.network(1))
+
+    class Interrupted(dict):
+        def __len__(self):
+            reconciler.put_network(make.network(2))  # the threads switch at this moment
+            return 0
+
+    reconciler._networks[make.network(1).id].endpoints = Interrupted()
+    assert reconciler.stats(DataplaneStats()).networks == 1
+    assert reconciler.stats(DataplaneStats()).networks == 2
