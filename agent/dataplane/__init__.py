@@ -23,13 +23,15 @@ Each network has a router in a network namespace of its own, with a VXLAN device
 container. There is no bridge: each container has a host route, so there is no port limit, and only groups are flooded.
 
 - ``dataplane``: the asynchronous interface; ``model``: its arguments and results; ``names``: of the kernel objects.
-- ``reconciler`` runs in the thread of ``worker``. ``repair`` has it check what other programs may have changed, together
+- ``reconciler`` (routers and local endpoints), ``remote`` and ``takeover`` run in the thread of
+  ``worker``. ``repair`` checks what other programs may have changed, together
   with the tables of :mod:`agent.nft`. ``paths`` probes the paths to other nodes, and ``mtu`` derives the MTU.
 - ``plan``: kernel objects as values (``objects``), those that a network needs (``wanted``, with ``firewall``, ``multicast``
   and ``gateways``), and the ``planner``. ``examination`` and ``delivery`` explain where packets are lost.
   ``roll_call`` is the packet that tells an absent agent from a dead host.
 - ``host``: ``encryption`` keeps encrypted networks inside IPsec, ``senders`` accepts VXLAN packets from cluster members
   only, and ``outbound`` connects containers with the world outside the overlay.
+  ``mesh`` is the routing mesh's link. ``underlay`` and ``routes`` follow the host's configuration.
 - ``kernel``: ``kernel`` manages the routers' namespaces and keeps :mod:`agent.fastpath` in step. ``runner`` runs plans
   with ``observer`` and ``executor``. ``features`` and ``preflight`` check the host.
 - ``drivers``: a container's interface, IPsec, the host's routes and forwarding, iptables and firewalld.

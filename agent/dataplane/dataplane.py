@@ -10,13 +10,15 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import structlog
 
+from agent.dataplane import remote, takeover
 from agent.dataplane.drivers import drops
+from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.kernel import preflight
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, IpsecKey, LocalEndpoint
 from agent.dataplane.names import HOST
 from agent.dataplane.paths import Paths
 from agent.dataplane.plan.objects import Sysctl
-from agent.dataplane.reconciler import Reconciler, missing_address
+from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.worker import Worker
 from agent.nft import Table
@@ -37,6 +39,13 @@ def _in_worker(
         return await self._call(method, *args, **kwargs)
 
     return call
+
+
+def _in_part(
+    select: Callable[[Reconciler], Callable[P, T]],
+) -> Callable[Concatenate[Dataplane, P], Coroutine[Any, Any, T]]:
+    """Do the same for a method of one of the reconciler's parts."""
+    return _in_worker(lambda node, /, *args, **kwargs: select(node)(*args, **kwargs))
 
 
 class Dataplane:
@@ -105,24 +114,24 @@ class Dataplane:
             return ""
         problems = self._worker.reconciler.tables.problems.copy().items()
         shared = (text for (place, _), text in problems if not place.startswith("/"))
-        return next(shared, self._worker.reconciler.mesh_problem)
+        return next(shared, self._worker.reconciler.mesh.problem)
 
-    default_mtu = _in_worker(Reconciler.default_mtu)
     counters = _in_worker(Reconciler.counters)
-    outbound_addresses = _in_worker(Reconciler.outbound_addresses)
     settle = _in_worker(Reconciler.settle)
-    reconcile = _in_worker(Reconciler.reconcile)
+    reconcile = _in_worker(takeover.reconcile)
     put_network = _in_worker(Reconciler.put_network)
     remove_network = _in_worker(Reconciler.remove_network)
     detach = _in_worker(Reconciler.detach)
-    change_remote_endpoints = _in_worker(Reconciler.change_remote_endpoints)
+    change_remote_endpoints = _in_worker(remote.change_remote_endpoints)
     change_vips = _in_worker(Reconciler.change_vips)
     set_routes = _in_worker(Reconciler.set_routes)
-    set_members = _in_worker(Reconciler.set_members)
-    disable_forwarding = _in_worker(Reconciler.disable_forwarding)
-    connect_mesh = _in_worker(Reconciler.connect_mesh)
-    disconnect_mesh = _in_worker(Reconciler.disconnect_mesh)
     examine_path = _in_worker(Reconciler.examine_path)
+    default_mtu = _in_part(lambda node: node.underlay.default_mtu)
+    outbound_addresses = _in_part(lambda node: node.outbound.addresses)
+    set_members = _in_part(lambda node: node.senders.set_members)
+    disable_forwarding = _in_part(lambda node: node.forwarding.disable)
+    connect_mesh = _in_part(lambda node: node.mesh.connect)
+    disconnect_mesh = _in_part(lambda node: node.mesh.disconnect)
 
     # --- life cycle --------------------------------------------------------------------------
 
@@ -135,8 +144,8 @@ class Dataplane:
         async with self._worker.running(self._settings):
             try:
                 await self.run_in_router(HOST, drops.stop)
-                await self._call(Reconciler.read_host_routes)
-                await self._call(Reconciler.underlay_changed)
+                await self._call(lambda node: node.routes.read())
+                await self._call(lambda node: node.underlay.has_changed())
                 self._ready.set()
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._repairs.run())
@@ -167,7 +176,7 @@ class Dataplane:
         Raises:
             HostError: something that every network needs is missing; the text says what helps.
         """
-        warnings = await self._call(Reconciler.preflight)
+        warnings = await self._call(lambda node: preflight.run(self._settings, node.kernel))
         if self._settings.raise_limits:
             limits = {path: str(minimum) for path, minimum in preflight.LIMITS}
             self.keep_sysctls(limits, are_minimums=True)
@@ -213,7 +222,7 @@ class Dataplane:
             InvalidArgumentError: there are too many keys, or two with the same lamport time.
         """
         wanted = tuple(keys)
-        await self._call(Reconciler.set_keys, wanted, time.monotonic())
+        await self._call(lambda node: node.encryption.set_keys(wanted, time.monotonic()))
         log.info("ipsec.rekeyed", lamport=sorted(key.lamport for key in wanted))
 
     async def tables(

@@ -339,7 +339,7 @@ class WantedState:
     routes: tuple[tuple[str, IPNetwork, IPAddress], ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class ReconcileFailure:
     """An object that is not in its wanted state, and why."""
 

@@ -14,11 +14,11 @@ import structlog
 
 from agent.dataplane import names
 from agent.dataplane.drivers import drops
-from agent.dataplane.kernel.path_probe import PathProber, PathResult
+from agent.dataplane.kernel.path_probe import PathProber, PathResult, send_vxlan
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.names import HOST
-from agent.dataplane.plan import firewall
+from agent.dataplane.plan import firewall, roll_call
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.watched import next_poll
@@ -35,6 +35,8 @@ SILENT_AFTER: Final = 2
 """Probes without an answer after which a path counts as cut."""
 ROLL_CALLS: Final = 3
 """How often in a second a node is asked whether its kernel is there, because packets get lost."""
+ROLL_CALL_NETWORKS: Final = 3
+"""Networks on which one node is asked for an answer."""
 
 log = structlog.get_logger(component="agent.dataplane")
 
@@ -79,7 +81,7 @@ class Paths:
         ``only_due`` leaves out paths that were probed recently.
         """
         async with self._probing:
-            known = await self._worker.call(Reconciler.vteps)
+            known = await self._worker.call(lambda node: node.networks.vteps())
             if only_due and self._is_up_to_date(known):
                 return 0
             prober, answers = await self._open_prober(), 0
@@ -135,8 +137,8 @@ class Paths:
                             HOST, lambda nft: drops.finish(nft, sock, silent)
                         )
                         trace = await asyncio.shield(stopping)
-        device_mtu = await self._worker.call(lambda reconciler: reconciler.underlay.device_mtu())
-        found = []
+        device_mtu = await self._worker.call(lambda node: node.underlay.device_mtu())
+        probes = []
         for vtep, result in results.items():
             heard = vtep in trace.seen or prober.heard.get(vtep, 0.0) > start
             facts = ProbeFacts(
@@ -155,12 +157,12 @@ class Paths:
                 )
                 self.next_probe[vtep] = time.monotonic() + PROBE_INTERVAL[0]
                 self._unanswered[vtep] = 0
-            found.append(facts)
-        return tuple(found)
+            probes.append(facts)
+        return tuple(probes)
 
     async def peers(self) -> tuple[PeerFacts, ...]:
         """Return what the paths to other nodes carry."""
-        vteps = await self._worker.call(Reconciler.vteps)
+        vteps = await self._worker.call(lambda node: node.networks.vteps())
         received = await self._received(vteps)
         return tuple(
             PeerFacts(
@@ -175,10 +177,21 @@ class Paths:
         """Return the nodes whose kernels send anything through the tunnel within a second, if they are asked to."""
         before = await self._received(vteps)
         for _ in range(ROLL_CALLS):
-            await self._worker.call(Reconciler.call_roll, vteps)
+            await self._worker.call(self._call_roll, vteps)
             await asyncio.sleep(1 / ROLL_CALLS)
         after = await self._received(vteps)
         return {vtep for vtep in vteps if after[vtep] > before[vtep]}
+
+    def _call_roll(self, node: Reconciler, vteps: Collection[IPAddress]) -> None:
+        """Ask some nodes for an answer, each on the oldest networks that it shares with this one."""
+        asked: Counter[IPAddress] = Counter()
+        for network_id, network in node.networks.items():
+            is_ingress = network_id == node.mesh.network_id
+            for vtep in network.vteps.intersection(vteps):
+                packet = roll_call.packet(network, vtep, is_ingress=is_ingress)
+                if packet is not None and asked[vtep] < ROLL_CALL_NETWORKS:
+                    asked[vtep] += 1
+                    send_vxlan(self._settings, packet, vtep, encrypted=network.requested.encrypted)
 
     async def _received(self, vteps: Collection[IPAddress]) -> dict[IPAddress, int]:
         """Return the bytes that have arrived from each node."""
@@ -190,7 +203,7 @@ class Paths:
         return {vtep: received.get(str(vtep), 0) + bypassed[vtep] for vtep in vteps}
 
     async def _open_prober(self, others: Collection[IPAddress] = ()) -> PathProber | None:
-        device = await self._worker.call(Reconciler.open_probe_device, others)
+        device = await self._worker.call(lambda node: node.underlay.open_probe_device(others))
         if device is None or self._paused:
             return None
         if self._prober is None:
@@ -199,7 +212,9 @@ class Paths:
 
     async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
         """Adapt the networks to what a path carries; return whether that is new."""
-        changed = await self._worker.call(Reconciler.apply_path_result, vtep, result)
+        changed = await self._worker.call(
+            lambda node: node.underlay.apply_path_result(vtep, result)
+        )
         if changed:
             log.warning("path.changed", peer=str(vtep), **asdict(result))
             await self._adapt()

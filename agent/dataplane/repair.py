@@ -20,7 +20,7 @@ from agent.dataplane.names import HOST
 from agent.dataplane.plan.objects import OUTBOUND
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.watch.container_monitor import Port
-from agent.dataplane.watch.monitor import Topic
+from agent.dataplane.watch.monitor import Notifications, Topic
 from agent.dataplane.watch.sysctl_monitor import Polled, SysctlMonitor
 from agent.dataplane.worker import Worker
 from agent.processes import readable
@@ -33,7 +33,7 @@ CONTAINERS_PER_STEP: Final = 32
 """Container interfaces that are checked in one step of the worker; an attach waits no longer than that."""
 
 POLL_INTERVAL: Final = 1.0
-"""Seconds between two looks at what sends no notifications: sysctls, the routers' files and iptables-legacy."""
+"""Polling interval in seconds, for sysctls, the routers' files and iptables-legacy."""
 
 CONTAINER_DELAY: Final = 0.5
 """Seconds more before a repair inside a container, where a script often changes the network in several commands."""
@@ -88,16 +88,16 @@ class Repairs:
     async def check(self) -> CheckResult:
         """Compare the kernel with the wanted state, repair it, and return what was wrong."""
         await self._follow_host()
-        steps = [await self._check(Reconciler.check_encryption, time.monotonic())]
+        steps = [await self._check(lambda node: node.encryption.check(time.monotonic()))]
         networks = {
             network_id: await self._check_network(network_id)
             for network_id in await self._worker.call(Reconciler.network_ids)
         }
         self.intact = {network_id for network_id, each in networks.items() if not each.failures}
         steps += networks.values()
-        steps.append(await self._check(lambda _: self._worker.kernel.check_fast_path()))
+        steps.append(await self._check(lambda node: node.kernel.check_fast_path()))
         steps.append(await self._check_place(HOST, force=False))
-        steps.append(await self._check(Reconciler.check_mesh))  # once the tables protect the host
+        steps.append(await self._check(lambda node: node.mesh.check()))  # after the host's tables
         result = sum(steps, CheckResult())
         self._report(result)
         await self._update_problem()
@@ -133,9 +133,9 @@ class Repairs:
     async def _follow_host(self) -> bool:
         """Read the host's own configuration; return whether our objects may have to adapt to it."""
         try:
-            if new_routes := await self._worker.call(Reconciler.read_host_routes):
+            if new_routes := await self._worker.call(lambda node: node.routes.read()):
                 self._events.routes_changed()
-            if new_underlay := await self._worker.call(Reconciler.underlay_changed):
+            if new_underlay := await self._worker.call(lambda node: node.underlay.has_changed()):
                 self._events.underlay_changed()
         except SwarmError as error:
             log.warning("host.unreadable", reason=str(error))
@@ -144,7 +144,9 @@ class Repairs:
 
     async def _update_problem(self) -> None:
         try:
-            problem = await self._worker.call(Reconciler.problem)
+            problem = await self._worker.call(
+                lambda node: node.underlay.problem() or node.senders.problem
+            )
         except SwarmError as error:
             problem = f"cannot read the host's network configuration: {error}"
         self._events.problem(problem)
@@ -202,7 +204,7 @@ class Repairs:
             await asyncio.sleep(self._settings.repair_delay)
             start = time.monotonic()
             try:
-                await self._read_notifications(kernel, suspects)
+                await self._worker.call(self._read_notifications, suspects)
             except SwarmError as error:
                 log.warning("notifications.unreadable", reason=str(error))
                 continue
@@ -212,12 +214,22 @@ class Repairs:
             # A program that keeps changing things must not occupy the worker.
             await asyncio.sleep(min(time.monotonic() - start, POLL_INTERVAL))
 
-    async def _read_notifications(self, kernel: Kernel, suspects: _Suspects) -> None:
-        (networks, topics), containers = await self._worker.call(
-            lambda reconciler: (reconciler.changes(), kernel.monitor.containers.read())
-        )
-        suspects.networks |= networks
-        suspects.topics |= topics
+    def _read_notifications(self, node: Reconciler, suspects: _Suspects) -> None:
+        """Add what other programs may have changed. This runs in the worker."""
+        notifications = node.kernel.notifications()
+        for network_id, network in node.networks.items():
+            if (notes := notifications.get(network.router)) is not None:
+                subjects = notes.changed(network.mtu)
+                if Topic.ANYTHING in subjects or any(map(network.needs, subjects)):
+                    suspects.networks.add(network_id)
+        subjects = notifications.get(HOST, Notifications()).changed(node.outbound.mtu)
+        suspects.topics |= {subject for subject in subjects if isinstance(subject, Topic)}
+        subjects -= suspects.topics
+        if names.MESH_DEVICE in subjects or (subjects and node.outbound.needs(subjects)):
+            suspects.topics.add(Topic.ANYTHING)
+        if self._settings.source in subjects:
+            suspects.topics.add(Topic.CONFIGURATION)
+        containers = node.kernel.monitor.containers.read()
         suspects.ports |= containers.ports
         suspects.containers |= containers.tables
 
@@ -241,14 +253,14 @@ class Repairs:
         topics = suspects.topics
         steps = []
         if Topic.ANYTHING in topics or Topic.ENCRYPTION in topics:
-            steps.append(await self._check(Reconciler.check_encryption, time.monotonic()))
+            steps.append(await self._check(lambda node: node.encryption.check(time.monotonic())))
         if Topic.ANYTHING in topics:
             steps.append(await self._check_place(HOST))
         elif Topic.FORWARDING in topics:
-            steps.append(await self._check(lambda reconciler: reconciler.forwarding.repair()))
+            steps.append(await self._check(lambda node: node.forwarding.repair()))
         steps += [await self._check_place(each) for each in suspects.networks | suspects.containers]
         if Topic.ANYTHING in topics or suspects.networks:
-            steps.append(await self._check(Reconciler.check_mesh))
+            steps.append(await self._check(lambda node: node.mesh.check()))
         if suspects.ports:
             await asyncio.sleep(CONTAINER_DELAY)
             steps += await self._check_ports(suspects.ports)

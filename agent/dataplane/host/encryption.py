@@ -27,6 +27,7 @@ from agent.dataplane.plan.objects import (
     keyed,
 )
 from agent.dataplane.plan.planner import plan
+from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks
 from swarm.errors import HostError, SwarmError
 from swarm.facts import DifferenceFacts, KeyFacts
 from swarm.ip import IPAddress
@@ -35,10 +36,15 @@ from swarm.ip import IPAddress
 class Encryption:
     """Policies, associations and nftables rules for the encrypted networks of this node.
 
-    The methods get the VNIs of these networks and the tunnel endpoints of the other nodes on them (peers).
+    Attributes:
+        unfinished: the VNIs of networks whose router may differ from ``networks``, by id.
     """
 
-    def __init__(self, settings: DataplaneSettings, runner: PlanRunner) -> None:
+    def __init__(
+        self, settings: DataplaneSettings, runner: PlanRunner, networks: WantedNetworks
+    ) -> None:
+        self._networks = networks
+        self.unfinished: dict[str, frozenset[int]] = {}
         self._settings = settings
         self._runner = runner
         self._keyring: IpsecKeyring | None = None
@@ -52,23 +58,28 @@ class Encryption:
 
     # --- wanted state ------------------------------------------------------------------------
 
-    def objects(
-        self, vnis: Collection[int], peers: Collection[IPAddress]
-    ) -> dict[Key, KernelObject]:
+    def _encrypted(self, *more: WantedNetwork) -> tuple[set[int], set[IPAddress]]:
+        """Return the VNIs of the encrypted networks, and the tunnel endpoints of their nodes."""
+        networks = [net for net in (*self._networks.values(), *more) if net.requested.encrypted]
+        vnis = {vni for network in networks for vni in network.requested.vnis}
+        peers = set[IPAddress]().union(*(network.vteps for network in networks))
+        return vnis.union(*self.unfinished.values()), peers
+
+    def objects(self, vnis: set[int], peers: set[IPAddress]) -> dict[Key, KernelObject]:
         """Return everything that these networks need; nothing without any."""
         if not vnis:
             return {}
         port, version = self._settings.port, self._settings.vtep.version
-        found = self._tables()
+        objects = self._tables()
         for vni in vnis:
-            found |= keyed(firewall.encrypted_vni(vni))
-        found |= keyed([ipsec_keys.block_policy(port, version)])
+            objects |= keyed(firewall.encrypted_vni(vni))
+        objects |= keyed([ipsec_keys.block_policy(port, version)])
         collisions: list[str] = []
         for peer in sorted(peers, key=lambda ip: ip.packed):
             for item in self._objects_for(peer):
                 # Two peers may get the same SPI (one node in a thousand with a thousand peers). With the same
                 # key, one association serves both; otherwise the first peer keeps it.
-                first = found.setdefault(item.key, item)
+                first = objects.setdefault(item.key, item)
                 if (
                     isinstance(first, SecurityAssociation)
                     and isinstance(item, SecurityAssociation)
@@ -78,7 +89,7 @@ class Encryption:
                         f"two peers have the same SPI, so {peer} may not reach this node"
                     )
         self._collisions = tuple(collisions)
-        return found
+        return objects
 
     def _tables(self) -> dict[Key, KernelObject]:
         settings = self._settings
@@ -96,15 +107,13 @@ class Encryption:
             )
         return self._peer_objects[peer]
 
-    def _objects_to_keep(
-        self, vnis: Collection[int], peers: Collection[IPAddress]
-    ) -> dict[Key, KernelObject]:
+    def _objects_to_keep(self) -> dict[Key, KernelObject]:
         """Return the wanted objects, and existing ones about which nothing is known yet.
 
         Before :meth:`take_over` these are all inherited ones; without keys, all that depend on keys.
         """
-        wanted = self.objects(vnis, peers)
-        without_keys = self._keyring is None and bool(vnis)
+        wanted = self.objects(*self._encrypted())
+        without_keys = self._keyring is None and bool(wanted)
         for key, item in self._state.items():
             depends_on_keys = isinstance(item, SecurityAssociation) or (
                 isinstance(item, IpsecPolicy) and item.spi
@@ -124,7 +133,7 @@ class Encryption:
                 raise HostError(f"network {network.name} is encrypted: {error}") from error
             self._supported = True
 
-    def extend(self, vnis: Collection[int], peers: Collection[IPAddress]) -> None:
+    def extend(self, *new: WantedNetwork) -> None:
         """Add what is missing, before anything that depends on it is created. Nothing is removed."""
         self._observe_once()
         if self._underlay is None:
@@ -132,33 +141,26 @@ class Encryption:
         protected = {
             int(item.value) for item in self._state.values() if isinstance(item, SetElement)
         }
-        self._change(self._state | self.objects(protected | set(vnis), peers))
+        vnis, peers = self._encrypted(*new)
+        self._change(self._state | self.objects(protected | vnis, peers))
 
-    def reduce(self, vnis: Collection[int], peers: Collection[IPAddress]) -> None:
+    def reduce(self) -> None:
         """Remove what is no longer needed, after everything that depended on it was removed."""
-        if self._inherited is None and not vnis:
+        if self._inherited is None and not any(self._encrypted()):
             return  # this process never had an encrypted network
         self._observe_once()
-        self._change(self._objects_to_keep(vnis, peers))
+        self._change(self._objects_to_keep())
 
     def _change(self, wanted: dict[Key, KernelObject]) -> None:
         self._runner.change(ENCRYPTION, self._state, wanted, create_first=True)
         self._state = wanted
 
-    def set_keys(
-        self,
-        keys: Collection[IpsecKey],
-        vnis: Collection[int],
-        peers: Collection[IPAddress],
-        now: float,
-    ) -> None:
+    def set_keys(self, keys: Collection[IpsecKey], now: float) -> None:
         """Replace the keys: create new associations, then switch the policies, then delete old ones."""
         keyring = self._keyring or IpsecKeyring()
-        self._set_keyring(keyring.rotated(keys, now), vnis, peers)
+        self._set_keyring(keyring.rotated(keys, now))
 
-    def _set_keyring(
-        self, keyring: IpsecKeyring, vnis: Collection[int], peers: Collection[IPAddress]
-    ) -> None:
+    def _set_keyring(self, keyring: IpsecKeyring) -> None:
         before = self._keyring
         if keyring == before:
             return
@@ -166,7 +168,7 @@ class Encryption:
         self._peer_objects.clear()
         try:
             self._observe()
-            self.reduce(vnis, peers)
+            self.reduce()
         except SwarmError:
             self._keyring = before
             self._peer_objects.clear()
@@ -194,12 +196,12 @@ class Encryption:
 
     # --- check and removal -------------------------------------------------------------------
 
-    def check(self, vnis: Collection[int], peers: Collection[IPAddress], now: float) -> CheckResult:
+    def check(self, now: float) -> CheckResult:
         """Compare the kernel with the wanted state, and repair it."""
         if self._keyring is not None:
-            self._set_keyring(self._keyring.expired(now), vnis, peers)
+            self._set_keyring(self._keyring.expired(now))
         self._observe()
-        wanted = self._objects_to_keep(vnis, peers)
+        wanted = self._objects_to_keep()
         result = self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
         exhausted = [
             f"{item.packets} packets were sent to {item.destination} with the same key; after 2^32 "
@@ -213,11 +215,9 @@ class Encryption:
         self._state = wanted
         return result + CheckResult(failures=(*exhausted, *self._collisions))
 
-    def examine(
-        self, vnis: Collection[int], peers: Collection[IPAddress], peer: IPAddress
-    ) -> tuple[tuple[DifferenceFacts, ...], tuple[KeyFacts, ...]]:
+    def examine(self, peer: IPAddress) -> tuple[tuple[DifferenceFacts, ...], tuple[KeyFacts, ...]]:
         """Return how the kernel differs from the wanted state, and the associations with a node."""
-        wanted = self._objects_to_keep(vnis, peers)
+        wanted = self._objects_to_keep()
         observed = self._runner.kernel.observe(ENCRYPTION, wanted)
         differences = examination.explain(plan(wanted, observed, create_first=True), observed)
         return tuple(differences), tuple(examination.key_facts(peer, wanted, observed))
@@ -226,3 +226,4 @@ class Encryption:
         """Remove everything, whoever created it; the keys stay known."""
         self.take_over()
         self._change({})
+        self.unfinished.clear()

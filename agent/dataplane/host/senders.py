@@ -14,8 +14,10 @@ from collections.abc import Iterable
 
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import TUNNEL, KernelObject, Key, ScopeState, SetElement, keyed
+from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError, SwarmError
 from swarm.ip import IPAddress
 
@@ -23,15 +25,14 @@ from swarm.ip import IPAddress
 class Senders:
     """The addresses that this node accepts VXLAN packets from.
 
-    The methods get the tunnel addresses of all remote endpoints (``vteps``).
+    ``problem`` says why the last check could not restore the rules.
     """
 
-    @property
-    def complete(self) -> bool:
-        """Whether all members are known, so that nothing of an earlier process is accepted."""
-        return self._inherited is not None and not self._inherited
-
-    def __init__(self, settings: DataplaneSettings, runner: PlanRunner) -> None:
+    def __init__(
+        self, settings: DataplaneSettings, runner: PlanRunner, networks: WantedNetworks
+    ) -> None:
+        self._networks = networks
+        self.problem = ""
         self._settings = settings
         self._runner = runner
         self._members: frozenset[IPAddress] = frozenset()
@@ -39,18 +40,29 @@ class Senders:
         self._inherited: frozenset[IPAddress] | None = None
         self._state: dict[Key, KernelObject] = {}
 
-    def set_members(
-        self, addresses: Iterable[IPAddress], *, complete: bool
-    ) -> frozenset[IPAddress]:
-        """Add members, or replace all of them; return the new ones.
+    def set_members(self, addresses: Iterable[IPAddress], *, complete: bool) -> None:
+        """Accept packets from these members of the cluster, and from the nodes of remote endpoints.
 
-        The next :meth:`repair` writes them into the kernel, and removes those that have left.
+        With ``complete``, no member is missing, so all other senders are rejected. Until then, a
+        restarted agent also accepts those that it accepted before.
         """
-        before, found = self._members, frozenset(addresses)
+        before, members = self._members, frozenset(addresses)
+        was_complete = self._inherited == frozenset()
         if complete:
             self._inherited = frozenset()
-        self._members = found if complete else before | found
-        return found - before
+        self._members = members if complete else before | members
+        if was_complete and self._networks:
+            self.accept(members - before)  # comparing 5000 members with the kernel is slow
+        elif not was_complete and (self._networks or not self._runner.kernel.routers()):
+            self.check()  # routers without networks have not been taken over yet
+
+    def check(self) -> CheckResult:
+        """Compare the rules with what the networks need, and repair them."""
+        result = self.repair(self._networks.vteps()) if self._networks else self.remove()
+        self.problem = result.problem(
+            f"cannot restore the nftables table {TUNNEL_TABLE} ({{}}): check the host's firewall"
+        )
+        return result
 
     def accept(self, vteps: Iterable[IPAddress]) -> None:
         """Accept packets from further nodes, before anything is sent to them."""

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final
 
 from agent.dataplane.kernel.kernel import Kernel
-from agent.dataplane.kernel.path_probe import PathResult
+from agent.dataplane.kernel.path_probe import PathResult, ProbeDevice
 from agent.dataplane.model import DataplaneSettings, OverlayNetwork
 from agent.dataplane.mtu import ETHERNET_MTU, VXLAN_OVERHEAD, network_mtu
+from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError
 from swarm.ip import IPAddress
+
+MAX_EXAMINED: Final = 1024
+"""Nodes without endpoints on our networks whose paths can be probed."""
+
+
+def missing_address(settings: DataplaneSettings) -> str:
+    """Return the problem of a host that lacks the data path address."""
+    return f"no interface has the data path address {settings.source}: restore it, or choose another one"
 
 
 class Underlay:
@@ -19,10 +29,15 @@ class Underlay:
         path_mtus: path MTUs below the device's MTU, by tunnel endpoint.
     """
 
-    def __init__(self, settings: DataplaneSettings, kernel: Kernel) -> None:
+    def __init__(
+        self, settings: DataplaneSettings, kernel: Kernel, networks: WantedNetworks
+    ) -> None:
+        self._settings, self._networks = settings, networks
         self._version = settings.vtep.version
         self._kernel = kernel
         self._mtu: int | None = None
+        self._devices: tuple[object, ...] = ()
+        self._examined: tuple[IPAddress, ...] = ()
         self.path_mtus: dict[IPAddress, int] = {}
         self._bad_checksums: set[IPAddress] = set()
 
@@ -31,6 +46,20 @@ class Underlay:
         """Whether the device's checksums arrived intact on every path, when that was last probed."""
         return not self._bad_checksums
 
+    def problem(self) -> str:
+        """Return why the device cannot carry tunnels; empty if it can."""
+        device = self._kernel.underlay()
+        if device is None:
+            return missing_address(self._settings)
+        down = f"interface {device.name}, which carries the data path, is down"
+        return "" if device.up else f"{down}: run 'ip link set {device.name} up'"
+
+    def has_changed(self) -> bool:
+        """Tell whether this device or the host's uplink has changed since the last call."""
+        before, link = self._devices, self._kernel.underlay()
+        self._devices = link and (link.index, link.name, link.mtu), self._kernel.uplink_mtu()
+        return before not in {(), self._devices}
+
     def device_mtu(self) -> int:
         """Return the MTU of the device; the last known one while no device has the tunnel address."""
         device = self._kernel.underlay()
@@ -38,22 +67,17 @@ class Underlay:
             self._mtu = device.mtu
         return self._mtu or ETHERNET_MTU
 
-    def default_mtu(self, vteps: Collection[IPAddress], *, encrypted: bool) -> int:
-        """Return the MTU of containers on networks that do not request another one.
+    def default_mtu(self, *, encrypted: bool = False) -> int:
+        """Return the MTU of containers on networks that do not request another one."""
+        return network_mtu(0, self._path_mtu(), self._version, encrypted)
 
-        Args:
-            vteps: tunnel endpoints of the other nodes.
-            encrypted: whether the network is.
-        """
-        return network_mtu(0, self._path_mtu(vteps), self._version, encrypted)
-
-    def network_mtu(self, network: OverlayNetwork, vteps: Collection[IPAddress]) -> int:
+    def network_mtu(self, network: OverlayNetwork) -> int:
         """Return the MTU of a network's interfaces.
 
         Raises:
             HostError: it is too small for the network's protocols.
         """
-        path_mtu = self._path_mtu(vteps)
+        path_mtu = self._path_mtu()
         mtu = network_mtu(network.mtu, path_mtu, self._version, network.encrypted)
         if mtu < network.min_mtu:
             raise HostError(
@@ -62,22 +86,30 @@ class Underlay:
             )
         return mtu
 
-    def _path_mtu(self, vteps: Collection[IPAddress]) -> int:
+    def _path_mtu(self) -> int:
         """Return the smallest MTU on the way to another node."""
-        return min(
-            [self.device_mtu(), *(mtu for vtep, mtu in self.path_mtus.items() if vtep in vteps)]
-        )
+        vteps = self._networks.vteps()
+        paths = (mtu for vtep, mtu in self.path_mtus.items() if vtep in vteps)
+        return min([self.device_mtu(), *paths])
 
-    def apply_path_result(
-        self, vtep: IPAddress, result: PathResult, vteps: Collection[IPAddress]
-    ) -> bool:
-        """Note what a path carries; return whether that is new. ``vteps`` are the paths that are still probed."""
+    def open_probe_device(self, others: Collection[IPAddress]) -> ProbeDevice | None:
+        """Return the device that probes our networks' nodes and ``others``, if there is an underlay."""
+        device = self._kernel.open_probe_device()
+        self._examined = tuple(dict.fromkeys((*others, *self._examined)))[:MAX_EXAMINED]
+        if device is not None:
+            device.set_peers(self._networks.vteps().union(self._examined))
+        return device
+
+    def apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
+        """Note what a path carries; return whether that is new. The next check adapts to it."""
         before = self.path_mtus.pop(vtep, None), self.checksum_offload
         mtu = result.mtu + VXLAN_OVERHEAD[vtep.version]
         if mtu < self.device_mtu():
             self.path_mtus[vtep] = mtu
         if result.checksum_offload:
-            self._bad_checksums = self._bad_checksums.intersection(vteps) - {vtep}
+            self._bad_checksums = self._bad_checksums.intersection(self._networks.vteps()) - {vtep}
         else:
             self._bad_checksums = self._bad_checksums | {vtep}
+        for network in self._networks.values():
+            network.checksum_offload = self.checksum_offload
         return before != (self.path_mtus.get(vtep), self.checksum_offload)

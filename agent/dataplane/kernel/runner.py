@@ -29,6 +29,10 @@ class CheckResult:
         gone, failures = self.gone + other.gone, self.failures + other.failures
         return CheckResult(drift=self.drift + other.drift, gone=gone, failures=failures)
 
+    def problem(self, template: str) -> str:
+        """Return the first failure in a sentence; empty if there is none."""
+        return template.format(self.failures[0]) if self.failures else ""
+
 
 @dataclass(slots=True)
 class PlanRunner:
@@ -81,9 +85,11 @@ class PlanRunner:
         return CheckResult(drift=len(operations), failures=tuple(failures))
 
     @staticmethod
-    def undo(error: SwarmError, step: Callable[[], None]) -> None:
-        """Undo a failed change; if that fails too, say so in a note on the first error."""
+    def undo(error: SwarmError, step: Callable[[], None]) -> bool:
+        """Undo a failed change, and return whether that worked. If not, the error gets a note."""
         try:
             step()
         except SwarmError as second:
             error.add_note(f"and the change could not be undone: {second}")
+            return False
+        return True

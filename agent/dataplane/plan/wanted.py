@@ -16,6 +16,7 @@ from agent.dataplane.model import (
     LocalEndpoint,
     OverlayNetwork,
     OverlaySubnet,
+    ReconcileFailure,
     RemoteEndpoint,
 )
 from agent.dataplane.plan import firewall, gateways
@@ -31,12 +32,13 @@ from agent.dataplane.plan.objects import (
     Route,
     ScopeState,
     Sysctl,
+    VethPort,
     VxlanDevice,
     container_link,
     host_network,
     keyed,
 )
-from swarm.errors import ConflictError, InvalidArgumentError
+from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError
 from swarm.ip import IPAddress, IPNetwork
 
 HALF_CLOSE_TIMEOUT: Final = 3600
@@ -109,6 +111,34 @@ class WantedNetwork:
         self.multicast = Multicast(self.requested, supported=self.can_copy)
 
     # --- local endpoints ---------------------------------------------------------------------
+
+    @property
+    def router(self) -> str:
+        return names.router_name(self.requested.id)
+
+    def needs_outbound_access(self, endpoint: LocalEndpoint) -> bool:
+        return endpoint.default_route and not self.requested.internal
+
+    def validate_remote(
+        self, endpoints: Iterable[RemoteEndpoint]
+    ) -> tuple[list[RemoteEndpoint], list[ReconcileFailure]]:
+        """Separate the remote endpoints that fit this network from those that do not."""
+        valid, failures = [], []
+        for endpoint in endpoints:
+            try:
+                endpoint.check(self.requested, self.settings.vtep)
+                valid.append(endpoint)
+            except InvalidArgumentError as error:
+                failures.append(ReconcileFailure("peer", str(endpoint.ip), str(error)))
+        return valid, failures
+
+    def remove_missing_endpoints(self, observed: ScopeState) -> list[LocalEndpoint]:
+        """Remove the endpoints that have no port in the router, and return them."""
+        existing = {item.endpoint_id for item in observed.values() if isinstance(item, VethPort)}
+        missing = [endpoint for endpoint in self.endpoints.values() if endpoint.id not in existing]
+        for endpoint in missing:
+            self.remove_endpoint(endpoint.id)
+        return missing
 
     def check_endpoint(self, endpoint: LocalEndpoint) -> None:
         """Check that an endpoint can be attached.
@@ -330,3 +360,17 @@ def _unique_values(endpoint: LocalEndpoint) -> list[IPAddress | str]:
     """Return what no two endpoints of a network may have in common."""
     addresses = [address.ip for address in endpoint.addresses]
     return [*addresses, endpoint.mac, names.port_name(endpoint.id)]
+
+
+class WantedNetworks(dict[str, WantedNetwork]):
+    """The networks of this node, by id. Looking up any other raises NotFoundError."""
+
+    def __missing__(self, network_id: str) -> WantedNetwork:
+        raise NotFoundError(f"network {network_id} is not on this node")
+
+    def of_endpoint(self, endpoint_id: str) -> WantedNetwork | None:
+        return next((net for net in self.values() if endpoint_id in net.endpoints), None)
+
+    def vteps(self) -> frozenset[IPAddress]:
+        """Return the tunnel endpoints of all other nodes with endpoints on these networks."""
+        return frozenset[IPAddress]().union(*(network.vteps for network in self.values()))

@@ -140,6 +140,10 @@ class Notifications:
     sysctls: bool = False
     filters: bool = False
 
+    def changed(self, wanted_mtu: int) -> set[Subject]:
+        """Return the subjects, and the interfaces that have been given another MTU."""
+        return self.subjects | {name for name, mtu in self.mtus.items() if mtu != wanted_mtu}
+
 
 @dataclass(slots=True)
 class _Subscription:

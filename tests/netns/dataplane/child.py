@@ -542,9 +542,11 @@ def pretend_release(release: str) -> None:
 
 def plane_changes() -> Any:
     """Return what the notifications since the last call are about."""
-    from agent.dataplane.reconciler import Reconciler
+    from agent.dataplane.repair import _Suspects
 
-    return _planes[-1].call("_call", Reconciler.changes)
+    suspects = _Suspects()
+    _planes[-1].call("_call", _planes[-1].plane._repairs._read_notifications, suspects)
+    return suspects.networks, suspects.topics
 
 
 def plane_gone() -> list[str]:

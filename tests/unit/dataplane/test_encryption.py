@@ -20,6 +20,7 @@ from agent.dataplane.plan.objects import (
     VxlanDevice,
 )
 from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.takeover import reconcile
 from swarm.errors import HostError
 
 
@@ -56,7 +57,7 @@ def test_protection_comes_first_and_goes_last(
     make: Any, settings: DataplaneSettings, kernel: Any
 ) -> None:
     reconciler = Reconciler(settings, kernel)
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     seen = record(kernel)
     reconciler.put_network(encrypted(make))
     order = kinds(seen)
@@ -76,7 +77,7 @@ def test_there_are_associations_for_each_node_on_an_encrypted_network(
 ) -> None:
     """One set per tunnel address, for any number of endpoints and networks; none for plain networks."""
     reconciler = Reconciler(settings, kernel)
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(make.network(2))
     set_peers(reconciler, make.network(2).id, [make.remote(2, 20, vtep=9)])
     assert associations(kernel) == []
@@ -104,9 +105,9 @@ def test_rotation_creates_first_and_keeps_withdrawn_keys_for_a_while(
     reconciler = Reconciler(settings, kernel)
     reconciler.put_network(encrypted(make))
     put_peer(reconciler, make.remote(1, 20))
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     seen = record(kernel)
-    reconciler.set_keys(keys(make, 2, 3, 4), 100)
+    reconciler.encryption.set_keys(keys(make, 2, 3, 4), 100)
     local, remote = settings.vtep, make.remote(1, 20).vtep
     assert [(type(op), type(op.object), getattr(op.object, "outbound", None)) for op in seen] == [
         (Put, SecurityAssociation, False),
@@ -117,15 +118,15 @@ def test_rotation_creates_first_and_keeps_withdrawn_keys_for_a_while(
     assert seen[3].object.spi == seen[2].object.spi == ipsec_keys.spi(local, remote, 3)
     assert len(associations(kernel)) == 10
     seen.clear()
-    assert reconciler.check_encryption(100 + ipsec_keys.GRACE - 1).drift == 0
+    assert reconciler.encryption.check(100 + ipsec_keys.GRACE - 1).drift == 0
     assert seen == []
-    assert reconciler.check_encryption(100 + ipsec_keys.GRACE).drift == 0, "expiry is not drift"
+    assert reconciler.encryption.check(100 + ipsec_keys.GRACE).drift == 0, "expiry is not drift"
     assert [type(op) for op in seen] == [Delete] * 3
     assert seen[0].object.spi == ipsec_keys.spi(local, remote, 2)
     assert {op.object.spi for op in seen[1:]} == {
         ipsec_keys.spi(remote, local, 1, short=short) for short in (False, True)
     }
-    reconciler.set_keys(keys(make, 4, 3, 2), 200)
+    reconciler.encryption.set_keys(keys(make, 4, 3, 2), 200)
     assert len(seen) == 3, "the order of the keys does not matter"
 
 
@@ -137,11 +138,11 @@ def test_a_network_may_come_before_its_keys(
     reconciler.put_network(encrypted(make))
     put_peer(reconciler, make.remote(1, 20))
     assert associations(kernel) == []
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     assert len(associations(kernel)) == 7
-    reconciler.set_keys((), 0)
+    reconciler.encryption.set_keys((), 0)
     assert not any(isinstance(item, IpsecPolicy) and item.spi for item in kernel.ipsec.values())
-    assert reconciler.check_encryption(ipsec_keys.GRACE).failures == ()
+    assert reconciler.encryption.check(ipsec_keys.GRACE).failures == ()
     assert associations(kernel) == []
     kernel.assert_protected()
 
@@ -152,7 +153,7 @@ def test_a_new_agent_changes_nothing_that_is_right(
 ) -> None:
     """Whatever it learns first."""
     reconciler = Reconciler(settings, kernel)
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
     reconciler.attach(make.endpoint(1, 2))
     put_peer(reconciler, make.remote(1, 20))
@@ -163,18 +164,18 @@ def test_a_new_agent_changes_nothing_that_is_right(
         networks=(encrypted(make),), endpoints=(make.endpoint(1, 2),), peers=(make.remote(1, 20),)
     )
     if first == "keys":
-        successor.set_keys(keys(make, 1, 2, 3), 0)
+        successor.encryption.set_keys(keys(make, 1, 2, 3), 0)
     elif first == "check":
-        successor.check_encryption(0)
-    assert successor.reconcile(wanted).operations == 0
-    successor.set_keys(keys(make, 1, 2, 3), 0)
-    assert successor.check_encryption(0).drift == 0
+        successor.encryption.check(0)
+    assert reconcile(successor, wanted).operations == 0
+    successor.encryption.set_keys(keys(make, 1, 2, 3), 0)
+    assert successor.encryption.check(0).drift == 0
     assert kernel.ipsec == before
     assert seen == []
     # Another agent learns that nothing of it is wanted any more.
     third = Reconciler(settings, kernel)
-    third.set_keys(keys(make, 1, 2, 3), 0)
-    third.reconcile(WantedState())
+    third.encryption.set_keys(keys(make, 1, 2, 3), 0)
+    reconcile(third, WantedState())
     assert kernel.ipsec == {}
 
 
@@ -183,12 +184,12 @@ def test_keys_that_changed_while_no_agent_was_running(
 ) -> None:
     """A new cluster may have other keys with the same lamport times."""
     reconciler = Reconciler(settings, kernel)
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
     put_peer(reconciler, make.remote(1, 20))
     successor = Reconciler(settings, kernel)
-    successor.reconcile(WantedState(networks=(encrypted(make),), peers=(make.remote(1, 20),)))
-    successor.set_keys([replace(key, key=bytes(16)) for key in keys(make, 1, 2, 3)], 0)
+    reconcile(successor, WantedState(networks=(encrypted(make),), peers=(make.remote(1, 20),)))
+    successor.encryption.set_keys([replace(key, key=bytes(16)) for key in keys(make, 1, 2, 3)], 0)
     assert {sa.key_material[:16] for sa in associations(kernel) if sa.key_material} == {bytes(16)}
 
 
@@ -202,7 +203,7 @@ def test_without_esp_a_network_is_rejected_and_its_old_router_removed(
     assert kernel.support_checks == 1
     kernel.unsupported = "no ESP here"
     successor = Reconciler(settings, kernel)
-    report = successor.reconcile(WantedState(networks=(encrypted(make), make.network(2))))
+    report = reconcile(successor, WantedState(networks=(encrypted(make), make.network(2))))
     assert [failure.id for failure in report.failed] == [encrypted(make).id]
     assert "no ESP here" in report.failed[0].text
     assert list(kernel.held) == [make.network(2).id[:12]]
@@ -227,9 +228,9 @@ def test_an_unfinished_network_stays_protected(
 
     kernel.apply = failing
     successor = Reconciler(settings, kernel)
-    assert successor.reconcile(WantedState(networks=(encrypted(make),))).failed
+    assert reconcile(successor, WantedState(networks=(encrypted(make),))).failed
     kernel.apply = apply
-    assert successor.check_encryption(0).drift == 0
+    assert successor.encryption.check(0).drift == 0
     kernel.assert_protected()
     assert any(isinstance(item, SetElement) for item in kernel.ipsec.values())
     successor.remove_network(encrypted(make).id)
@@ -241,7 +242,7 @@ def test_a_network_changes_between_plain_and_encrypted(
 ) -> None:
     """Its VXLAN device is created anew, because the source ports differ."""
     reconciler = Reconciler(settings, kernel)
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     for is_encrypted in (False, True, False):
         reconciler.put_network(make.network(1, encrypted=is_encrypted))
         put_peer(reconciler, make.remote(1, 20))
@@ -253,26 +254,26 @@ def test_a_network_changes_between_plain_and_encrypted(
 
 def test_a_check_repairs_and_warns(make: Any, settings: DataplaneSettings, kernel: Any) -> None:
     reconciler = Reconciler(settings, kernel)
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
     put_peer(reconciler, make.remote(1, 20))
     before = dict(kernel.ipsec)
     kernel.ipsec.clear()
     kernel.check_protection = False
-    assert reconciler.check_encryption(0).drift == len(before)
+    assert reconciler.encryption.check(0).drift == len(before)
     assert kernel.ipsec == before
     kernel.check_protection = True
     (outbound,) = [item for item in associations(kernel) if item.outbound]
     kernel.ipsec[outbound.key] = replace(outbound, packets=ipsec_keys.PACKET_WARNING)
-    result = reconciler.check_encryption(0)
+    result = reconciler.encryption.check(0)
     assert result.drift == 0
     assert "rotate" in result.failures[0]
     kernel.device = (7, "bond0")
-    assert reconciler.check_encryption(0).drift > 0
+    assert reconciler.encryption.check(0).drift > 0
     chains = kernel.ipsec[Table, "netdev", "overswarm-ipsec"].definition.chains
     assert [name for name, chain in chains.items() if chain.rules] == [f"egress-7-{b'bond0'.hex()}"]
     kernel.mtu = None  # no device has the tunnel address for a moment
-    assert reconciler.check_encryption(0).drift == 0
+    assert reconciler.encryption.check(0).drift == 0
 
 
 def test_peers_with_the_same_spi(
@@ -281,15 +282,15 @@ def test_peers_with_the_same_spi(
     """With the same key, one association serves both; it is deleted with the last of them."""
     monkeypatch.setattr(ipsec_keys, "spi", lambda source, target, tag, short=False: 4000 + tag)
     reconciler = Reconciler(settings, kernel)
-    reconciler.set_keys(keys(make, 1, 2, 3), 0)
+    reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
     net = encrypted(make).id
     set_peers(reconciler, net, [make.remote(1, n, vtep=n) for n in (20, 21)])
     assert len([item for item in associations(kernel) if not item.outbound]) == 3
-    assert reconciler.check_encryption(0).failures == ()
+    assert reconciler.encryption.check(0).failures == ()
     remove_peer(reconciler, net, make.remote(1, 20).ip)
     assert len([item for item in associations(kernel) if not item.outbound]) == 3
     # With different keys it cannot serve both, so the check warns.
     monkeypatch.setattr(ipsec_keys, "spi", lambda source, target, tag, short=False: 4000)
-    reconciler.set_keys(keys(make, 4, 5, 6), 0)
-    assert "same SPI" in reconciler.check_encryption(0).failures[0]
+    reconciler.encryption.set_keys(keys(make, 4, 5, 6), 0)
+    assert "same SPI" in reconciler.encryption.check(0).failures[0]

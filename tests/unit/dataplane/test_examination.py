@@ -92,7 +92,7 @@ def test_different_encryption_keys(
     for number, other, numbers in ((1, 2, (1, 2, 3)), (2, 1, keys)):
         vtep = f"192.0.2.{number}"
         node = Reconciler(replace(settings, vtep=ipaddress.ip_address(vtep)), make.kernel())
-        node.set_keys([make.key(each) for each in numbers], 0)
+        node.encryption.set_keys([make.key(each) for each in numbers], 0)
         node.put_network(make.network(1, encrypted=True))
         endpoint = make.endpoint(1, number + 1)
         node.attach(endpoint)

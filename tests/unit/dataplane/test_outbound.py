@@ -22,6 +22,7 @@ from agent.dataplane.plan.objects import (
 )
 from agent.dataplane.plan.planner import plan
 from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.takeover import reconcile
 from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError
 from swarm.routes import HostRoute
 
@@ -72,7 +73,7 @@ def test_addresses_are_reused_and_a_container_has_one_interface(
     def attach(number: int) -> str:
         endpoint = make.endpoint(1, number, out=True)
         reconciler.attach(endpoint)
-        return str(*reconciler.outbound_addresses(endpoint.id))
+        return str(*reconciler.outbound.addresses(endpoint.id))
 
     assert [attach(2), attach(3)] == ["172.30.192.2", "172.30.192.3"]
     with pytest.raises(ConflictError):
@@ -94,7 +95,7 @@ def test_ipv6_is_forwarded_from_the_first_endpoint_that_has_it(
     assert reconciler.check_host().drift == 0
     endpoints = (make.endpoint(1, 2, out=True), make.endpoint(1, 3, v6=True, out=True))
     wanted = WantedState(networks=(make.network(1, v6=True),), endpoints=endpoints)
-    report = Reconciler(settings, kernel).reconcile(wanted)
+    report = reconcile(Reconciler(settings, kernel), wanted)
     assert (report.operations, report.failed) == (0, ())
     for endpoint in reversed(endpoints):
         reconciler.detach(endpoint.id)
@@ -109,7 +110,7 @@ def test_an_internal_network_has_no_outbound_access(
     endpoint = make.endpoint(1, 2, v6=True, out=True)
     reconciler.attach(endpoint)
     assert kernel.outbound == {}
-    assert reconciler.outbound_addresses(endpoint.id) == ()
+    assert reconciler.outbound.addresses(endpoint.id) == ()
 
 
 def test_all_addresses_of_a_chosen_pool_in_use(

@@ -29,6 +29,7 @@ from agent.dataplane.plan.objects import (
 from agent.dataplane.plan.planner import plan
 from agent.dataplane.plan.wanted import WantedNetwork
 from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.takeover import reconcile
 from swarm.errors import (
     ConflictError,
     HostError,
@@ -43,18 +44,18 @@ from swarm.routes import HostRoute
 
 def assert_in_wanted_state(reconciler: Reconciler, kernel: Any) -> None:
     """Check that each scope has exactly the wanted objects, and that a second plan is empty."""
-    assert {network_id[:12] for network_id in reconciler._networks} == set(kernel.held)
-    for network_id, network in reconciler._networks.items():
+    assert {network_id[:12] for network_id in reconciler.networks} == set(kernel.held)
+    for network_id, network in reconciler.networks.items():
         held, wanted = kernel.held[network_id[:12]], network.objects()
         managed = {k: v for k, v in held.items() if k in wanted or not isinstance(v, Sysctl)}
         assert managed == wanted
         assert plan(wanted, held) == ()
     assert kernel.outbound == reconciler.outbound.objects()
-    assert bool(kernel.scopes[TUNNEL]) == bool(reconciler._networks)
-    wanted = reconciler._encryption.objects(*reconciler._encrypted())
+    assert bool(kernel.scopes[TUNNEL]) == bool(reconciler.networks)
+    wanted = reconciler.encryption.objects(*reconciler.encryption._encrypted())
     if kernel.ipsec != wanted:  # a deletion has failed, so more than necessary is protected
         assert kernel.ipsec.keys() > wanted.keys()
-        assert reconciler.check_encryption(0).failures == ()
+        assert reconciler.encryption.check(0).failures == ()
         assert kernel.ipsec == wanted
     ports = [v for held in kernel.scopes.values() for v in held.values() if isinstance(v, VethPort)]
     assert len(ports) == sum(map(len, kernel.containers.values()))
@@ -62,7 +63,7 @@ def assert_in_wanted_state(reconciler: Reconciler, kernel: Any) -> None:
 
 def wanted_state(reconciler: Reconciler) -> WantedState:
     """Return what an agent that starts anew is told."""
-    networks = list(reconciler._networks.values())
+    networks = list(reconciler.networks.values())
     return WantedState(
         networks=tuple(network.requested for network in networks),
         endpoints=tuple(each for network in networks for each in network.endpoints.values()),
@@ -115,9 +116,9 @@ def perform(make: Any, reconciler: Reconciler, kernel: Any, step: tuple[Any, ...
             routes = {key: ipaddress.ip_address(f"10.0.2.{n}") for key, n in holders.items()}
             reconciler.set_routes("network2xxxxxxxx", routes)
         case ("set_keys", numbers, now):
-            reconciler.set_keys([make.key(number) for number in numbers], now)
+            reconciler.encryption.set_keys([make.key(number) for number in numbers], now)
         case ("check_encryption", now):
-            reconciler.check_encryption(now)
+            reconciler.encryption.check(now)
         case ("remove_network", _):
             reconciler.remove_network(net)
         case ("attach", number, endpoint, v6):
@@ -174,22 +175,25 @@ def test_any_sequence_of_calls_leads_to_the_wanted_state(
                 error, "__notes__", ()
             ):  # undoing it has failed too, so a check must repair it
                 kernel.fail_after = None
-                reconciler.check_encryption(0)
+                reconciler.encryption.check(0)
                 check(reconciler)
         if kernel.fail_after is None or step[0] == "fail_after":
             assert_in_wanted_state(reconciler, kernel)
     kernel.fail_after = None
     mtu = reconciler.outbound.mtu
-    if any(reconciler._mtu(each.requested) != each.mtu for each in reconciler._networks.values()):
+    if any(
+        reconciler.underlay.network_mtu(each.requested) != each.mtu
+        for each in reconciler.networks.values()
+    ):
         return  # the underlay has changed since
     if kernel.mtu is None or (reconciler.outbound.endpoints and mtu != kernel.mtu):
         return
     # An agent that starts anew and is told the same has nothing to do.
     successor = Reconciler(settings, kernel)
-    reconciler.check_encryption(1000)  # withdrawn keys have expired, and the underlay is known
-    if reconciler._encryption._keyring is not None:
-        successor.set_keys(reconciler._encryption._keyring.live, 0)
-    report = successor.reconcile(wanted_state(reconciler))
+    reconciler.encryption.check(1000)  # withdrawn keys have expired, and the underlay is known
+    if reconciler.encryption._keyring is not None:
+        successor.encryption.set_keys(reconciler.encryption._keyring.live, 0)
+    report = reconcile(successor, wanted_state(reconciler))
     assert report.operations == 0
     assert report.failed == ()
     assert_in_wanted_state(successor, kernel)
@@ -239,15 +243,15 @@ def test_a_crash_before_any_operation_is_repaired_by_the_next_agent(
         perform(make, reconciler, kernel, last)
     del kernel.apply
     for wanted, keyring in (
-        (before, reconciler._encryption._keyring),
-        (wanted_state(twin), twin._encryption._keyring),
+        (before, reconciler.encryption._keyring),
+        (wanted_state(twin), twin.encryption._keyring),
     ):
         successor = Reconciler(settings, kernel)
         if keyring is not None:
-            successor.set_keys(keyring.live, 0)
-        assert successor.reconcile(wanted).failed == ()
+            successor.encryption.set_keys(keyring.live, 0)
+        assert reconcile(successor, wanted).failed == ()
         assert_in_wanted_state(successor, kernel)
-        assert successor.reconcile(wanted).operations == 0
+        assert reconcile(successor, wanted).operations == 0
         assert_in_wanted_state(successor, kernel)
 
 
@@ -336,7 +340,7 @@ def test_a_subnet_that_hides_a_route_of_the_host_is_rejected(
         kernel.host_routes = routes
     reconciler.put_network(replace(network, mtu=1300))
     successor = Reconciler(settings, kernel)
-    assert successor.reconcile(wanted_state(reconciler)).failed == ()
+    assert reconcile(successor, wanted_state(reconciler)).failed == ()
 
 
 def test_remote_endpoints_with_the_same_mac_share_a_forwarding_entry(
@@ -409,10 +413,10 @@ def test_an_underlay_with_a_small_mtu(make: Any, settings: DataplaneSettings, ke
     with pytest.raises(HostError, match="1300"):
         reconciler.put_network(make.network(1, v6=True))
     reconciler.put_network(make.network(1))
-    assert reconciler.default_mtu(encrypted=False) == 1250
+    assert reconciler.underlay.default_mtu(encrypted=False) == 1250
     kernel.mtu = None  # the tunnel address is missing for a moment: nothing changes
     assert reconciler.check_router(make.network(1).id).drift == 0
-    assert reconciler.default_mtu(encrypted=False) == 1250
+    assert reconciler.underlay.default_mtu(encrypted=False) == 1250
 
 
 def test_networks_that_this_node_cannot_carry_are_rejected(
@@ -450,7 +454,8 @@ def test_reconcile_reports_failures(make: Any, settings: DataplaneSettings, kern
     kernel.unsupported = "no ESP"
     kernel.containers["/box/3"].add("eth1")
     encrypted = replace(make.network(2), encrypted=True)
-    report = Reconciler(settings, kernel).reconcile(
+    report = reconcile(
+        Reconciler(settings, kernel),
         WantedState(
             networks=(make.network(1), encrypted),
             endpoints=(
@@ -461,7 +466,7 @@ def test_reconcile_reports_failures(make: Any, settings: DataplaneSettings, kern
                 make.endpoint(1, 99),
             ),
             peers=(make.remote(1, 20), replace(make.remote(1, 21), prefixlen=8)),
-        )
+        ),
     )
     assert report.attached == (make.endpoint(1, 2).id,)
     assert report.gone == (make.endpoint(1, 99).id,)
@@ -528,7 +533,7 @@ def test_only_remote_endpoints_that_the_kernel_refuses_are_left_out(
     assert [failure.id for failure in failures] == ["10.0.1.255", "10.0.1.41"]
     assert_in_wanted_state(reconciler, kernel)
     assert reconciler.stats(DataplaneStats()).peers == len(remote)
-    assert reconciler.vteps() == {ipaddress.ip_address(f"192.0.2.{n}") for n in (2, 3)}
+    assert reconciler.networks.vteps() == {ipaddress.ip_address(f"192.0.2.{n}") for n in (2, 3)}
     kernel.fail_after = 0
     assert set_peers(reconciler, network.id, []) == (), "the second attempt succeeds"
     assert_in_wanted_state(reconciler, kernel)
@@ -561,10 +566,10 @@ def test_new_routes_are_reported_unless_an_engine_added_them(
     settings, kernel, interface, is_reported
 ):
     reconciler = Reconciler(settings, kernel)
-    reconciler.read_host_routes()
+    reconciler.routes.read()
     kernel.routes = lambda: (HostRoute(ipaddress.ip_network("10.0.1.0/24"), interface, True),)
-    assert reconciler.read_host_routes() is is_reported
-    assert not reconciler.read_host_routes()
+    assert reconciler.routes.read() is is_reported
+    assert not reconciler.routes.read()
 
 
 def test_statistics_can_be_read_while_the_worker_adds_a_network(make, settings, kernel):
@@ -576,6 +581,6 @@ def test_statistics_can_be_read_while_the_worker_adds_a_network(make, settings, 
             reconciler.put_network(make.network(2))  # the threads switch at this moment
             return 0
 
-    reconciler._networks[make.network(1).id].endpoints = Interrupted()
+    reconciler.networks[make.network(1).id].endpoints = Interrupted()
     assert reconciler.stats(DataplaneStats()).networks == 1
     assert reconciler.stats(DataplaneStats()).networks == 2

@@ -11,6 +11,7 @@ from support.peers import put_peer, remove_peer
 from agent.dataplane.model import DataplaneSettings, WantedState
 from agent.dataplane.plan.objects import TUNNEL, SetElement, Table
 from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.takeover import reconcile
 from swarm.errors import HostError
 
 
@@ -38,10 +39,10 @@ def test_nodes_of_remote_endpoints_and_members_are_accepted(
     """This node is not: no packet from outside has its address. Nor is one that has left, after the next check."""
     assert accepted(kernel) == set()
     put_peer(reconciler, make.remote(1, 7, vtep=7))
-    reconciler.set_members(nodes(1, 2, 3), complete=True)
+    reconciler.senders.set_members(nodes(1, 2, 3), complete=True)
     assert accepted(kernel) == {"2", "3", "7"}
     remove_peer(reconciler, make.remote(1, 7).network_id, make.remote(1, 7).ip)
-    reconciler.set_members(nodes(1, 2, 4), complete=True)
+    reconciler.senders.set_members(nodes(1, 2, 4), complete=True)
     assert accepted(kernel) == {"2", "3", "4", "7"}
     reconciler.check_host()
     assert accepted(kernel) == {"2", "4"}
@@ -51,16 +52,16 @@ def test_nodes_of_remote_endpoints_and_members_are_accepted(
 def test_a_restarted_agent_forgets_nobody_before_it_knows_all_members(
     make: Any, settings: DataplaneSettings, kernel: Any, reconciler: Reconciler
 ) -> None:
-    reconciler.set_members(nodes(2, 3), complete=True)
+    reconciler.senders.set_members(nodes(2, 3), complete=True)
     successor = Reconciler(settings, kernel)
-    successor.reconcile(
-        WantedState(networks=(make.network(1),), peers=(make.remote(1, 7, vtep=7),))
+    reconcile(
+        successor, WantedState(networks=(make.network(1),), peers=(make.remote(1, 7, vtep=7),))
     )
-    successor.set_members(nodes(3), complete=False)
-    successor.set_members(nodes(4), complete=False)
+    successor.senders.set_members(nodes(3), complete=False)
+    successor.senders.set_members(nodes(4), complete=False)
     successor.check_host()
     assert accepted(kernel) == {"2", "3", "4", "7"}
-    successor.set_members(nodes(3, 4), complete=True)
+    successor.senders.set_members(nodes(3, 4), complete=True)
     assert accepted(kernel) == {"3", "4", "7"}
 
 
@@ -68,7 +69,7 @@ def test_new_nodes_are_accepted_although_somebody_removed_the_rules(
     make: Any, kernel: Any, reconciler: Reconciler
 ) -> None:
     """The rules are restored at once, with everybody who was accepted before."""
-    reconciler.set_members(nodes(2), complete=True)
+    reconciler.senders.set_members(nodes(2), complete=True)
     kernel.scopes[TUNNEL].clear()
     kernel.fail_after = 0  # nft cannot add an element to a set that does not exist
     put_peer(reconciler, make.remote(1, 7, vtep=7))

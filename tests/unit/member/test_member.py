@@ -18,8 +18,8 @@ from support.waiting import until
 
 from agent.config import Options
 from agent.dataplane.dataplane import Dataplane
+from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.reconciler import missing_address
 from agent.member import admission, follow
 from agent.member import member as module
 from agent.member.address import Addresses, HostAddress

@@ -1,0 +1,60 @@
+"""The link between the host and the ingress network's router, which the routing mesh uses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from agent.dataplane import names
+from agent.dataplane.host.host_forwarding import ForwardingControl
+from agent.dataplane.kernel.runner import CheckResult, PlanRunner
+from agent.dataplane.plan.objects import (
+    MESH,
+    KernelObject,
+    MeshLink,
+    ScopeState,
+    keyed,
+)
+from agent.dataplane.plan.wanted import WantedNetworks
+from swarm.errors import (
+    HostError,
+)
+
+
+class MeshConnection:
+    """Keeps both ends of the link configured; ``problem`` says why it cannot."""
+
+    def __init__(
+        self, runner: PlanRunner, networks: WantedNetworks, forwarding: ForwardingControl
+    ) -> None:
+        self._runner, self._networks, self._forwarding = runner, networks, forwarding
+        self._ends: dict[str, ScopeState] = {}
+        self.network_id: str | None = None
+        self.problem = ""
+
+    def connect(
+        self, network_id: str, on_host: Iterable[KernelObject], in_router: Iterable[KernelObject]
+    ) -> None:
+        """Create the link, with these objects at its ends."""
+        network = self._networks[network_id]
+        self._forwarding.enable({subnet.cidr.version for subnet in network.requested.subnets})
+        self._ends = {MESH: keyed(on_host), network.router + MESH: keyed(in_router)}
+        self.network_id = network_id
+        if self.check().failures:
+            raise HostError(self.problem)
+
+    def disconnect(self) -> None:
+        self.network_id, self.problem = None, ""
+        self._runner.apply(MESH, {}, self._runner.kernel.observe(MESH, {}))
+
+    def check(self) -> CheckResult:
+        """Compare both ends with their wanted state, and repair them."""
+        result, observe = CheckResult(), self._runner.kernel.observe
+        if self.network_id is None or self.network_id not in self._networks:
+            return result
+        router = self._networks[self.network_id].router
+        if (MeshLink, names.MESH_PEER) not in observe(router + MESH, {}):
+            self._runner.apply(MESH, {}, observe(MESH, {}))  # it may lead to an earlier router
+        for scope, wanted in self._ends.items():
+            result += self._runner.repair(scope, wanted, observe(scope, wanted), create_first=True)
+        self.problem = result.problem("cannot configure the link of the routing mesh: {}")
+        return result

@@ -1,0 +1,46 @@
+"""The host's own routes, which overlay networks must not shadow."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from agent.dataplane.host.outbound import OutboundAccess
+from agent.dataplane.kernel.kernel import Kernel
+from agent.dataplane.model import (
+    OverlayNetwork,
+)
+from swarm.errors import (
+    ConflictError,
+)
+from swarm.ip import IPNetwork
+
+ENGINE_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|(docker|(cni-)?podman|cni)\d+")
+"""Engines create these all the time, from pools of their own, so managers are not notified."""
+
+
+class HostRoutes:
+    """Notices new routes, and keeps networks and outbound addresses clear of them."""
+
+    def __init__(self, kernel: Kernel, outbound: OutboundAccess) -> None:
+        self._kernel, self._outbound = kernel, outbound
+        self._known: set[IPNetwork] = set()
+
+    def read(self) -> bool:
+        """Read the routes; return whether the managers should be notified of a new one."""
+        routes = self._outbound.host_routes = self._kernel.routes()
+        own = (route for route in routes if not ENGINE_BRIDGE.fullmatch(route.interface))
+        new = {route.target for route in own if route.target.version == 4} - self._known
+        self._known |= new
+        return bool(new)
+
+    def check(self, network: OverlayNetwork) -> None:
+        """Reject a network whose subnet hides something that the host can reach."""
+        for route in self._kernel.routes():
+            for cidr in (subnet.cidr for subnet in network.subnets):
+                if route.rules_out(cidr):
+                    raise ConflictError(
+                        f"subnet {cidr} of network {network.name} overlaps {route.target}, which this "
+                        f"host reaches by {route.interface or 'another way'}: create the network with "
+                        "another --subnet, or the swarm with another --default-addr-pool"
+                    )

@@ -1,0 +1,83 @@
+"""Routes the addresses of other nodes' endpoints through the tunnels."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from agent.dataplane.model import (
+    ReconcileFailure,
+    RemoteEndpoint,
+)
+from agent.dataplane.plan.wanted import WantedNetwork
+from agent.dataplane.reconciler import Reconciler
+from swarm.errors import (
+    HostError,
+    SwarmError,
+)
+from swarm.ip import IPAddress
+
+MAX_REFUSED: Final = 16
+"""Remote endpoints that the kernel may refuse in one change. More indicate a host problem."""
+
+
+def change_remote_endpoints(
+    node: Reconciler, network_id: str, changes: Mapping[IPAddress, RemoteEndpoint | None]
+) -> tuple[ReconcileFailure, ...]:
+    """Add, replace or (with None) remove remote endpoints; return the invalid and refused ones.
+
+    Raises:
+        HostError: the kernel refuses more than :data:`MAX_REFUSED`.
+    """
+    network = node.networks[network_id]
+    valid, invalid = network.validate_remote(filter(None, changes.values()))
+    refused: list[ReconcileFailure] = []
+
+    def bisect(put: list[RemoteEndpoint], remove: list[IPAddress]) -> None:
+        """Make the changes together; if the kernel refuses, leave out as few as possible."""
+        try:
+            if put or remove:
+                _change(node, network, put, remove)
+        except HostError as error:
+            if len(put) + len(remove) > 1:
+                i, j = (len(put) + 1) // 2, len(remove) // 2
+                bisect(put[:i], remove[:j])
+                bisect(put[i:], remove[j:])
+                return
+            ip = put[0].ip if put else remove[0]
+            refused.append(ReconcileFailure("peer", str(ip), str(error)))
+            if len(refused) > MAX_REFUSED:
+                raise HostError(refused[0].text) from error
+
+    removed = [ip for ip, endpoint in changes.items() if endpoint is None and ip in network.remote]
+    bisect([endpoint for endpoint in valid if network.remote.get(endpoint.ip) != endpoint], removed)
+    return (*invalid, *refused)
+
+
+def _change(
+    node: Reconciler, network: WantedNetwork, put: list[RemoteEndpoint], remove: list[IPAddress]
+) -> None:
+    affected = network.affected([*(endpoint.ip for endpoint in put), *remove], put)
+    before = network.remote_state(affected)
+    encrypted = network.requested.encrypted
+    vteps = network.vteps if encrypted else frozenset()
+    old = [network.remote[ip] for ip in affected if ip in network.remote]
+    for ip in remove:
+        network.remove_remote_endpoint(ip)
+    for endpoint in put:
+        network.add_remote_endpoint(endpoint)
+    after = network.remote_state(affected)
+    try:
+        node.senders.accept({endpoint.vtep for endpoint in put})
+        if encrypted and not network.vteps <= vteps:
+            node.encryption.extend()
+        node.runner.change(network.router, before, after)
+    except SwarmError:
+        for ip in affected:
+            network.remove_remote_endpoint(ip)
+        for endpoint in old:
+            network.add_remote_endpoint(endpoint)
+        raise
+    finally:
+        if encrypted and network.vteps != vteps:
+            node.remove_unused_rules()
