@@ -25,10 +25,10 @@ from agent.balancer.host_addresses import HostAddresses
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
-from agent.dataplane.names import HOST
 from agent.endpoints import Endpoint, EndpointTable
 from agent.linux import conntrack
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST, Place, RouterOrHost
 from agent.watched import Wakeup
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress
@@ -77,7 +77,8 @@ class Balancer:
 
     def __init__(self, dataplane: Dataplane) -> None:
         self._dataplane = dataplane
-        self._networks = {HOST: _Network(table=ServiceTable(PUBLISHED_PORTS))}
+        host = _Network(table=ServiceTable(PUBLISHED_PORTS))
+        self._networks: dict[RouterOrHost, _Network] = {HOST: host}
         self._wake = Wakeup()
         self._repairs = 0
         self.host_addresses = HostAddresses()
@@ -103,18 +104,18 @@ class Balancer:
 
         endpoints.watch(changed)
 
-    def put_backend(self, network_id: str, key: str, backend: Backend) -> None:
+    def put_backend(self, place: RouterOrHost, key: str, backend: Backend) -> None:
         """Add or replace a backend."""
-        self._edit(network_id).backends.put(key, backend, _now())
+        self._edit(place).backends.put(key, backend, _now())
 
-    def remove_backend(self, network_id: str, key: str, *, linger: float = LINGER) -> None:
+    def remove_backend(self, place: RouterOrHost, key: str, *, linger: float = LINGER) -> None:
         """Remove a backend, if there is one with this key; see :meth:`BackendTable.remove`."""
-        if network_id in self._networks:
-            self._edit(network_id).backends.remove(key, _now(), linger)
+        if place in self._networks:
+            self._edit(place).backends.remove(key, _now(), linger)
 
-    def add_network(self, network_id: str, vips: Collection[IPAddress] = ()) -> None:
+    def add_network(self, place: RouterOrHost, vips: Collection[IPAddress] = ()) -> None:
         """Start writing a network's services: its router exists, and accepts packets for ``vips``."""
-        network = self._edit(network_id)
+        network = self._edit(place)
         network.ready, network.routed = True, set(vips)
         network.rewrite()
 
@@ -140,8 +141,8 @@ class Balancer:
         """Stop writing the published ports of this host; their table stays."""
         self._networks[HOST].ready = False
 
-    def has_backends(self, network_id: str, frontend: Frontend) -> bool:
-        network = self._networks.get(network_id)
+    def has_backends(self, place: RouterOrHost, frontend: Frontend) -> bool:
+        network = self._networks.get(place)
         slots = None if network is None else network.backends.slots(frontend)
         return slots is not None and bool(slots.targets)
 
@@ -163,14 +164,12 @@ class Balancer:
         """Count the open TCP connections to backends from this node."""
         targets = tuple(backends)
         try:
-            return await self._dataplane.run_in_router(
-                network_id, lambda _: conntrack.count_open(targets)
-            )
+            return await self._dataplane.run_in(network_id, lambda _: conntrack.count_open(targets))
         except NotFoundError:
             return 0
 
-    def _changed_by_others(self, place: str) -> None:
-        if place != HOST:
+    def _changed_by_others(self, place: Place) -> None:
+        if place is not HOST:
             return
         before, self._repairs = self._repairs, self._dataplane.table_repairs["balancer"]
         if before != self._repairs:
@@ -192,53 +191,53 @@ class Balancer:
             expiry = min(filter(None, expiries), default=None)
             await self._wake.take(None if expiry is None else expiry - _now())
             failed = False
-            for network_id, network in tuple(self._networks.items()):
+            for place, network in tuple(self._networks.items()):
                 network.backends.expire(_now())
                 if not network.dirty:
                     continue
                 try:
-                    await self._update(network_id, network)
+                    await self._update(place, network)
                 except NotFoundError:  # the router is gone; add_network() follows with the next one
                     network.ready = False
                 except SwarmError as error:
                     failed = True
                     network.rewrite()
-                    log.warning("balancer.failed", network=network_id, reason=str(error))
+                    log.warning("balancer.failed", network=str(place), reason=str(error))
             if failed:
                 await asyncio.sleep(RETRY_DELAY)
                 self._wake.set()
 
-    async def _update(self, network_id: str, network: _Network) -> None:
+    async def _update(self, place: RouterOrHost, network: _Network) -> None:
         backends, dataplane = network.backends, self._dataplane
         services = {frontend: backends.slots(frontend) for frontend in backends.changed}
         backends.changed.clear()
         vips = set(_addresses(services))
         removed = {vip for vip in vips & network.routed if services[vip] is None}
-        if removed:
-            await dataplane.change_vips(network_id, (), removed)
+        if removed and place is not HOST:
+            await dataplane.change_vips(place, (), removed)
             network.routed -= removed
-        rejected = await self._write(network_id, network, services)
+        rejected = await self._write(place, network, services)
         if rejected == services.keys() and rejected:
             raise HostError("the kernel rejected all changed services")
         # The router accepts packets for an address only when there are rules for it.
         added = {vip for vip in vips - network.routed - rejected if services[vip] is not None}
-        if added:
-            await dataplane.change_vips(network_id, added, ())
+        if added and place is not HOST:
+            await dataplane.change_vips(place, added, ())
             network.routed |= added
-        await self._forget_connections(network_id, network, services)
-        log.debug("balancer.updated", network=network_id, services=len(services))
+        await self._forget_connections(place, network, services)
+        log.debug("balancer.updated", network=str(place), services=len(services))
 
     async def _write(
-        self, network_id: str, network: _Network, services: Mapping[Frontend, Slots | None]
+        self, place: RouterOrHost, network: _Network, services: Mapping[Frontend, Slots | None]
     ) -> set[Frontend]:
         """Write services into a table; return those that the kernel rejects, which must not block the others."""
         update = network.table.update(services, network.backends.gateways)
         try:
             if update is not None and update.table is None:
-                await self._dataplane.tables(Keeper.remove, network_id, network.table.name)
+                await self._dataplane.tables(TableKeeper.remove, place, network.table.name)
             elif update is not None and update.table is not None:
                 await self._dataplane.tables(
-                    Keeper.put, network_id, update.table, update.elements, update.replaced
+                    TableKeeper.put, place, update.table, update.elements, update.replaced
                 )
         except NftablesError as error:
             network.table.undo()
@@ -246,28 +245,24 @@ class Balancer:
                 raise
             if len(services) == 1:
                 for frontend in services:
-                    log.warning(
-                        "service.rejected",
-                        network=network_id,
-                        frontend=str(frontend),
-                        reason=str(error),
-                    )
+                    service = {"network": str(place), "frontend": str(frontend)}
+                    log.warning("service.rejected", **service, reason=str(error))
                 return set(services)
             middle, items = len(services) // 2, list(services.items())
-            first = await self._write(network_id, network, dict(items[:middle]))
-            return first | await self._write(network_id, network, dict(items[middle:]))
+            first = await self._write(place, network, dict(items[:middle]))
+            return first | await self._write(place, network, dict(items[middle:]))
         return set()
 
     async def _forget_connections(
-        self, network_id: str, network: _Network, services: Mapping[Frontend, Slots | None]
+        self, place: RouterOrHost, network: _Network, services: Mapping[Frontend, Slots | None]
     ) -> None:
         """Delete tracked connections that would keep UDP clients from a backend."""
-        run, removed = self._dataplane.run_in_router, tuple(network.backends.removed)
+        run, removed = self._dataplane.run_in, tuple(network.backends.removed)
         if removed:
-            count = await run(network_id, lambda _: stale_connections.delete_to(removed))
+            count = await run(place, lambda _: stale_connections.delete_to(removed))
             network.backends.removed.difference_update(removed)
             log.info(
-                "backends.removed", network=network_id, backends=len(removed), connections=count
+                "backends.removed", network=str(place), backends=len(removed), connections=count
             )
         ports = {
             port: slots is not None and bool(slots.targets)
@@ -276,17 +271,17 @@ class Balancer:
         }
         opened = {port for port, serving in ports.items() if serving}
         if new := opened - network.serving:
-            await run(network_id, lambda _: stale_connections.delete_unbalanced(new))
+            await run(place, lambda _: stale_connections.delete_unbalanced(new))
         network.serving = network.serving.difference(ports) | opened
 
-    def _edit(self, network_id: str) -> _Network:
+    def _edit(self, place: RouterOrHost) -> _Network:
         """Return a network that is about to change."""
         self._wake.set()
-        return self._networks.setdefault(network_id, _Network())
+        return self._networks.setdefault(place, _Network())
 
 
 def _addresses(frontends: Iterable[Frontend]) -> Iterable[IPAddress]:
-    return (each for each in frontends if isinstance(each, IPv4Address | IPv6Address))
+    return (frontend for frontend in frontends if isinstance(frontend, IPv4Address | IPv6Address))
 
 
 def _now() -> float:

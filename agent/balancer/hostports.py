@@ -24,9 +24,9 @@ import structlog
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
 from agent.balancer.balancer import Balancer
 from agent.dataplane import Dataplane, names
-from agent.dataplane.names import HOST
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RouteSocket, append_loopback_route
+from agent.places import HOST, Place
 from swarm.addressing import parse_prefixes
 from swarm.errors import ConflictError, HostError, InvalidArgumentError
 from swarm.ip import IPAddress, IPNetwork
@@ -175,9 +175,9 @@ class HostPorts:
                     sockets.close()
             self._containers.clear()
 
-    def _repair(self, place: str) -> None:
+    def _repair(self, place: Place) -> None:
         """Configure the outbound interfaces again, which the data plane may have had to recreate."""
-        for key, container in self._containers.items() if place == HOST else ():
+        for key, container in self._containers.items() if place is HOST else ():
             for version in container.loopback:
                 with suppress(HostError):  # the container has ended
                     _enable_loopback(self._dataplane, key, version)

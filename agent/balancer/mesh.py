@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from ipaddress import IPv4Interface, IPv6Interface
 from pathlib import Path
 
@@ -27,12 +27,12 @@ from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
 from agent.dataplane.kernel.features import has_egress_hook
 from agent.dataplane.model import OverlayNetwork, RemoteEndpoint
-from agent.dataplane.names import HOST
 from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import PeerRecord
 from agent.linux import conntrack
 from agent.linux.sockets import listeners
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST
 from agent.watched import Wakeup
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress, IPNetwork
@@ -202,7 +202,7 @@ class RoutingMesh:
 
     async def _update(self, ingress: _Ingress) -> None:
         """Pass tables, links and routes to the data plane, and the backends of published ports to the balancer."""
-        egress_hook = await self._dataplane.run_in_router(HOST, lambda _: has_egress_hook())
+        egress_hook = await self._dataplane.run_in(HOST, lambda _: has_egress_hook())
         network, peers = ingress.network, list(ingress.endpoints.remote)
         nodes = frozenset(ingress.other_nodes(peers))
         vteps = {node.vtep for node in nodes}
@@ -213,16 +213,11 @@ class RoutingMesh:
             **mesh_rules.task_elements(tasks.values(), engines),
         }
         egress = mesh_rules.egress_table(ingress.devices.values() if egress_hook else ())
-        for place, table, contents in (
-            (network.id, egress, mesh_rules.egress_elements(nodes)),
-            (network.id, mesh_rules.router_table(ingress.subnets, own), elements),
-            (
-                HOST,
-                mesh_rules.host_table(ingress.subnets),
-                mesh_rules.host_elements(tasks.values()),
-            ),
-        ):
-            await self._dataplane.tables(Keeper.put, place, table, contents)
+        put = partial(self._dataplane.tables, TableKeeper.put)
+        await put(network.id, egress, mesh_rules.egress_elements(nodes))
+        await put(network.id, mesh_rules.router_table(ingress.subnets, own), elements)
+        on_host = mesh_rules.host_elements(tasks.values())
+        await put(HOST, mesh_rules.host_table(ingress.subnets), on_host)
         if ingress.connected is not network or (nodes != ingress.nodes and not egress_hook):
             # Only now that the rules protect the host.
             await self._connect(ingress, None if egress_hook else nodes)
@@ -242,7 +237,7 @@ class RoutingMesh:
         engines: set[IPAddress],
     ) -> None:
         """Pass the backends of published ports to the balancer, except for ports with another use."""
-        found = await self._dataplane.run_in_router(HOST, lambda _: tuple(listeners()))
+        found = await self._dataplane.run_in(HOST, lambda _: tuple(listeners()))
         own = self._relay.inodes
         programs = [
             each
@@ -297,7 +292,7 @@ class RoutingMesh:
         """Delete connections through nodes that are gone: their clients may use another node."""
         numbers = {mesh_rules.NODE_MARK | number for number in nodes}
         if numbers:
-            count = await self._dataplane.run_in_router(
+            count = await self._dataplane.run_in(
                 ingress.network.id, lambda _: conntrack.delete_marked(numbers)
             )
             log.info("mesh.nodes.removed", nodes=len(numbers), connections=count)
@@ -318,7 +313,7 @@ class RoutingMesh:
     async def _disconnect(self) -> None:
         await self._relay.set_ports(())
         await self._dataplane.disconnect_mesh()
-        await self._dataplane.tables(Keeper.remove, HOST, mesh_rules.TABLE)
+        await self._dataplane.tables(TableKeeper.remove, HOST, mesh_rules.TABLE)
 
     async def destroy(self) -> None:
         """Remove everything from the host, because this node leaves the cluster."""
@@ -326,5 +321,5 @@ class RoutingMesh:
             self._ingress = None
             self._balancer.stop_ports()
             await self._disconnect()
-            await self._dataplane.tables(Keeper.remove, HOST, PUBLISHED_PORTS.table.name)
+            await self._dataplane.tables(TableKeeper.remove, HOST, PUBLISHED_PORTS.table.name)
             await self._dataplane.disable_forwarding()

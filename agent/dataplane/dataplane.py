@@ -15,14 +15,15 @@ from agent.dataplane.drivers import drops
 from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.kernel import preflight
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, IpsecKey, LocalEndpoint
-from agent.dataplane.names import HOST
+from agent.dataplane.names import HOST_SCOPE
 from agent.dataplane.paths import Paths
 from agent.dataplane.plan.objects import Sysctl
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.worker import Worker
 from agent.nft import Table
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST, ContainerNetns, Place
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -81,7 +82,7 @@ class Dataplane:
         events = Events(gone, routes_changed, self._underlay_changed, self._set_problem)
         self._repairs = Repairs(settings, self._worker, events)
         paths = self._paths = Paths(settings, self._worker, self._repairs.check)
-        self.check, self.run_in_router = self._repairs.check, self._worker.run_in_router
+        self.check, self.run_in = self._repairs.check, self._worker.run_in
         self.probe_paths, self.examine_tunnels, self.peers = paths.probe, paths.examine, paths.peers
         self.answering = paths.answering
         self._attach_seconds = 0.0
@@ -113,7 +114,7 @@ class Dataplane:
         if self._worker.reconciler is None:
             return ""
         problems = self._worker.reconciler.tables.problems.copy().items()
-        shared = (text for (place, _), text in problems if not place.startswith("/"))
+        shared = (text for (place, _), text in problems if not isinstance(place, ContainerNetns))
         return next(shared, self._worker.reconciler.mesh.problem)
 
     counters = _in_worker(Reconciler.counters)
@@ -143,7 +144,7 @@ class Dataplane:
         """
         async with self._worker.running(self._settings):
             try:
-                await self.run_in_router(HOST, drops.stop)
+                await self.run_in(HOST, drops.stop)
                 await self._call(lambda node: node.routes.read())
                 await self._call(lambda node: node.underlay.has_changed())
                 self._ready.set()
@@ -226,16 +227,16 @@ class Dataplane:
         log.info("ipsec.rekeyed", lamport=sorted(key.lamport for key in wanted))
 
     async def tables(
-        self, method: Callable[Concatenate[Keeper, P], T], *args: P.args, **kwargs: P.kwargs
+        self, method: Callable[Concatenate[TableKeeper, P], T], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call a method of the keeper of nftables tables; its places are those of :meth:`run_in_router`."""
+        """Call a method of the keeper of nftables tables."""
         return await self._call(lambda reconciler: method(reconciler.tables, *args, **kwargs))
 
-    def keep_table(self, place: str, table: Table) -> None:
+    def keep_table(self, place: Place, table: Table) -> None:
         """Have the keeper restore a table that the caller has written, without waiting for the worker."""
         self._worker.submit(lambda reconciler: reconciler.tables.adopt(place, table, {}))
 
-    def watch(self, callback: Callable[[str], None]) -> None:
+    def watch(self, callback: Callable[[Place], None]) -> None:
         """Report that another program may have changed a place, after everything there was repaired."""
         self._repairs.watchers.append(callback)
 
@@ -245,7 +246,7 @@ class Dataplane:
         def keep(_: Reconciler) -> None:
             add = self._worker.kernel.monitor.sysctls.add
             for path, value in values.items():
-                add(HOST, Sysctl(path=path, value=value), is_minimum=are_minimums)
+                add(HOST_SCOPE, Sysctl(path=path, value=value), is_minimum=are_minimums)
 
         self._worker.submit(keep)
 

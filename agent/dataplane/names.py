@@ -11,8 +11,8 @@ from typing import Final
 
 from swarm.ip import IPAddress
 
-HOST: Final = ""
-"""In place of a network's id or a router's name: the host's network namespace."""
+HOST_SCOPE: Final = ""
+"""The scope of the host's network namespace; that of a router is its name."""
 
 TABLE: Final = "overswarm"
 """nftables tables of the routers, and of outbound access on the host."""

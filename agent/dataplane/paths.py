@@ -17,10 +17,10 @@ from agent.dataplane.drivers import drops
 from agent.dataplane.kernel.path_probe import PathProber, PathResult, send_vxlan
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
-from agent.dataplane.names import HOST
 from agent.dataplane.plan import firewall, roll_call
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
+from agent.places import HOST
 from agent.watched import next_poll
 from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import PeerFacts, ProbeFacts
@@ -127,13 +127,11 @@ class Paths:
                 port = self._settings.port
                 with drops.listen() as sock:
                     try:
-                        await self._worker.run_in_router(
-                            HOST, lambda nft: drops.start(nft, port, silent)
-                        )
+                        await self._worker.run_in(HOST, lambda nft: drops.start(nft, port, silent))
                         results |= await _measure(prober, silent)
                     finally:
                         # The worker starts and stops tracing even if this task is cancelled, twice.
-                        stopping = self._worker.run_in_router(
+                        stopping = self._worker.run_in(
                             HOST, lambda nft: drops.finish(nft, sock, silent)
                         )
                         trace = await asyncio.shield(stopping)
@@ -195,7 +193,7 @@ class Paths:
 
     async def _received(self, vteps: Collection[IPAddress]) -> dict[IPAddress, int]:
         """Return the bytes that have arrived from each node."""
-        table = await self._worker.run_in_router(
+        table = await self._worker.run_in(
             HOST, lambda nft: nft.list_table("inet", names.TUNNEL_TABLE)
         )
         received = firewall.received_bytes(table)

@@ -28,7 +28,6 @@ from agent.dataplane.model import (
     OverlayNetwork,
     VxlanCounters,
 )
-from agent.dataplane.names import HOST
 from agent.dataplane.plan import examination, multicast
 from agent.dataplane.plan.objects import (
     ContainerInterface,
@@ -36,7 +35,8 @@ from agent.dataplane.plan.objects import (
     keyed,
 )
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks, vip_routes
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST, ContainerNetns, Place
 from swarm.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -71,7 +71,7 @@ class Reconciler:
         self.underlay = Underlay(settings, kernel, networks)
         self.senders = Senders(settings, runner, networks)
         self.mesh = MeshConnection(runner, networks, self.forwarding)
-        self.tables = Keeper(self.run_in_router)
+        self.tables = TableKeeper(self.run_in)
 
     # --- questions ---------------------------------------------------------------------------
 
@@ -122,13 +122,13 @@ class Reconciler:
         differences, keys = self.encryption.examine(remote.vtep)
         return replace(facts, differences=(*facts.differences, *differences), keys=keys)
 
-    def run_in_router(self, network_id: str, step: Callable[[Nftables], T]) -> T:
-        if network_id.startswith("/"):
-            with in_netns(network_id), Nftables() as nft:
+    def run_in(self, place: Place, step: Callable[[Nftables], T]) -> T:
+        """Call a function with nftables of a place. It must not block, or change planned objects."""
+        if isinstance(place, ContainerNetns):
+            with in_netns(place.path), Nftables() as nft:
                 return step(nft)
-        if network_id:
-            self.networks[network_id]
-        return self.kernel.run(names.router_name(network_id) if network_id else HOST, step)
+        scope = names.HOST_SCOPE if place is HOST else self.networks[place].router
+        return self.kernel.run(scope, step)
 
     # --- networks ----------------------------------------------------------------------------
 

@@ -16,13 +16,13 @@ from agent.dataplane import names
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.names import HOST
 from agent.dataplane.plan.objects import OUTBOUND
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.watch.container_monitor import Port
 from agent.dataplane.watch.monitor import Notifications, Topic
 from agent.dataplane.watch.sysctl_monitor import Polled, SysctlMonitor
 from agent.dataplane.worker import Worker
+from agent.places import HOST, ContainerNetns, Place
 from agent.processes import readable
 from agent.watched import next_poll
 from swarm.errors import SwarmError
@@ -51,7 +51,7 @@ class _Suspects:
     networks: set[str] = field(default_factory=set)
     topics: set[Topic] = field(default_factory=set)
     ports: set[Port] = field(default_factory=set)
-    containers: set[str] = field(default_factory=set)
+    containers: set[ContainerNetns] = field(default_factory=set)
 
     def __bool__(self) -> bool:
         return bool(self.networks or self.topics or self.ports)
@@ -75,7 +75,7 @@ class Repairs:
 
     def __init__(self, settings: DataplaneSettings, worker: Worker, events: Events) -> None:
         self._settings, self._worker, self._events = settings, worker, events
-        self.watchers: list[Callable[[str], None]] = []
+        self.watchers: list[Callable[[Place], None]] = []
         self.checks = self.drift = 0
         self.intact: set[str] = set()
 
@@ -93,7 +93,7 @@ class Repairs:
             network_id: await self._check_network(network_id)
             for network_id in await self._worker.call(Reconciler.network_ids)
         }
-        self.intact = {network_id for network_id, each in networks.items() if not each.failures}
+        self.intact = {network_id for network_id, check in networks.items() if not check.failures}
         steps += networks.values()
         steps.append(await self._check(lambda node: node.kernel.check_fast_path()))
         steps.append(await self._check_place(HOST, force=False))
@@ -109,12 +109,12 @@ class Repairs:
             result += await self._check(Reconciler.check_containers, network_id, batch)
         return result
 
-    async def _check_place(self, place: str, *, force: bool = True) -> CheckResult:
+    async def _check_place(self, place: Place, *, force: bool = True) -> CheckResult:
         """Check the host or a router with its tables, or the tables in a container."""
         own = CheckResult()
-        if place == HOST:
+        if place is HOST:
             own = await self._check(Reconciler.check_host)
-        elif not place.startswith("/"):
+        elif not isinstance(place, ContainerNetns):
             own = await self._check(Reconciler.check_router, place)
 
         def check_tables(reconciler: Reconciler) -> tuple[int, list[str]]:
@@ -122,7 +122,7 @@ class Repairs:
             if not force:
                 # After an error the network is gone, or ``own`` has the same error.
                 with contextlib.suppress(SwarmError):
-                    reconciler.run_in_router(place, Nftables.drop_cache)
+                    reconciler.run_in(place, Nftables.drop_cache)
             return result
 
         restored, failures = await self._worker.call(check_tables)
@@ -222,7 +222,7 @@ class Repairs:
                 subjects = notes.changed(network.mtu)
                 if Topic.ANYTHING in subjects or any(map(network.needs, subjects)):
                     suspects.networks.add(network_id)
-        subjects = notifications.get(HOST, Notifications()).changed(node.outbound.mtu)
+        subjects = notifications.get(names.HOST_SCOPE, Notifications()).changed(node.outbound.mtu)
         suspects.topics |= {subject for subject in subjects if isinstance(subject, Topic)}
         subjects -= suspects.topics
         if names.MESH_DEVICE in subjects or (subjects and node.outbound.needs(subjects)):
@@ -231,7 +231,7 @@ class Repairs:
             suspects.topics.add(Topic.CONFIGURATION)
         containers = node.kernel.monitor.containers.read()
         suspects.ports |= containers.ports
-        suspects.containers |= containers.tables
+        suspects.containers.update(map(ContainerNetns, containers.tables))
 
     async def _check_ports(self, ports: Collection[Port]) -> list[CheckResult]:
         """Check the interfaces of some containers."""
@@ -240,12 +240,11 @@ class Repairs:
         for network_id in await self._worker.call(Reconciler.network_ids):
             if (router := names.router_name(network_id)) in scopes:
                 ids = await self._worker.call(Reconciler.endpoint_ids, network_id)
-                for batch in _batches(
-                    [each for each in ids if (router, names.port_name(each)) in ports]
-                ):
+                suspected = [id_ for id_ in ids if (router, names.port_name(id_)) in ports]
+                for batch in _batches(suspected):
                     steps += [await self._check(Reconciler.check_containers, network_id, batch)]
         for batch in _batches([name for scope, name in ports if scope == OUTBOUND]):
-            steps += [await self._check(lambda r, each: r.outbound.repair_interfaces(each), batch)]
+            steps += [await self._check(lambda r, part: r.outbound.repair_interfaces(part), batch)]
         return steps
 
     async def _repair(self, suspects: _Suspects) -> bool:
@@ -258,7 +257,8 @@ class Repairs:
             steps.append(await self._check_place(HOST))
         elif Topic.FORWARDING in topics:
             steps.append(await self._check(lambda node: node.forwarding.repair()))
-        steps += [await self._check_place(each) for each in suspects.networks | suspects.containers]
+        places: set[Place] = {*suspects.networks, *suspects.containers}
+        steps += [await self._check_place(place) for place in places]
         if Topic.ANYTHING in topics or suspects.networks:
             steps.append(await self._check(lambda node: node.mesh.check()))
         if suspects.ports:

@@ -11,6 +11,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.reconciler import Reconciler
+from agent.places import Place
 from swarm.errors import PreconditionError, SwarmError
 from swarm.linux.nftables import Nftables
 
@@ -71,9 +72,5 @@ class Worker:
         if self.reconciler is not None:
             self._thread.submit(step, self.reconciler)
 
-    async def run_in_router(self, place: str, step: Callable[[Nftables], T]) -> T:
-        """Run a function in a place: a network's router by its id, ``HOST``, or a container by its namespace's path.
-
-        It gets nftables of that namespace, must not block, and leaves the data plane's objects alone.
-        """
-        return await self.call(lambda reconciler: reconciler.run_in_router(place, step))
+    async def run_in(self, place: Place, step: Callable[[Nftables], T]) -> T:
+        return await self.call(lambda node: node.run_in(place, step))

@@ -17,7 +17,8 @@ from agent.dns import redirect
 from agent.dns.keeper import Keeper, Parked
 from agent.dns.names import NameTable
 from agent.nft import Table
-from agent.nft import keeper as nft
+from agent.nft.keeper import TableKeeper
+from agent.places import ContainerNetns
 from agent.watched import Wakeup
 from swarm.errors import PreconditionError, SwarmError
 
@@ -205,7 +206,7 @@ class DnsService:
         self._changed.set()
         if self.dataplane is not None and served.dataplane is not self.dataplane:
             served.dataplane = self.dataplane
-            self.dataplane.keep_table(served.parked.netns, served.table)
+            self.dataplane.keep_table(ContainerNetns(served.parked.netns), served.table)
 
     async def _close(self, key: str) -> str | None:
         """Close a container's server, if there is one, and return the namespace."""
@@ -215,7 +216,9 @@ class DnsService:
         self._changed.set()
         if served.dataplane is not None:
             with suppress(PreconditionError):  # it has stopped
-                await served.dataplane.tables(nft.Keeper.forget, served.parked.netns)
+                await served.dataplane.tables(
+                    TableKeeper.forget, ContainerNetns(served.parked.netns)
+                )
         return served.parked.netns
 
 

@@ -17,6 +17,7 @@ from agent.flows.cursor import Count, Cursor, Element
 from agent.flows.kernel import protocol_name, read_table
 from agent.flows.ledger import Loss
 from agent.networks import LocalNetworks
+from agent.places import HOST, RouterOrHost
 from agent.policy.rules import OUTBOUND_TABLE, TABLE
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.facts import Facts
@@ -43,7 +44,7 @@ MAX_NAMES: Final = 8
 """Host names of a server outside. With more, a flow has only the address."""
 
 _HOST: Final = ""
-"""The network id of outbound connections."""
+"""The network id of outbound connections, in saved flows and in the API."""
 
 log = structlog.get_logger(component="flows")
 
@@ -91,7 +92,7 @@ class FlowRecorder:
         recorded = self._recorded()
         self._state.names |= recorded
         for network_id in recorded:
-            await self._read(network_id)
+            await self._read(HOST if network_id == _HOST else network_id)
 
     async def answer(self, question: FlowsQuestion) -> Facts:
         await self.refresh()
@@ -130,16 +131,16 @@ class FlowRecorder:
         policy = self._networks.policy
         return policy.mode(network_id) is not Mode.OPEN if network_id else policy.has_outbound
 
-    async def _read(self, network_id: str) -> None:
+    async def _read(self, place: RouterOrHost) -> None:
         """Add a table's new connections to the flows. Errors are kept for the answers, not raised."""
-        name = TABLE if network_id else OUTBOUND_TABLE
+        network_id, name = (_HOST, OUTBOUND_TABLE) if place is HOST else (place, TABLE)
         async with self._reading:
             if not self._has_policy(network_id):
                 return
             table = self._state.tables.get(network_id, state.Table())
             try:
-                marker, readings = await self._dataplane.run_in_router(
-                    network_id, lambda nft: read_table(nft, name, table.marker, table.cursors)
+                marker, readings = await self._dataplane.run_in(
+                    place, lambda nft: read_table(nft, name, table.marker, table.cursors)
                 )
             except NotFoundError:  # this node has left the network
                 marker, readings = "", {}

@@ -14,6 +14,7 @@ import structlog
 from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes, to_int
 from agent.nft import compare
 from agent.nft.table import Elements, Table, change_commands, replace_commands
+from agent.places import Place
 from swarm.errors import NotFoundError, SwarmError
 from swarm.linux.nftables import Nftables, NftablesError
 
@@ -32,8 +33,8 @@ class _Kept:
     verified: int | None = None
 
 
-class Keeper:
-    """The tables that should exist, by *place*, which names a network namespace. For one thread.
+class TableKeeper:
+    """The tables that should exist, by place. For one thread.
 
     Args:
         run: calls a function with nftables of a place, in its namespace; raises NotFoundError if that is gone.
@@ -43,14 +44,14 @@ class Keeper:
         problems: why a table cannot be restored, by place and name.
     """
 
-    def __init__(self, run: Callable[[str, Callable[[Nftables], object]], object]) -> None:
+    def __init__(self, run: Callable[[Place, Callable[[Nftables], object]], object]) -> None:
         self._run = run
-        self._places: dict[str, dict[str, _Kept]] = {}
+        self._places: dict[Place, dict[str, _Kept]] = {}
         self.repairs: Counter[str] = Counter()
-        self.problems: dict[tuple[str, str], str] = {}
+        self.problems: dict[tuple[Place, str], str] = {}
 
     def put(
-        self, place: str, table: Table, elements: Elements, replaced: Elements | None = None
+        self, place: Place, table: Table, elements: Elements, replaced: Elements | None = None
     ) -> None:
         """Write a table in one transaction. If that fails, the earlier one stays wanted.
 
@@ -93,12 +94,12 @@ class Keeper:
             if not present:
                 del kept.elements[name]
 
-    def adopt(self, place: str, table: Table, elements: Elements) -> None:
+    def adopt(self, place: Place, table: Table, elements: Elements) -> None:
         """Keep a table that the kernel already has."""
-        copied = {name: dict(found) for name, found in elements.items() if found}
+        copied = {name: dict(items) for name, items in elements.items() if items}
         self._places.setdefault(place, {})[table.name] = _Kept(table, copied)
 
-    def remove(self, place: str, name: str) -> None:
+    def remove(self, place: Place, name: str) -> None:
         """Delete a table if it exists, whoever has written it."""
 
         def delete(nft: Nftables) -> None:
@@ -109,13 +110,13 @@ class Keeper:
         self._places.get(place, {}).pop(name, None)
         self.problems.pop((place, name), None)
 
-    def forget(self, place: str | None = None) -> None:
+    def forget(self, place: Place | None = None) -> None:
         """Stop keeping the tables of a place, or all; they stay in the kernel."""
-        for each in list(self._places) if place is None else [place]:
-            for name in self._places.pop(each, ()):
-                self.problems.pop((each, name), None)
+        for forgotten in list(self._places) if place is None else [place]:
+            for name in self._places.pop(forgotten, ()):
+                self.problems.pop((forgotten, name), None)
 
-    def check(self, place: str, *, force: bool = True) -> tuple[int, list[str]]:
+    def check(self, place: Place, *, force: bool = True) -> tuple[int, list[str]]:
         """Restore the tables of a place; return how many were damaged, and what failed.
 
         Without ``force``, they are compared only if there has been a transaction in that namespace.
@@ -139,7 +140,7 @@ class Keeper:
                 self.problems[place, name] = failures[-1]
         return self.repairs.total() - repairs, failures
 
-    def _restore(self, nft: Nftables, place: str, kept: _Kept) -> bool:
+    def _restore(self, nft: Nftables, place: Place, kept: _Kept) -> bool:
         """Write a table again if it differs; return whether it did."""
         table = kept.table
         # A listing is not atomic, so another program's transaction can distort it.
@@ -149,7 +150,7 @@ class Keeper:
         _replace(nft, table, kept.elements)
         self.repairs[table.owner] += 1
         event = f"{table.owner}.drifted"
-        log.warning(event, place=place, table=table.name, changed=changed)
+        log.warning(event, place=str(place), table=table.name, changed=changed)
         return True
 
 
@@ -157,9 +158,9 @@ def _replace(nft: Nftables, table: Table, elements: Elements) -> None:
     """Write a whole table, and keep what it has recorded if its sets allow that."""
     if table.logs:
         with contextlib.suppress(NftablesError):
-            found = nft.list_table(*table.name.split()) or []
-            listed = compare.listed_elements(found)
-            nft.run("\n".join(replace_commands(table, elements, found, listed)))
+            listing = nft.list_table(*table.name.split()) or []
+            listed = compare.listed_elements(listing)
+            nft.run("\n".join(replace_commands(table, elements, listing, listed)))
             return
     nft.run("\n".join(replace_commands(table, elements)))
 

@@ -17,7 +17,7 @@ from one of our routers, and silently drops what it refuses, so that the client 
 - ``explain``: finds the rule for a connection. Pure.
 """
 
-from agent.dataplane.names import HOST
+from agent.places import HOST
 from agent.policy.policies import Policies
 
 __all__ = ["HOST", "Policies"]

@@ -14,10 +14,10 @@ import grpc
 import structlog
 
 from agent.dataplane import Dataplane
-from agent.dataplane.names import HOST
 from agent.endpoints import EndpointTable, Member
 from agent.nft import Table
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST, RouterOrHost
 from agent.policy import ingress, outbound, rules
 from agent.policy.directory import Description, Directory, lenient
 from agent.policy.explain import explain_ingress, explain_network, explain_outbound
@@ -100,7 +100,7 @@ class Policies:
         self._following = False
         self._described = Changes()
         self._wake = Wakeup()
-        self._callbacks: list[Callable[[str], Awaitable[None]]] = []
+        self._callbacks: list[Callable[[RouterOrHost], Awaitable[None]]] = []
 
     # -- questions -----------------------------------------------------------------------------
 
@@ -146,7 +146,7 @@ class Policies:
             return None
         return explain_outbound(*limited, address, port, self.gate.names(interface, address))
 
-    def before_change(self, callback: Callable[[str], Awaitable[None]]) -> None:
+    def before_change(self, callback: Callable[[RouterOrHost], Awaitable[None]]) -> None:
         """Await a function before an address or interface loses its owner, or a table is removed.
 
         It gets the network's id, or :data:`HOST`, and must not raise.
@@ -218,23 +218,23 @@ class Policies:
                 " check this node's connection to the managers, and that they run this release"
             )
 
-    async def apply(self, network_id: str) -> None:
+    async def apply(self, place: RouterOrHost) -> None:
         """Bring a network's table, or that of :data:`HOST`, up to date now, for a step that must come after that.
 
         Raises:
             HostError: the kernel refused. The change is repeated later.
         """
-        scope = self._host if network_id == HOST else self._networks.get(network_id)
+        scope = self._host if place is HOST else self._networks.get(place)
         if scope is None or not self._restored.is_set():
             return
         async with scope.lock:
             try:
-                if not isinstance(scope, _Network):
+                if place is HOST or not isinstance(scope, _Network):
                     await self._apply_host()
                 elif scope.isolation is None:
-                    await self._apply_network(network_id, scope)
+                    await self._apply_network(place, scope)
                 else:
-                    await self._apply_ingress(network_id, scope, scope.isolation)
+                    await self._apply_ingress(place, scope, scope.isolation)
                 scope.error = ""
             except NotFoundError:  # the router is gone
                 scope.unknown = True
@@ -243,12 +243,12 @@ class Policies:
                 self._wake.set()
                 raise
 
-    async def try_apply(self, network_id: str) -> bool:
+    async def try_apply(self, place: RouterOrHost) -> bool:
         """Like :meth:`apply`, but log a failure; return whether it succeeded."""
         try:
-            await self.apply(network_id)
+            await self.apply(place)
         except SwarmError as error:
-            log.warning("policy.failed", network=network_id, reason=str(error))
+            log.warning("policy.failed", network=str(place), reason=str(error))
             return False
         return True
 
@@ -257,7 +257,7 @@ class Policies:
     async def run(self) -> None:
         """Follow the managers until cancelled; the tables stay."""
         self._dataplane.watch(
-            lambda place: self._wake.set() if place == HOST and self._limited else None
+            lambda place: self._wake.set() if place is HOST and self._limited else None
         )
         with contextlib.closing(self.gate):
             async with asyncio.TaskGroup() as group:
@@ -326,7 +326,9 @@ class Policies:
             if any(wanted.tasks.get(ip) != each for ip, each in before.tasks.items()):
                 await self._announce(network_id)
             network.unknown = True  # until the kernel has answered
-            await self._dataplane.tables(Keeper.put, network_id, ingress.LAYOUT, wanted.elements())
+            await self._dataplane.tables(
+                TableKeeper.put, network_id, ingress.LAYOUT, wanted.elements()
+            )
             network.written, network.unknown = ingress.LAYOUT, False
         network.isolation, network.mode = wanted, Mode.ENFORCE if wanted.tasks else Mode.OPEN
 
@@ -374,7 +376,7 @@ class Policies:
             await self._announce(HOST)
         layout, elements = outbound.table({name: each[1] for name, each in limited.items()})
         self._limited, self._host.unknown = limited, True
-        await self._dataplane.tables(Keeper.put, HOST, layout, elements)
+        await self._dataplane.tables(TableKeeper.put, HOST, layout, elements)
         self._host.written, self._host.unknown = layout, False
 
     async def _write(
@@ -388,22 +390,22 @@ class Policies:
         if known:
             before, after = map(by_set, change)
             with contextlib.suppress(NftablesError):
-                await self._dataplane.tables(Keeper.put, network_id, layout, after, before)
+                await self._dataplane.tables(TableKeeper.put, network_id, layout, after, before)
                 network.unknown = False
         if network.unknown:
-            await self._dataplane.tables(Keeper.put, network_id, layout, table.elements())
+            await self._dataplane.tables(TableKeeper.put, network_id, layout, table.elements())
         network.written, network.unknown = layout, False
 
-    async def _remove(self, network_id: str, scope: _Scope) -> None:
+    async def _remove(self, place: RouterOrHost, scope: _Scope) -> None:
         if scope.written is not None:
-            await self._announce(network_id)
+            await self._announce(place)
         if scope.written is not None or scope.unknown:
-            await self._dataplane.tables(Keeper.remove, network_id, scope.name)
+            await self._dataplane.tables(TableKeeper.remove, place, scope.name)
             scope.written, scope.unknown = None, False
 
-    async def _announce(self, network_id: str) -> None:
+    async def _announce(self, place: RouterOrHost) -> None:
         for callback in self._callbacks:
-            await callback(network_id)
+            await callback(place)
 
 
 def limited_containers(description: Description, endpoints: EndpointTable) -> Limited:

@@ -18,7 +18,8 @@ from collections.abc import Callable
 from agent.balancer.backends import Backend, BackendTable
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import VIRTUAL_ADDRESSES
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST
 from bench.table import Row
 from swarm.ip import IPAddress
 from swarm.linux.nftables import Nftables
@@ -96,12 +97,12 @@ def _floor() -> float:
 def _services(size: int) -> tuple[float, float]:
     """Return milliseconds for all rules anew, and for one change after that."""
     nft, backends, table = Nftables(), BackendTable(), ServiceTable(VIRTUAL_ADDRESSES)
-    keeper = Keeper(lambda _, step: step(nft))
+    keeper = TableKeeper(lambda _, step: step(nft))
     for number in range(size):
         for slot in range(BACKENDS):
             backends.put(f"{number} {slot}", _backend(number, slot), 0.0)
     start = time.perf_counter()
-    keeper.put("", *table.update({vip: backends.slots(vip) for vip in backends.changed}, {}))
+    keeper.put(HOST, *table.update({vip: backends.slots(vip) for vip in backends.changed}, {}))
     took = 1000 * (time.perf_counter() - start)
     backends.changed.clear()
 
@@ -110,7 +111,7 @@ def _services(size: int) -> tuple[float, float]:
         vip = _vip(service)
         backends.put(f"{service} new", _backend(service, BACKENDS + number), 0.0)
         backends.put(f"{service} 0", _backend(service, 0, serving=False), 0.0)
-        keeper.put("", *table.update({vip: backends.slots(vip)}, {}))
+        keeper.put(HOST, *table.update({vip: backends.slots(vip)}, {}))
 
     each = _median(replace)
     nft.close()

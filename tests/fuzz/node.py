@@ -25,6 +25,7 @@ from agent.gossip.swim import wire
 from agent.networks.files import GossipCache
 from agent.networks.network import LocalNetwork
 from agent.nft.table import replace_commands
+from agent.places import HOST
 from swarm.errors import WireError
 from swarm.model import PortConfig
 
@@ -84,8 +85,8 @@ async def _apply(data: bytes) -> None:
     ips = {task.ip for task in tasks.values()}
     found = mesh_rules.port_backends(tasks, reachable=ips, engines=(), taken=lambda _, __: False)
     for key, backend in found.items():
-        balancer.put_backend("", key, backend)
-    ports = balancer._networks[""].backends
+        balancer.put_backend(HOST, key, backend)
+    ports = balancer._networks[HOST].backends
     slots = {frontend: ports.slots(frontend) for frontend in ports.changed}
     texts.append(_commands(ServiceTable(PUBLISHED_PORTS).update(slots, {})))
     assert all(_NFT.fullmatch(text) for text in (texts[0], texts[2])), texts

@@ -19,7 +19,6 @@ from agent.dataplane.model import (
     VxlanCounters,
     WantedState,
 )
-from agent.dataplane.names import HOST
 from agent.dns.names import NameTable
 from agent.gossip import ChangeKind, MemberState, TableChange
 from agent.gossip.records import (
@@ -32,6 +31,7 @@ from agent.gossip.records import (
 )
 from agent.networks import AttachRequest, Networks, NetworkService, ServiceConfig
 from agent.networks.files import NetworkFiles
+from agent.places import HOST
 from swarm import model
 from swarm.errors import (
     NotFoundError,
@@ -284,7 +284,7 @@ class FakeDataplane:
     def watch(self, callback: Callable[[str], None]) -> None:
         """Nothing changes this kernel."""
 
-    async def run_in_router(self, network_id: str, step: Callable[[Nftables], Any]) -> Any:
+    async def run_in(self, network_id: str, step: Callable[[Nftables], Any]) -> Any:
         if network_id != HOST:
             raise NotFoundError(network_id)
 

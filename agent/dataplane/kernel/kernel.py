@@ -15,7 +15,7 @@ from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
-    HOST,
+    HOST_SCOPE,
     MESH_DEVICE,
     MESH_MARK_TABLE,
     MESH_PEER,
@@ -92,9 +92,9 @@ class Kernel:
         self._probe_device: ProbeDevice | None = None
         self.legacy_iptables: tuple[bytes, ...] = ()
         """Not empty if the host has old iptables, which must be polled."""
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             self.monitor: Monitor = Monitor()
-            self.monitor.watch(HOST)
+            self.monitor.watch(HOST_SCOPE)
         self._start_fast_path(settings)
 
     def close(self) -> None:
@@ -172,13 +172,13 @@ class Kernel:
             return step(self._nft(scope))
 
     def notifications(self) -> dict[str, Notifications]:
-        """Return what has changed since the last call, by the router's name or :data:`HOST`."""
+        """Return what has changed since the last call, by the router's name or :data:`HOST_SCOPE`."""
         self._expire_resets()
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             found = self.monitor.read()
             before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_sizes()
         if before != self.legacy_iptables:
-            found.setdefault(HOST, Notifications()).subjects.add(Topic.FORWARDING)
+            found.setdefault(HOST_SCOPE, Notifications()).subjects.add(Topic.FORWARDING)
         self._repair_fast_path(found)
         return found
 
@@ -251,7 +251,7 @@ class Kernel:
 
         If ``lo`` has it, as is usual with BGP to the host, packets leave through the uplink.
         """
-        with self._inside(HOST), RouteSocket() as netlink:
+        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             index = netlink.find_address(self._settings.source)
             links = {link.index: link for link in netlink.links({index})}
             if index == LOOPBACK:
@@ -260,28 +260,28 @@ class Kernel:
 
     def uplink_mtu(self) -> int:
         """Return the MTU of the interface through which the host reaches the outside."""
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             link = host_routes.uplink()
         return ETHERNET_MTU if link is None else min(link.mtu, MAX_MTU)
 
     def routes(self) -> tuple[HostRoute, ...]:
         """Return the host's routes, except for ours, default routes and link-local ones."""
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             return host_routes.host_routes()
 
     def forwards(self, version: int) -> bool:
         """Tell whether the host forwards packets of an IP version."""
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             return forwarding.is_enabled(version)
 
     def bridges(self) -> frozenset[str]:
         """Return the names of the host's bridges."""
-        with self._inside(HOST), RouteSocket() as netlink:
+        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             return frozenset(link.name for link in netlink.links() if link.kind == "bridge")
 
     def needs_forwarding(self) -> bool:
         """Tell whether the host has an interface of ours whose packets it forwards."""
-        with self._inside(HOST), RouteSocket() as netlink:
+        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             return any(
                 link.name == MESH_DEVICE or (link.alias and link.name == outbound_name(link.alias))
                 for link in netlink.links()
@@ -293,25 +293,25 @@ class Kernel:
 
     def has_iptables(self, version: int) -> bool:
         """Tell whether the host filters an IP version with iptables."""
-        with self._inside(HOST):
-            return iptables.is_used(version, self._nft(HOST))
+        with self._inside(HOST_SCOPE):
+            return iptables.is_used(version, self._nft(HOST_SCOPE))
 
     def has_firewalld(self) -> bool:
         """Tell whether firewalld filters what the host forwards."""
-        with self._inside(HOST):
-            return firewalld.is_used(self._nft(HOST))
+        with self._inside(HOST_SCOPE):
+            return firewalld.is_used(self._nft(HOST_SCOPE))
 
     def remove_outbound_access(self) -> None:
         """Remove all outbound interfaces with their rules, and the rules of the routing mesh."""
-        with self._inside(HOST), RouteSocket() as netlink:
+        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             netlink.request(delete_link_group(DEVICE_GROUP))
             for table in (TABLE, f"{TABLE}-outbound", MESH_MARK_TABLE):
-                self._nft(HOST).run("\n".join(delete_commands(f"inet {table}")))
+                self._nft(HOST_SCOPE).run("\n".join(delete_commands(f"inet {table}")))
 
     def forget_untranslated(self, sources: Collection[IPAddress]) -> None:
         """Delete unanswered connections that began without masquerading: they would never get it."""
         packed = {ip.packed for ip in sources}
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             conntrack.delete_if(
                 lambda each: each.source in packed and not (each.translated or each.answered),
                 packed,
@@ -331,7 +331,7 @@ class Kernel:
 
     def check_encryption_support(self) -> None:
         """Raise HostError if this kernel cannot carry encrypted networks."""
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             ipsec.check_support(self._settings)
 
     # --- the fast path -----------------------------------------------------------------------
@@ -346,7 +346,7 @@ class Kernel:
             with contextlib.suppress(OSError):  # the next agent then uses the ordinary path
                 marker.parent.mkdir(parents=True, exist_ok=True)
                 marker.touch()
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             self._fast.start(self._host, veto if settings.fast_path else FAST_PATH_DISABLED)
         for router in self.routers():
             self._equip(router)
@@ -363,17 +363,17 @@ class Kernel:
                 tracking.expire(resets)
 
     def _repair_fast_path(self, found: Mapping[str, Notifications]) -> None:
-        host = found.get(HOST, Notifications())
+        host = found.get(HOST_SCOPE, Notifications())
         damaged = {
             scope
             for scope, notes in found.items()
-            if scope != HOST and (notes.filters or UPLINK in notes.subjects)
+            if scope != HOST_SCOPE and (notes.filters or UPLINK in notes.subjects)
         }
         if host.filters:  # perhaps on the host's end of an uplink
             damaged.update(self.routers())
         if host.filters or Topic.CONFIGURATION in host.subjects:
             self.check_fast_path()
-            with self._inside(HOST):
+            with self._inside(HOST_SCOPE):
                 damaged.update(self._fast.disconnected())
         for router in damaged:
             self._equip(router)
@@ -399,7 +399,7 @@ class Kernel:
         """Repair the programs on the underlay. That is no drift: without them, packets take the ordinary path."""
         self._expire_resets()
         underlay = self.underlay()
-        with self._inside(HOST):
+        with self._inside(HOST_SCOPE):
             self._fast.put_underlay(underlay)
 
     @property
@@ -417,7 +417,7 @@ class Kernel:
         """Return the device for path probes, None without an underlay."""
         underlay = self.underlay()
         if self._probe_device is None and underlay is not None:
-            with self._inside(HOST):
+            with self._inside(HOST_SCOPE):
                 self._probe_device = ProbeDevice.create(self._settings, underlay.mtu, self._host)
         elif self._probe_device is not None and underlay is not None:
             self._probe_device.follow_underlay(underlay.mtu)

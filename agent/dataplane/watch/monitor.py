@@ -26,7 +26,7 @@ from typing import Final
 
 from agent.dataplane import names
 from agent.dataplane.drivers import xfrm
-from agent.dataplane.names import HOST
+from agent.dataplane.names import HOST_SCOPE
 from agent.dataplane.plan.objects import (
     ContainerInterface,
     KernelObject,
@@ -182,7 +182,7 @@ class Monitor:
         return self._poll.fileno()
 
     def _inside(self, scope: str) -> contextlib.AbstractContextManager[None]:
-        if scope == HOST or scope.startswith("/"):
+        if scope == HOST_SCOPE or scope.startswith("/"):
             return in_netns(self._host)
         if scope not in self.namespaces:
             raise NotFoundError(f"router {scope} does not exist")
@@ -193,7 +193,9 @@ class Monitor:
         if scope in self._scopes:
             return
         numbers = self._scopes[scope] = []
-        for protocol, clauses in (_HOST_FILTERS if scope == HOST else _ROUTER_FILTERS).items():
+        for protocol, clauses in (
+            _HOST_FILTERS if scope == HOST_SCOPE else _ROUTER_FILTERS
+        ).items():
             try:
                 sock = subscribe(protocol, _GROUPS[protocol], clauses)
             except OSError as error:
@@ -204,7 +206,7 @@ class Monitor:
             numbers.append(sock.fileno())
             self._subscriptions[sock.fileno()] = _Subscription(scope, protocol, sock)
             self._poll.register(sock, select.EPOLLIN)
-        if scope != HOST:
+        if scope != HOST_SCOPE:
             netns = own_netns()
             self.namespaces[scope] = lifted_if_plenty(netns) or os.dup(netns)
             os.close(netns)
@@ -269,7 +271,7 @@ def claim_thread() -> None:
 
 
 def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> None:
-    on_host = subscription.scope == HOST
+    on_host = subscription.scope == HOST_SCOPE
     if subscription.protocol == NETLINK_XFRM:
         notes.subjects.add(Topic.ENCRYPTION)
     elif subscription.protocol == NETLINK_ROUTE:

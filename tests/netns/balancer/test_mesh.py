@@ -15,6 +15,7 @@ from support.ingress import CLIENT, Ingress
 from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
 from agent.gossip.records import EndpointRecord
+from agent.places import HOST
 from swarm.balancing import Balancing
 from swarm.linux.netns import in_netns
 from swarm.model import PortConfig, PortProtocol
@@ -251,7 +252,7 @@ def test_rules_of_the_user_apply_to_published_ports(ingress: Ingress) -> None:
     assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "b"
     one.sh(f"nft add rule inet overswarm-ports user ip saddr {CLIENT} tcp dport 30080 drop")
     assert ingress.client.call("ask_udp", "198.51.100.1", 30080) == f"b {CLIENT}"
-    one.call("balance", "add_network", "")
+    one.call("balance", "add_network", HOST)
     error, _ = ingress.client.call("refused", "198.51.100.1", 30080)
     assert error == "TimeoutError"
     assert one.call("drift") == 0, "rules of the user are not drift"

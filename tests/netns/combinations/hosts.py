@@ -29,7 +29,7 @@ from agent.flows import FlowRecorder
 from agent.gossip import ChangeKind, TableChange
 from agent.networks import AttachRequest, NetworkService, ServiceConfig
 from agent.networks.attachment import Stage
-from agent.policy import HOST
+from agent.places import HOST
 from manager.rpc.policies import describe
 from swarm import model
 from swarm.api import codec

@@ -516,7 +516,7 @@ def plane_fast_path() -> str:
 
 def plane_nft(network_id: str, commands: str) -> None:
     """Run nft commands in a router or on the host, as other parts of the agent do."""
-    plane("run_in_router", network_id, lambda nft: nft.run(commands))
+    plane("run_in", network_id, lambda nft: nft.run(commands))
 
 
 def forget_programs() -> None:

@@ -25,6 +25,7 @@ from support.waiting import eventually
 
 from agent.dataplane.names import router_mac
 from agent.fastpath import UPLINK, libbpf, underlay, uplink_name
+from agent.places import HOST
 from swarm.facts import FAST_PATH_DISABLED
 from swarm.linux.netns import in_netns
 from swarmctl.lab.processes import wait_until
@@ -117,7 +118,7 @@ def test_every_change_takes_effect_at_once(site: Site) -> None:
         one.plane("remove_peer", net.id, ipaddress.ip_address(B))
         refused(talk, False)
     site.world.gossip()
-    for scope, hook in ((net.id, "forward"), ("", "input")):
+    for scope, hook in ((net.id, "forward"), (HOST, "input")):
         with site.cached() as talk:
             chain = f"chain c {{ type filter hook {hook} priority 0; policy drop; }}"
             one.call("plane_nft", scope, f"table inet t {{ {chain}; }}")

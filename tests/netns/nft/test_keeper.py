@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from agent.nft import Chain, Table, compare
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables, NftablesError
 
@@ -27,11 +28,11 @@ def nft(netns):
 
 @pytest.fixture
 def keeper(nft):
-    return Keeper(lambda _, step: step(nft))
+    return TableKeeper(lambda _, step: step(nft))
 
 
 def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, keeper):
-    keeper.put("", TABLE, ELEMENTS)
+    keeper.put(HOST, TABLE, ELEMENTS)
     nft.run("add element inet t seen { 10.9.9.9 }")
     swapped = "".join(f"; add rule inet t in {rule}" for rule in reversed(RULES))
     for edit in (
@@ -44,13 +45,13 @@ def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, keeper):
         "flush set inet t s",
         "add element inet t s { 10.0.0.2 }",
     ):
-        assert keeper.check("", force=False) == (0, [])
+        assert keeper.check(HOST, force=False) == (0, [])
         nft.run(edit)
-        assert keeper.check("", force=False) == (1, []), edit
-    assert keeper.check("") == (0, [])
+        assert keeper.check(HOST, force=False) == (1, []), edit
+    assert keeper.check(HOST) == (0, [])
     assert "10.9.9.9" in nft.text("list set inet t seen")
     nft.run("delete table inet t")
-    assert keeper.check("") == (1, [])
+    assert keeper.check(HOST) == (1, [])
     assert keeper.repairs == {"dataplane": 9}
 
 
@@ -60,57 +61,57 @@ def test_the_next_agent_keeps_the_maps_that_the_old_rules_still_use(nft, keeper)
     def handles():
         return [item["map"]["handle"] for item in nft.list_table("inet", "t") if "map" in item]
 
-    keeper.put("", table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6000:10"}, **ELEMENTS})
+    keeper.put(HOST, table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6000:10"}, **ELEMENTS})
     before = handles()
     keeper.forget()
-    keeper.put("", table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6fff:fff0"}})
+    keeper.put(HOST, table, {"m": {"10.0.0.1": "6000:10", "10.0.0.2": "6fff:fff0"}})
     assert handles() == before
-    assert keeper.check("") == (0, [])
+    assert keeper.check(HOST) == (0, [])
 
 
 def test_a_periodic_check_lists_nothing_without_a_transaction(keeper, monkeypatch):
-    keeper.put("", TABLE, ELEMENTS)
-    keeper.check("")
+    keeper.put(HOST, TABLE, ELEMENTS)
+    keeper.check(HOST)
     monkeypatch.delattr(compare, "read")
-    assert keeper.check("", force=False) == (0, [])
+    assert keeper.check(HOST, force=False) == (0, [])
 
 
 def test_what_users_add_to_a_table_with_their_chain_stays(nft, keeper):
     table = replace(TABLE, logs={}, chains={"in": Chain(rules=("jump user",))}, user_chain="user")
-    keeper.put("", table, ELEMENTS)
+    keeper.put(HOST, table, ELEMENTS)
     nft.run("add chain inet t theirs; add rule inet t user jump theirs")
-    assert keeper.check("") == (0, [])
+    assert keeper.check(HOST) == (0, [])
     nft.run("add rule inet t in drop")
-    assert keeper.check("") == (1, [])
-    assert keeper.check("") == (0, [])
+    assert keeper.check(HOST) == (1, [])
+    assert keeper.check(HOST) == (0, [])
     assert "jump theirs" in nft.text("list chain inet t user")
 
 
 def test_a_change_of_a_damaged_table_restores_it_and_a_rejected_one_is_forgotten(nft, keeper):
-    keeper.put("", TABLE, ELEMENTS)
+    keeper.put(HOST, TABLE, ELEMENTS)
     nft.run("delete table inet t")
-    keeper.put("", TABLE, {"s": {"10.0.0.2": ""}}, {})
+    keeper.put(HOST, TABLE, {"s": {"10.0.0.2": ""}}, {})
     with pytest.raises(NftablesError):
-        keeper.put("", TABLE, {"s": {"1 . 2": ""}}, ELEMENTS)
-    assert keeper.check("") == (0, [])
+        keeper.put(HOST, TABLE, {"s": {"1 . 2": ""}}, ELEMENTS)
+    assert keeper.check(HOST) == (0, [])
     assert "10.0.0.1, 10.0.0.2" in nft.text("list set inet t s")
 
 
 def test_a_table_that_cannot_be_restored_is_a_problem_until_it_is(nft, keeper):
-    keeper.put("", TABLE, ELEMENTS)
+    keeper.put(HOST, TABLE, ELEMENTS)
     with Nftables() as other:
         other.run("delete table inet t; add table inet t { flags owner; }")
-        restored, failures = keeper.check("", force=False)
+        restored, failures = keeper.check(HOST, force=False)
         assert (restored, list(keeper.problems.values())) == (0, failures)
         assert "cannot restore the nftables table inet t" in failures[0]
         other.run("delete table inet t")
-    assert keeper.check("", force=False) == (1, [])
+    assert keeper.check(HOST, force=False) == (1, [])
     assert not keeper.problems
 
 
 def test_the_number_of_remembered_tables_is_limited(keeper, monkeypatch):
     monkeypatch.setattr(compare, "MAX_REMEMBERED", 2)
     for port in range(1, 5):
-        keeper.put("", Table(name="ip t", chains={"c": Chain(rules=(f"tcp dport {port}",))}), {})
-        assert keeper.check("") == (0, [])
+        keeper.put(HOST, Table(name="ip t", chains={"c": Chain(rules=(f"tcp dport {port}",))}), {})
+        assert keeper.check(HOST) == (0, [])
         assert len(compare._remembered) <= 2

@@ -15,7 +15,8 @@ import time
 from pathlib import Path
 
 from agent.endpoints import Member
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 
@@ -58,7 +59,7 @@ def _in_loop(coroutine):
 
 def policy_start(path, network_id, members):
     """Start policies for the newest data plane, as a restarted agent would."""
-    from agent.policy import HOST, Policies
+    from agent.policy import Policies
 
     plane = base._planes[-1]
 
@@ -77,7 +78,6 @@ def policy_start(path, network_id, members):
 
 def policy_update(message=None, members=None, limited=None):
     """Apply a message of the managers, changed members and limited containers; return the seconds it took."""
-    from agent.policy import HOST
     from swarm.api.overswarm.v1.policy_pb2 import WatchPoliciesResponse
 
     async def update():
@@ -115,8 +115,8 @@ def policy_check():
     """Compare the tables with the kernel now; return how often they have differed so far."""
 
     async def check():
-        for scope in (_state["network"], ""):
-            await base._planes[-1].plane.tables(Keeper.check, scope)
+        for scope in (_state["network"], HOST):
+            await base._planes[-1].plane.tables(TableKeeper.check, scope)
         return base._planes[-1].plane.table_repairs["policy"]
 
     return _in_loop(check())

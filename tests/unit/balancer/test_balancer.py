@@ -13,9 +13,9 @@ from support.waiting import until
 
 from agent.balancer import Backend, Balancer, balancer
 from agent.balancer.backends import PortTarget, PublishedPort
-from agent.dataplane.names import HOST
 from agent.linux import conntrack
-from agent.nft.keeper import Keeper
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST
 from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
 
@@ -25,13 +25,13 @@ class FakeDataplane:
 
     def __init__(self) -> None:
         self.accepted: list[str] = []
-        self.keeper = Keeper(lambda _, step: step(self))
+        self.keeper = TableKeeper(lambda _, step: step(self))
         self.vips: set[IPAddress] = set()
 
     def watch(self, callback: Callable[[str], None]) -> None:
         pass
 
-    async def run_in_router(self, _: str, step: Callable[[Any], Any]) -> Any:
+    async def run_in(self, _: str, step: Callable[[Any], Any]) -> Any:
         return step(self)
 
     async def tables(self, method: Callable[..., None], *arguments: Any) -> None:

@@ -16,8 +16,9 @@ from support.networks import FakeDataplane
 
 from agent.balancer import hostports
 from agent.balancer.backends import PortTarget, PublishedPort
-from agent.balancer.balancer import HOST, Balancer
+from agent.balancer.balancer import Balancer
 from agent.balancer.hostports import HostPort, HostPorts
+from agent.places import HOST
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarmctl.cli.ports import container_ports, show_container_port
 
