@@ -47,6 +47,48 @@ async def supervise(
         await wait_for(retry, backoff.failed())
 
 
+class RetryLoop(asyncio.Event):
+    """Does some work whenever it is set, and again after a failure, which it logs and reports.
+
+    Args:
+        subject: what does not work after a failure, for the user.
+        event: the failure's name in the log.
+        pause: seconds until the retry.
+        eager: new work ends the pause.
+
+    Attributes:
+        error: the latest failure; empty once a whole round has succeeded.
+    """
+
+    def __init__(self, subject: str, event: str, pause: float, *, eager: bool = False) -> None:
+        super().__init__()
+        self._subject, self._event, self._pause, self._eager = subject, event, pause, eager
+        self._has_failed = False
+        self.error = ""
+
+    async def run(self, work: Callable[[], Awaitable[float | None]]) -> None:
+        """Run until cancelled. ``work`` may return the seconds after which it is due in any case."""
+        while True:
+            self.clear()
+            self._has_failed, due = False, None
+            try:
+                due = await work()
+            except SwarmError as error:
+                self.failed(error)
+            if self._has_failed:
+                await (wait_for(self, self._pause) if self._eager else asyncio.sleep(self._pause))
+            else:
+                self.error = ""
+                await wait_for(self, due)
+
+    def failed(self, reason: object, **context: object) -> None:
+        """Record a failure and schedule the retry, even if the work was done outside the loop."""
+        log.warning(self._event, component="networks", reason=str(reason), **context)
+        if not self.error:
+            self.set()
+        self._has_failed, self.error = True, f"{self._subject}: {reason}"
+
+
 async def cancel(task: asyncio.Task[None] | None) -> None:
     """Cancel a task, if there is one, and wait for its end."""
     if task is not None:

@@ -29,7 +29,7 @@ from agent.endpoints import Endpoint, EndpointTable
 from agent.linux import conntrack
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST, Place, RouterOrHost
-from agent.watched import Wakeup
+from agent.supervision import RetryLoop
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress
 from swarm.linux.nftables import NftablesError
@@ -79,7 +79,7 @@ class Balancer:
         self._dataplane = dataplane
         host = _Network(table=ServiceTable(PUBLISHED_PORTS))
         self._networks: dict[RouterOrHost, _Network] = {HOST: host}
-        self._wake = Wakeup()
+        self.updates = RetryLoop("load balancing", "balancer.failed", RETRY_DELAY)
         self._repairs = 0
         self.host_addresses = HostAddresses()
 
@@ -183,29 +183,21 @@ class Balancer:
         self._dataplane.watch(self._changed_by_others)
         async with asyncio.TaskGroup() as group:
             group.create_task(self.host_addresses.run())
-            await self._write_changes()
+            await self.updates.run(self._write_changes)
 
-    async def _write_changes(self) -> None:
-        while True:
-            expiries = [network.backends.next_expiry() for network in self._networks.values()]
-            expiry = min(filter(None, expiries), default=None)
-            await self._wake.take(None if expiry is None else expiry - _now())
-            failed = False
-            for place, network in tuple(self._networks.items()):
-                network.backends.expire(_now())
-                if not network.dirty:
-                    continue
-                try:
+    async def _write_changes(self) -> float | None:
+        for place, network in tuple(self._networks.items()):
+            network.backends.expire(_now())
+            try:
+                if network.dirty:
                     await self._update(place, network)
-                except NotFoundError:  # the router is gone; add_network() follows with the next one
-                    network.ready = False
-                except SwarmError as error:
-                    failed = True
-                    network.rewrite()
-                    log.warning("balancer.failed", network=str(place), reason=str(error))
-            if failed:
-                await asyncio.sleep(RETRY_DELAY)
-                self._wake.set()
+            except NotFoundError:  # the router is gone; add_network() follows with the next one
+                network.ready = False
+            except SwarmError as error:
+                network.rewrite()
+                self.updates.failed(error, network=str(place))
+        expiries = (network.backends.next_expiry() for network in self._networks.values())
+        return min((expiry - _now() for expiry in expiries if expiry), default=None)
 
     async def _update(self, place: RouterOrHost, network: _Network) -> None:
         backends, dataplane = network.backends, self._dataplane
@@ -276,7 +268,7 @@ class Balancer:
 
     def _edit(self, place: RouterOrHost) -> _Network:
         """Return a network that is about to change."""
-        self._wake.set()
+        self.updates.set()
         return self._networks.setdefault(place, _Network())
 
 

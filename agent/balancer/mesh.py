@@ -11,7 +11,7 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache
 from ipaddress import IPv4Interface, IPv6Interface
 from pathlib import Path
 
@@ -33,7 +33,7 @@ from agent.linux import conntrack
 from agent.linux.sockets import listeners
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
-from agent.watched import Wakeup
+from agent.supervision import RetryLoop
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress, IPNetwork
 
@@ -58,12 +58,11 @@ class _Ingress:
     published: dict[str, Backend] = field(default_factory=dict)
     ignored: frozenset[tuple[str, int]] = frozenset()
     connected: OverlayNetwork | None = None
+    nodes: frozenset[MeshNode] = frozenset()
 
     @property
     def network(self) -> OverlayNetwork:
         return self.endpoints.remote.network
-
-    nodes: frozenset[MeshNode] = frozenset()
 
     @property
     def vni(self) -> int:
@@ -112,9 +111,6 @@ class RoutingMesh:
         routers: directory of the routers' network namespaces.
         vtep: this node's tunnel address.
         taken: returns whether a port (protocol, number) is published on this host only.
-
-    Attributes:
-        error: why published ports do not work; empty if they do.
     """
 
     def __init__(
@@ -133,20 +129,19 @@ class RoutingMesh:
         self._taken = taken
         self._listeners = HostListeners()
         self._ingress: _Ingress | None = None
-        self._wake = Wakeup()
+        self.updates = RetryLoop("published ports", "mesh.failed", RETRY_DELAY)
         self._lock = asyncio.Lock()  # held while the kernel is changed
         # Where nodes use IPv4, published ports are not opened to IPv6 clients unless the ingress network has IPv6.
         self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1")
-        self.error = ""
 
     def join(
         self, endpoints: EndpointTable, addresses: Sequence[IPv4Interface | IPv6Interface]
     ) -> None:
         """Take part in the ingress network, whose router exists, with this node's addresses, IPv4 first."""
         self._ingress = _Ingress(addresses=tuple(addresses), endpoints=endpoints)
-        endpoints.watch(lambda *_: self._wake.set())
-        endpoints.watch_peers(lambda _: self._wake.set())
-        self._wake.set()
+        endpoints.watch(lambda *_: self.updates.set())
+        endpoints.watch_peers(lambda _: self.updates.set())
+        self.updates.set()
 
     async def leave(self) -> None:
         """Remove the services' ports from this host: it is no longer on the ingress network."""
@@ -156,7 +151,6 @@ class RoutingMesh:
                 return
             for key in ingress.published:
                 self._balancer.remove_backend(HOST, key)
-            self.error = ""
             await self._disconnect()
         log.info("mesh.left", network=ingress.network.id)
 
@@ -175,30 +169,24 @@ class RoutingMesh:
 
     async def run(self) -> None:
         """Write changes into the kernel until cancelled; tables and links stay."""
-        self._balancer.host_addresses.watch(self._wake.set)
+        self._balancer.host_addresses.watch(self.updates.set)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._relay.run())
-            while True:
-                await self._wake.take(INTERVAL)
-                if not await self.update():
-                    await asyncio.sleep(RETRY_DELAY)
-                    self._wake.set()
+            await self.updates.run(self.update)
 
-    async def update(self) -> bool:
-        """Catch up with the endpoints now; return whether that succeeded."""
+    async def update(self) -> float:
+        """Catch up with the endpoints now; return the seconds until the next regular update."""
         try:
             async with self._lock:
                 if self._ingress is not None:
                     await self._update(self._ingress)
-            self.error = ""
         except NotFoundError:
-            return True  # the network was removed
+            pass  # the network was removed
         except SwarmError as error:
-            log.warning("mesh.failed", reason=str(error))
-            self.error = str(error)
+            self.updates.failed(error)
             if self._ingress is not None:
                 self._ingress.connected = None
-        return not self.error
+        return INTERVAL
 
     async def _update(self, ingress: _Ingress) -> None:
         """Pass tables, links and routes to the data plane, and the backends of published ports to the balancer."""
@@ -213,17 +201,17 @@ class RoutingMesh:
             **mesh_rules.task_elements(tasks.values(), engines),
         }
         egress = mesh_rules.egress_table(ingress.devices.values() if egress_hook else ())
-        put = partial(self._dataplane.tables, TableKeeper.put)
-        await put(network.id, egress, mesh_rules.egress_elements(nodes))
-        await put(network.id, mesh_rules.router_table(ingress.subnets, own), elements)
+        tables, put = self._dataplane.tables, TableKeeper.put
+        await tables(put, network.id, egress, mesh_rules.egress_elements(nodes))
+        await tables(put, network.id, mesh_rules.router_table(ingress.subnets, own), elements)
         on_host = mesh_rules.host_elements(tasks.values())
-        await put(HOST, mesh_rules.host_table(ingress.subnets), on_host)
+        await tables(put, HOST, mesh_rules.host_table(ingress.subnets), on_host)
         if ingress.connected is not network or (nodes != ingress.nodes and not egress_hook):
             # Only now that the rules protect the host.
             await self._connect(ingress, None if egress_hook else nodes)
         if ingress.connected is not network:
             log.info("mesh.joined", network=network.id, addresses=list(map(str, ingress.addresses)))
-        left = {each.number for each in ingress.nodes} - {each.number for each in nodes}
+        left = {node.number for node in ingress.nodes} - {node.number for node in nodes}
         await self._forget_nodes(ingress, left)
         ingress.nodes = nodes
         ingress.connected = network
@@ -237,13 +225,10 @@ class RoutingMesh:
         engines: set[IPAddress],
     ) -> None:
         """Pass the backends of published ports to the balancer, except for ports with another use."""
-        found = await self._dataplane.run_in(HOST, lambda _: tuple(listeners()))
+        sockets = await self._dataplane.run_in(HOST, lambda _: tuple(listeners()))
         own = self._relay.inodes
-        programs = [
-            each
-            for each in found
-            if each.inode not in own and not self._taken(each.protocol, each.port)
-        ]
+        others = (sock for sock in sockets if sock.inode not in own)
+        programs = [sock for sock in others if not self._taken(sock.protocol, sock.port)]
         self._listeners.update(programs, asyncio.get_running_loop().time())
         ignored = set[tuple[str, int]]()
 
@@ -256,7 +241,7 @@ class RoutingMesh:
         @cache
         def addresses(protocol: str, number: int, prefixes: Prefixes) -> list[IPAddress]:
             own = self._balancer.host_addresses.within(prefixes)
-            free = [each for each in own if not self._listeners.has_at(protocol, number, each)]
+            free = [ip for ip in own if not self._listeners.has_at(protocol, number, ip)]
             if self._taken(protocol, number):
                 free = []
             if free != own:
@@ -307,7 +292,7 @@ class RoutingMesh:
             mesh_links.host_end(ingress.subnets, mtu, router),
             mesh_links.router_end(ingress.devices, mtu, versions, nodes),
         )
-        await self._dataplane.change_vips(network.id, [each.ip for each in ingress.addresses], ())
+        await self._dataplane.change_vips(network.id, [own.ip for own in ingress.addresses], ())
         self._balancer.start_ports()
 
     async def _disconnect(self) -> None:

@@ -16,8 +16,7 @@ from agent.networks.attachment import Attachment
 from agent.networks.network import LocalNetwork
 from agent.networks.records import addresses_by_key, endpoint_records, peer_records
 from agent.networks.routes import CLAIM_TABLE
-from agent.watched import Wakeup
-from swarm.errors import SwarmError
+from agent.supervision import RetryLoop
 from swarm.ip import IPAddress
 
 NAME_EXPIRY: Final = 5.0
@@ -70,7 +69,7 @@ class EndpointExchange:
         self._removed: frozenset[str] = frozenset()
         """Addresses of nodes that are no longer in the cluster."""
         self._kept: dict[tuple[str, str, str], _Kept] = {}
-        self._wake = Wakeup()
+        self.updates = RetryLoop("probing of silent nodes", "hosts.unasked", RETRY)
 
     # -- endpoints on this node ----------------------------------------------------------------
 
@@ -125,7 +124,7 @@ class EndpointExchange:
                 delay = INGRESS_PEER_EXPIRY if network.network.spec.ingress else PEER_EXPIRY
             now = asyncio.get_running_loop().time()
             self._kept[entry] = _Kept(change.owner, delay, now, now)
-            self._wake.set()
+            self.updates.set()
         else:
             network.remove_entry(change.table, change.key)
 
@@ -149,39 +148,32 @@ class EndpointExchange:
     def nodes_removed(self, addresses: frozenset[str]) -> None:
         """Drop the entries of dead nodes that will not return; ``addresses`` has all nodes removed lately."""
         self._removed = addresses
-        self._wake.set()
+        self.updates.set()
 
     # -- entries of dead nodes -----------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Remove the entries of dead nodes, unless only their agents are absent, until cancelled."""
-        loop = asyncio.get_running_loop()
-        while True:
-            self._expire(loop.time())
-            if hosts := self._hosts():
-                try:
-                    answering = await self._dataplane.answering(set(hosts.values()))
-                except SwarmError as error:
-                    log.warning("hosts.unasked", reason=str(error))
-                    await asyncio.sleep(RETRY)
-                    continue
-                for entry, vtep in hosts.items():
-                    if vtep in answering and entry in self._kept:
-                        self._kept[entry].heard = loop.time()
-            else:
-                deadlines = [each.deadline - loop.time() for each in self._kept.values()]
-                await self._wake.take(min(deadlines, default=None))
+    async def check_dead_nodes(self) -> float | None:
+        """Remove the entries of dead nodes, unless only their agents are absent; for ``updates``."""
+        now = asyncio.get_running_loop().time
+        self._expire(now())
+        if not (hosts := self._hosts()):
+            return min((kept.deadline - now() for kept in self._kept.values()), default=None)
+        answering = await self._dataplane.answering(set(hosts.values()))  # takes a second
+        for entry, vtep in hosts.items():
+            if vtep in answering and entry in self._kept:
+                self._kept[entry].heard = now()
+        return 0
 
     def _hosts(self) -> dict[tuple[str, str, str], IPAddress]:
         """Return the tunnel addresses for the entries that an answer would keep."""
-        found = {}
+        hosts = {}
         for (network_id, table, key), kept in self._kept.items():
             if kept.expiry < PEER_EXPIRY and self._may_return(kept.owner):
                 remote = self._networks[network_id].remote
                 peer = remote.by_key.get(key.partition("@")[0])  # a claim begins with its holder
                 if peer is not None and remote.get(peer.ip) is peer:  # nobody else has its address
-                    found[network_id, table, key] = peer.vtep
-        return found
+                    hosts[network_id, table, key] = peer.vtep
+        return hosts
 
     def _expire(self, now: float) -> None:
         for (network_id, table, key), kept in tuple(self._kept.items()):

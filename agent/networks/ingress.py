@@ -29,6 +29,7 @@ class Ingress:
 
     Attributes:
         node: this node's object as last received from a manager.
+        error: why it could not join or leave; empty if it has.
     """
 
     def __init__(
@@ -44,13 +45,7 @@ class Ingress:
         self._lock = asyncio.Lock()
         self._joined: NetworkAttachment | None = None
         self.node = node
-        self._error = ""
-
-    @property
-    def error(self) -> str:
-        """Why published ports do not work; empty if they do."""
-        reason = self._error or self._mesh.error
-        return reason and f"published ports: {reason}"
+        self.error = ""
 
     @property
     def assigned(self) -> NetworkAttachment | None:
@@ -72,14 +67,14 @@ class Ingress:
             old, new = self._joined, self.assigned
             if old and new and (old.network.id, old.addresses) == (new.network.id, new.addresses):
                 return
-            self._error = ""
+            self.error = ""
             try:
                 if old is not None:
                     await self._leave(old)
                 if new is not None:
                     await self._join(new)
             except SwarmError as error:
-                self._error = str(error)
+                self.error = f"published ports: {error}"
                 log.warning("ingress.failed", reason=str(error))
 
     async def _join(self, assigned: NetworkAttachment) -> None:

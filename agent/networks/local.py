@@ -27,7 +27,7 @@ from agent.networks.route_keeper import RouteKeeper
 from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.session.service import Session
-from agent.watched import Wakeup
+from agent.supervision import RetryLoop
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError
 from swarm.facts import PolicyFacts
 from swarm.ip import IPAddress
@@ -60,11 +60,11 @@ class LocalNetworks:
         node: Node | None,
     ) -> None:
         self.vtep, self._dataplane, self._names = vtep, dataplane, names
-        self.balancer, self.files = balancer, files
+        self.balancer, self._mesh, self.files = balancer, mesh, files
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
         self.restored = asyncio.Event()
-        self._changed = Wakeup()
+        self.updates = RetryLoop("remote endpoints", "remote.failed", REMOTE_RETRY, eager=True)
         self._unrestored: dict[str, str] = {}  # the reasons, by network id
         self.policy = Policies(session, dataplane, files.policies)
         self.service_names = ServiceNames(session, names, files.service_names)
@@ -77,20 +77,22 @@ class LocalNetworks:
         for network_id, reason in self._unrestored.items():
             if network_id not in self._dataplane.intact_networks:
                 yield f"network {self.by_id[network_id].name} could not be restored: {reason}"
-        yield from (self.ingress.error, self.policy.error)
+        yield self.ingress.error
+        for part in (self._mesh, self.balancer, self.policy, self._routes, self.exchange, self):
+            yield part.updates.error
 
     async def run(self) -> None:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._routes.run())
-            group.create_task(self.exchange.run())
-            while True:
-                refused = any(network.remote.changed for network in self.by_id.values())
-                await self._changed.take(REMOTE_RETRY if refused else None)
-                for network in [each for each in self.by_id.values() if each.remote.changed]:
-                    async with self._locks.setdefault(network.id, asyncio.Lock()):
-                        if self.by_id.get(network.id) is network:
-                            await self.update_remote(network)
+            group.create_task(self.exchange.updates.run(self.exchange.check_dead_nodes))
+            await self.updates.run(self._update_all_remote)
+
+    async def _update_all_remote(self) -> None:
+        for network in [network for network in self.by_id.values() if network.remote.changed]:
+            async with self._locks.setdefault(network.id, asyncio.Lock()):
+                if self.by_id.get(network.id) is network:
+                    await self.update_remote(network)
 
     def set_gossip(self, gossip: Gossip | None) -> None:
         """Publish all endpoints through a new gossip node; None if gossip has stopped."""
@@ -154,13 +156,13 @@ class LocalNetworks:
             network,
             vtep=self.vtep,
             cache=self.files.gossip_cache(network.id),
-            routes_changed=self._routes.wake,
+            routes_changed=self._routes.updates.set,
         )
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
         records.follow(self._names, local.endpoints)
         self.balancer.follow(local.endpoints)
         local.endpoints.watch_members(
-            lambda _: self._changed.set() if local.remote.changed else None
+            lambda _: self.updates.set() if local.remote.changed else None
         )
         if not network.spec.ingress:
             self.service_names.add_network(network.id)
@@ -192,11 +194,11 @@ class LocalNetworks:
             refused = await self._dataplane.change_remote_endpoints(network.id, changes)
         except SwarmError as error:
             remote.changed.update(changes)
-            log.warning("remote.update.failed", network=network.id, reason=str(error))
+            self.updates.failed(error, network=network.id)
             return
-        for each in refused:
-            remote.changed.add(ipaddress.ip_address(each.id))
-            log.warning("remote.refused", network=network.id, address=each.id, reason=each.text)
+        for failure in refused:
+            remote.changed.add(ipaddress.ip_address(failure.id))
+            self.updates.failed(failure.text, network=network.id, address=failure.id)
 
     async def _update_routes(self, network: LocalNetwork) -> None:
         """Pass the holders of floating addresses and gateways' prefixes on to the data plane, after their rules."""
@@ -244,14 +246,14 @@ class LocalNetworks:
         report = await self._dataplane.reconcile(
             WantedState(
                 networks=tuple(network.overlay for network in networks),
-                endpoints=tuple(each.local_endpoint() for each in self.attachments()),
+                endpoints=tuple(attachment.local_endpoint() for attachment in self.attachments()),
                 peers=tuple(endpoint for network in networks for endpoint in network.remote),
                 vips=(
                     *self.ingress.vips,
-                    *((network_id, vip) for network_id, each in vips.items() for vip in each),
+                    *((network_id, vip) for network_id in vips for vip in vips[network_id]),
                 ),
                 routes=tuple(
-                    (each.id, *route) for each in networks for route in each.choose_routes().items()
+                    (net.id, *route) for net in networks for route in net.choose_routes().items()
                 ),
             )
         )
@@ -262,8 +264,8 @@ class LocalNetworks:
             self.balancer.add_network(network.id, vips[network.id])
         for failure in report.failed:
             log.error("reconcile.failed", kind=failure.kind, id=failure.id, reason=failure.text)
-        self._unrestored = {each.id: each.text for each in report.failed if each.kind == "network"}
-        return {*report.gone, *(each.id for each in report.failed if each.kind == "endpoint")}
+        self._unrestored = {item.id: item.text for item in report.failed if item.kind == "network"}
+        return {*report.gone, *(item.id for item in report.failed if item.kind == "endpoint")}
 
     # -- queries ---------------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
 from agent.networks.routes import CLAIM_TABLE, Claim
-from agent.watched import Wakeup
+from agent.supervision import RetryLoop
 from swarm.errors import SwarmError
 
 PAUSE: Final = 0.05
@@ -42,13 +42,9 @@ class RouteKeeper:
         self._networks = networks
         self._exchange = exchange
         self._apply = apply
-        self._changed = Wakeup()
+        self.updates = RetryLoop("routes via containers", "routes.update.failed", RETRY, eager=True)
         self._watches: dict[str, InterfaceWatch] = {}  # by endpoint id
         self._unread: set[str] = set()
-
-    def wake(self) -> None:
-        """Look for networks whose routes are outdated."""
-        self._changed.set()
 
     def publish(self) -> None:
         """Publish all claims through a new gossip node."""
@@ -59,51 +55,46 @@ class RouteKeeper:
     async def run(self) -> None:
         """Serve until cancelled; routes stay."""
         try:
-            while True:
-                succeeded = await self._update_all()
-                await asyncio.sleep(PAUSE)
-                await self._changed.take(None if succeeded else RETRY)
+            await self.updates.run(self._update_all)
         finally:
             for endpoint_id in tuple(self._watches):
                 self._unwatch(endpoint_id)
 
-    async def _update_all(self) -> bool:
+    async def _update_all(self) -> None:
         networks = tuple(self._networks.values())
         for endpoint_id in tuple(self._watches):
             if not any(endpoint_id in network.routes.local for network in networks):
                 self._unwatch(endpoint_id)
-        return all([await self._update(network) for network in networks if network.routes.outdated])
+        for network in networks:
+            if network.routes.outdated:
+                await self._update(network)
+        await asyncio.sleep(PAUSE)
 
-    async def _update(self, network: LocalNetwork) -> bool:
-        """Bring one network up to date; return whether everything succeeded."""
-        routes, succeeded = network.routes, True
+    async def _update(self, network: LocalNetwork) -> None:
+        routes = network.routes
         routes.outdated, before = False, dict(routes.own)
         for attachment in tuple(routes.local.values()) if routes.options.floating else ():
             try:
                 await self._follow(network, attachment)
             except SwarmError as error:
-                succeeded = False
+                routes.outdated = True
                 self._unwatch(attachment.endpoint_id)
-                log.warning(
-                    "addresses.unreadable", container=attachment.container_name, reason=str(error)
-                )
+                self.updates.failed(error, container=attachment.container_name)
         routes.drop_orphans()
         if self._networks.get(network.id) is not network:
-            return True
+            return
         self._announce(network, before)
         try:
             await self._apply(network)
         except SwarmError as error:
-            succeeded = False
-            log.warning("routes.update.failed", network=network.id, reason=str(error))
-        routes.outdated |= not succeeded
-        return succeeded
+            routes.outdated = True
+            self.updates.failed(error, network=network.id)
 
     async def _follow(self, network: LocalNetwork, attachment: Attachment) -> None:
         """Read the addresses of an endpoint if it is new, or they have changed."""
         endpoint_id, place = attachment.endpoint_id, (attachment.netns, attachment.interface)
         names, floating = attachment.names, network.routes.options.floating
-        if attachment.waiting or not any(each.admits(names) for each in floating):
+        if attachment.waiting or not any(address.admits(names) for address in floating):
             self._unwatch(endpoint_id)
             network.routes.update_claims(attachment, (), (), 0)
             return
@@ -122,7 +113,7 @@ class RouteKeeper:
         asyncio.get_running_loop().remove_reader(self._watches[endpoint_id].socket)
         self._unread.add(endpoint_id)
         network.routes.outdated = True
-        self.wake()
+        self.updates.set()
 
     def _unwatch(self, endpoint_id: str) -> None:
         self._unread.discard(endpoint_id)

@@ -25,7 +25,8 @@ from agent.policy.gate import LOOKUPS, NameGate
 from agent.policy.matches import by_set
 from agent.policy.network import Change, NetworkTable, resolve
 from agent.session.service import Session
-from agent.watched import Changes, Wakeup
+from agent.supervision import RetryLoop
+from agent.watched import Changes
 from swarm import policy
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
@@ -55,13 +56,11 @@ class _Scope:
         name: family and name of its table.
         written: the table in the kernel; None if there is none.
         unknown: the kernel may have something else.
-        error: why the last write failed.
     """
 
     name: str
     written: Table | None = None
     unknown: bool = False
-    error: str = ""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -99,16 +98,10 @@ class Policies:
         self._restored = asyncio.Event()
         self._following = False
         self._described = Changes()
-        self._wake = Wakeup()
+        self.updates = RetryLoop("network policy", "policy.failed", RETRY)
         self._callbacks: list[Callable[[RouterOrHost], Awaitable[None]]] = []
 
     # -- questions -----------------------------------------------------------------------------
-
-    @property
-    def error(self) -> str:
-        """Why a policy is not in effect, for the user; empty if all are."""
-        errors = [scope.error for scope in (self._host, *self._networks.values()) if scope.error]
-        return f"network policy: {errors[0]}" if errors else ""
 
     @property
     def has_outbound(self) -> bool:
@@ -172,7 +165,7 @@ class Policies:
             if network.table is not None:
                 network.changed.update(addresses)
             if network.table is not None or network.written is not None or self._limited:
-                self._wake.set()
+                self.updates.set()
 
         endpoints.watch_members(changed)
 
@@ -186,7 +179,7 @@ class Policies:
     def restored(self) -> None:
         """Start to write: all networks of an earlier agent have been added."""
         self._restored.set()
-        self._wake.set()
+        self.updates.set()
 
     async def admit(self, network: Network, service_id: str, *, limited: bool) -> None:
         """Wait for the rules of a container that is about to be connected.
@@ -235,37 +228,29 @@ class Policies:
                     await self._apply_network(place, scope)
                 else:
                     await self._apply_ingress(place, scope, scope.isolation)
-                scope.error = ""
             except NotFoundError:  # the router is gone
                 scope.unknown = True
             except SwarmError as error:
-                scope.error = str(error)
-                self._wake.set()
+                self.updates.failed(error, network=str(place))
                 raise
 
-    async def try_apply(self, place: RouterOrHost) -> bool:
-        """Like :meth:`apply`, but log a failure; return whether it succeeded."""
-        try:
-            await self.apply(place)
-        except SwarmError as error:
-            log.warning("policy.failed", network=str(place), reason=str(error))
-            return False
-        return True
+    async def try_apply(self, *places: RouterOrHost) -> None:
+        """Like :meth:`apply`, but leave failures to the retry."""
+        for place in places:
+            with contextlib.suppress(SwarmError):
+                await self.apply(place)
 
     # -- background ----------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Follow the managers until cancelled; the tables stay."""
         self._dataplane.watch(
-            lambda place: self._wake.set() if place is HOST and self._limited else None
+            lambda place: self.updates.set() if place is HOST and self._limited else None
         )
         with contextlib.closing(self.gate):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._follow())
-                while True:
-                    await self._wake.take()
-                    if not all([await self.try_apply(each) for each in (*self._networks, HOST)]):
-                        await asyncio.sleep(RETRY)
+                await self.updates.run(lambda: self.try_apply(*self._networks, HOST))
 
     async def _follow(self) -> None:
         async def read(channel: grpc.aio.Channel) -> None:
@@ -283,7 +268,7 @@ class Policies:
         """Apply a message of the managers."""
         in_use = {key: _services(network) for key, network in self._networks.items()}
         self._directory.update(message, in_use)
-        self._wake.set()
+        self.updates.set()
         self._described.notify()
 
     # -- the kernel ----------------------------------------------------------------------------
@@ -300,7 +285,7 @@ class Policies:
         changes, network.changed = {ip: network.endpoints.member(ip) for ip in addresses}, set()
         if table is None:
             table = network.table = NetworkTable(secrets.randbelow(rules.GENERATIONS))
-            self._wake.set()  # for the ingress network
+            self.updates.set()  # for the ingress network
         elif any(table.members.get(ip, new) != new for ip, new in changes.items()):
             await self._announce(network_id)
         change = table.update(description, changes)
@@ -314,7 +299,7 @@ class Policies:
         self, network_id: str, network: _Network, before: ingress.Isolation
     ) -> None:
         undescribed = self._networks.keys() - self._directory.networks.keys()
-        adopted = any(self._networks[each].unknown for each in undescribed)
+        adopted = any(self._networks[id_].unknown for id_ in undescribed)
         if adopted and network.unknown and not self._following:
             return  # what an earlier agent wrote stays
         wanted = self._isolation(network_id, network.endpoints)
@@ -323,7 +308,7 @@ class Policies:
         if not wanted.tasks:
             await self._remove(network_id, network)
         else:
-            if any(wanted.tasks.get(ip) != each for ip, each in before.tasks.items()):
+            if any(wanted.tasks.get(ip) != task for ip, task in before.tasks.items()):
                 await self._announce(network_id)
             network.unknown = True  # until the kernel has answered
             await self._dataplane.tables(
@@ -341,8 +326,8 @@ class Policies:
             for member in network.endpoints.local.values()
         }
         local = endpoints.local.items()
-        limited = frozenset(ip for ip, each in local if _outbound(description, each) is not None)
-        protected = frozenset(ip for ip, each in local if each.owner in enforced)
+        limited = frozenset(ip for ip, own in local if _outbound(description, own) is not None)
+        protected = frozenset(ip for ip, member in local if member.owner in enforced)
         tasks = {
             ip: _identity(description, member)
             for ip in (endpoints.addresses() if limited or protected else ())
@@ -363,7 +348,7 @@ class Policies:
         repairs = self._dataplane.table_repairs["policy"] if limited else None
         if is_changed or repairs != self._repairs:
             repaired, self._repairs = repairs != self._repairs, None
-            allowed = {name: each[1] for name, each in limited.items()}
+            allowed = {name: limit[1] for name, limit in limited.items()}
             await self.gate.configure(allowed, repaired=repaired)
             self._repairs = repairs
 
@@ -374,7 +359,7 @@ class Policies:
             return
         if self._limited.keys() - limited.keys():
             await self._announce(HOST)
-        layout, elements = outbound.table({name: each[1] for name, each in limited.items()})
+        layout, elements = outbound.table({name: limit[1] for name, limit in limited.items()})
         self._limited, self._host.unknown = limited, True
         await self._dataplane.tables(TableKeeper.put, HOST, layout, elements)
         self._host.written, self._host.unknown = layout, False
@@ -432,6 +417,6 @@ def _identity(description: Description, member: Member) -> Identity:
 
 def _services(network: _Network) -> set[str]:
     """Return the ids of the services whose descriptions a network's tables use."""
-    limited = (each for each in network.endpoints.local.values() if each.outbound)
+    limited = (member for member in network.endpoints.local.values() if member.outbound)
     members = (*limited, *(network.table.members.values() if network.table else ()))
     return {member.owner.service_id for member in members if member.owner}

@@ -113,7 +113,7 @@ def _settled(method: Any, *args: Any, **kwargs: Any) -> Any:
     result = asyncio.run_coroutine_threadsafe(work(), plane.loop).result(60)
     for _ in range(6000):
         ingress = each._ingress
-        idle = not each._wake.is_set() and not each._lock.locked()
+        idle = not each.updates.is_set() and not each._lock.locked()
         if idle and (ingress is None or ingress.connected is ingress.network):
             break
         time.sleep(0.01)
@@ -155,7 +155,7 @@ def mesh_forget(address: str) -> None:
 
 def mesh_refresh() -> None:
     """Have the mesh look at everything again."""
-    _settled(_meshes[-1]._wake.set)
+    _settled(_meshes[-1].updates.set)
 
 
 def ask_from(source: str, source_port: int, address: str, port: int) -> str:

@@ -1,0 +1,70 @@
+"""The loop that writes changes, repeats what fails, and reports why."""
+
+import asyncio
+import contextlib
+
+import pytest
+from support.networks import World, service_endpoint
+from support.waiting import until
+
+from agent.supervision import RetryLoop, cancel
+from swarm.errors import HostError
+
+
+@contextlib.asynccontextmanager
+async def running(loop, *outcomes):
+    """Each round raises or returns the next outcome. Yields the errors that the rounds began with."""
+    errors, left = [], list(outcomes)
+
+    async def work():
+        errors.append(loop.error)
+        if isinstance(outcome := left.pop(0), Exception):
+            raise outcome
+        return outcome
+
+    task = asyncio.create_task(loop.run(work))
+    yield errors
+    assert not task.done()
+    await cancel(task)
+
+
+async def test_an_error_is_reported_until_a_retry_succeeds():
+    loop = RetryLoop("ports", "ports.failed", 0)
+    async with running(loop, HostError("one"), HostError("two"), 0, None) as errors:
+        await until(lambda: len(errors) == 4)
+    assert errors == ["", "ports: one", "ports: two", ""]
+
+
+async def test_a_failure_outside_the_loop_is_retried():
+    loop = RetryLoop("ports", "ports.failed", 3600)
+    async with running(loop, None, None) as errors:
+        await until(lambda: errors)
+        loop.failed("refused")
+        await until(lambda: not loop.error)
+    assert errors == ["", "ports: refused"]
+
+
+@pytest.mark.parametrize(("eager", "rounds"), [(False, 1), (True, 3)])
+async def test_new_work_ends_the_pause_only_if_the_loop_is_eager(eager, rounds):
+    loop = RetryLoop("ports", "ports.failed", 3600, eager=eager)
+    async with running(loop, *[HostError("refused")] * 9) as errors:
+        for _ in range(2):
+            loop.set()
+            for _ in range(20):
+                await asyncio.sleep(0)
+    assert len(errors) == rounds
+
+
+async def test_the_node_reports_a_balancer_that_cannot_write(tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.balancer.balancer.RETRY_DELAY", 0.001)
+
+    async def refuse(*_):
+        raise HostError("out of memory")
+
+    world = World(tmp_path)
+    async with world.start() as networks:
+        world.dataplane.tables = refuse
+        await service_endpoint(networks)
+        await until(lambda: "load balancing: out of memory" in networks.error)
+        del world.dataplane.tables
+        await until(lambda: not networks.error)
