@@ -9,7 +9,7 @@ swarm, and proxies all others to the host's engine.
   ``containers``, ``volumes``, ``disk_usage``, ``services``, ``logs``, ``secrets_configs`` and ``events``; ``request``
   and ``parameters`` have what they share.
 - ``versions`` keeps the meaning of a request if the engine has another API version than the client.
-- ``expressions``: clients' regular expressions.
+- ``head`` parses the head of a request, and ``expressions`` matches clients' regular expressions.
 - ``objects``, ``network_filters``, ``names``: the JSON of clusters and networks, filters, and generated service names.
   All other JSON comes from :mod:`swarm.docker.convert`.
 - ``daemon`` calls our daemon, and through it the managers; ``host`` calls the host's engine; ``errors`` has dockerd's errors.

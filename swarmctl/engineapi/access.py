@@ -11,6 +11,7 @@ import re
 from typing import Final
 
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.head import Head
 
 _PATHS: Final = """
     /_ping /version /info /events /system/df
@@ -27,28 +28,18 @@ _READABLE: Final = re.compile(
     + ")",
     re.ASCII,
 )
-_QUERY: Final = re.compile(r"[!-~]*", re.ASCII)
 
 
-def reading_request(line: str) -> bytes:
-    """Return the request to make for a reader that has sent this first line.
+def reading_request(head: Head) -> Head:
+    """Return the request to make for a reader that has sent this head.
 
     It is new, because a reader's own headers and body could carry a second request past this check.
 
     Raises:
         RefusedError: it is not one that readers may make.
     """
-    words = line.split(" ")
-    if len(words) != 3:
-        raise RefusedError(400, "malformed request line")
-    method, target, _ = words
-    path, _, query = target.partition("?")
-    if (
-        method not in {"GET", "HEAD"}
-        or not _READABLE.fullmatch(path)
-        or not _QUERY.fullmatch(query)
-    ):
+    if head.method not in {"GET", "HEAD"} or not _READABLE.fullmatch(head.path):
         raise RefusedError(
             403, "this needs full access, which read-only certificates and browsers do not have"
         )
-    return f"{method} {target} HTTP/1.1\r\nHost: swarm\r\nConnection: close\r\n\r\n".encode()
+    return head._replace(headers=[(b"Host", b"swarm"), (b"Connection", b"close")], protocol="1.1")

@@ -8,25 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import unquote
 
 from swarm.net.relay import RelayConnection
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.head import Head, parse_head_untrusted
 from swarmctl.engineapi.host import NO_ENGINE, HostEngine, split
 from swarmctl.engineapi.request import COMMON_HEADERS
 from swarmctl.engineapi.routes import find_handler
 from swarmctl.engineapi.versions import Version, text, translate_query
 
-MAX_HEAD: Final = 64 << 10
-"""Largest request line with headers, in bytes; passwords for several registries fit."""
-
 HEAD_SECONDS: Final = 30.0
-"""How long a client may take to send them."""
-
-_CONNECTION: Final = re.compile(rb"\r\nconnection:[^\r]*", re.IGNORECASE)
+"""How long a client may take to send the head."""
 
 
 class Connection(asyncio.Protocol):
@@ -64,51 +59,38 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        end = self._received.find(b"\r\n\r\n")
-        if (len(self._received) if end < 0 else end) > MAX_HEAD:
-            self._refuse(RefusedError(431, "the headers of the request are too large"))
-            return
-        if end < 0:
-            return
-        self._stop_timer()
-        words = bytes(self._received[:end]).partition(b"\r\n")[0].decode("latin-1").split(" ")
-        if len(words) != 3:
-            self._refuse(RefusedError(400, "malformed request line"))
-            return
-        method, target, _ = words
         try:
+            if (parsed := parse_head_untrusted(self._received)) is None:
+                return
+            head, body = parsed
             # The engine decodes the path, too, and must not join the swarm beside our daemon.
-            version, path = split(unquote(target.partition("?")[0]))
+            version, path = split(unquote(head.path))
         except RefusedError as error:
             self._refuse(error)
             return
-        if find_handler(method, path) is not None:
+        self._stop_timer()
+        if find_handler(head.method, path) is not None:
             protocol = self._handler()
             self._transport.set_protocol(protocol)
             protocol.connection_made(self._transport)
-            protocol.data_received(bytes(self._received))
+            protocol.data_received(bytes(head) + body)
             return
         self._transport.pause_reading()
-        self._spawn(self._join_engine(version, path, end))
+        self._spawn(self._join_engine(version, path, head, body))
 
-    async def _join_engine(self, version: Version, path: str, end: int) -> None:
+    async def _join_engine(self, version: Version, path: str, head: Head, body: bytes) -> None:
         """Send the request to the engine, and join both connections."""
         socket = self._engine.find()
-        head, body = bytes(self._received[:end]), bytes(self._received[end:])
-        line, _, headers = head.partition(b"\r\n")
-        method, target, protocol = line.split(b" ", 2)
-        location, mark, query = target.decode("latin-1").partition("?")
         try:
             gap = await self._engine.gap(version)
-            query = translate_query(gap, method.decode("latin-1"), path, query)
+            query = translate_query(gap, head.method, path, head.query)
         except RefusedError as error:
             self._refuse(error)
             return
-        location = re.sub(r"^(/v[\d.]+)?/", f"/v{text(gap.engine)}/", location, count=1)
-        target = f"{location}{'?' if query else mark}{query}".encode("latin-1")
-        headers = b"\r\n" + headers
-        if b"upgrade" not in b"".join(_CONNECTION.findall(headers)).lower():
-            headers = _CONNECTION.sub(b"", headers) + b"\r\nConnection: close"
+        head = head._replace(path=f"/v{text(gap.engine)}{split(head.path)[1]}", query=query)
+        if b"upgrade" not in b"".join(head.values(b"connection")):
+            others = (header for header in head.headers if header[0].lower() != b"connection")
+            head = head._replace(headers=[*others, (b"Connection", b"close")])
         client, engine = RelayConnection(), RelayConnection()
         client.half_open = True  # as after: echo text | docker run -i
         if socket is None:
@@ -119,7 +101,7 @@ class Connection(asyncio.Protocol):
         except OSError as error:
             self._refuse(RefusedError(503, f"cannot connect to {socket}: {error.strerror}"))
             return
-        engine.write(b" ".join((method, target, protocol)) + headers + body)
+        engine.write(bytes(head) + body)
         client.take_over(self._transport)
         client.connect_to(engine)
         engine.connect_to(client)

@@ -30,7 +30,7 @@ NO_ENGINE: Final = (
     " host"
 )
 
-_PREFIX: Final = re.compile(r"/v(\d{1,3})\.(\d{1,3})(?=/)")
+_PREFIX: Final = re.compile(r"/v(?:(\d{1,3})\.(\d{1,3})(\.[\d.]*)?|[\d.]+)(?=/)", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,17 +55,18 @@ def split(path: str) -> tuple[Version, str]:
     Raises:
         RefusedError: the version is too old.
     """
-    found = _PREFIX.match(path)
-    if found is None:
+    if (prefix := _PREFIX.match(path)) is None:
         return VERSION, path
-    version = int(found[1]), int(found[2])
+    version = (int(prefix[1]), int(prefix[2])) if prefix[1] else VERSION
+    if prefix[3] and not MIN_VERSION <= version <= VERSION:  # Podman's clients send /v4.3.1
+        version = VERSION
     if version < MIN_VERSION:
         raise RefusedError(
             400,
             f"client version {text(version)} is too old. Minimum supported API version is"
             f" {text(MIN_VERSION)}, please upgrade your client to a newer version",
         )
-    return version, path[found.end() :]
+    return version, path[prefix.end() :]
 
 
 class HostEngine:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Collection
@@ -27,9 +26,10 @@ from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
 from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
 from swarm.net.sockets import connect_unix
 from swarmctl.engineapi.access import reading_request
-from swarmctl.engineapi.connection import MAX_HEAD, response_to
+from swarmctl.engineapi.connection import response_to
 from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.head import parse_head_untrusted
 
 CHECK_SECONDS: Final = 5.0
 """How long a revoked certificate may still be used."""
@@ -46,8 +46,8 @@ _NO_ACCESS: Final = (
     " create another one with 'swarm client-cert create --docker'"
 )
 
-_BROWSER: Final = re.compile(rb"\r\n(?:sec-fetch-site|origin):", re.IGNORECASE)
-"""A header that browsers send with each request from a page, and that pages cannot remove."""
+_BROWSER_HEADERS: Final = (b"sec-fetch-site", b"origin")
+"""Headers that browsers send with each request from a page, and that pages cannot remove."""
 
 log = structlog.get_logger(component="engineapi")
 
@@ -187,26 +187,22 @@ class _Gate(RelayConnection):
                 super().write(data)
             return
         self._head += data
-        if b"\r\n\r\n" not in self._head and len(self._head) <= MAX_HEAD:
-            return
-        request, self._head = bytes(self._head), None
-        line = request.partition(b"\r\n")[0].decode("latin-1")
-        # Any page in a browser can make requests, and the browser sends its user's certificate with them.
-        self._is_reader |= _BROWSER.search(request) is not None
-        if self._is_reader:
-            try:
-                request = reading_request(line)
-            except RefusedError as error:
-                self._client.write(response_to(error))
-                self._client.close()
+        try:
+            if (parsed := parse_head_untrusted(self._head)) is None:
                 return
-        elif not line.startswith(("GET ", "HEAD ")):
-            log.info(
-                "remote.request",
-                client=self._name,
-                request=line.partition("?")[0].removesuffix(" HTTP/1.1"),
-            )
-        super().write(request)
+            (head, body), self._head = parsed, None
+            # Any page can make requests, and the browser sends its user's certificate with them.
+            self._is_reader |= bool(head.values(*_BROWSER_HEADERS))
+            if self._is_reader:
+                head, body = reading_request(head), b""
+        except RefusedError as error:
+            self._head, self._is_reader = None, True  # nothing more passes
+            self._client.write(response_to(error))
+            self._client.close()
+            return
+        if head.method not in {"GET", "HEAD"}:
+            log.info("remote.request", client=self._name, request=f"{head.method} {head.path}")
+        super().write(bytes(head) + body)
 
 
 async def _refuse(client: TlsConnection, reason: str) -> None:

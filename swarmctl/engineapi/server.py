@@ -12,8 +12,9 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from swarmctl.engineapi.connection import MAX_HEAD, Connection
+from swarmctl.engineapi.connection import Connection
 from swarmctl.engineapi.daemon import Daemon
+from swarmctl.engineapi.head import MAX_HEAD
 from swarmctl.engineapi.host import HostEngine
 from swarmctl.engineapi.page import RemotePage
 from swarmctl.engineapi.routes import Dispatcher

@@ -37,8 +37,11 @@ class Stand:
         writer.close()
 
     async def ask(self, head: str, body: bytes = b"") -> bytes:
+        return await self.send(head.replace("\n", "\r\n") + "\r\n\r\n", body)
+
+    async def send(self, head: str, body: bytes = b"") -> bytes:
         reader, writer = await asyncio.open_unix_connection(self.path)
-        writer.write(head.replace("\n", "\r\n").encode() + b"\r\n\r\n" + body)
+        writer.write(head.encode() + body)
         await writer.drain()
         if body:
             writer.write_eof()
@@ -101,6 +104,9 @@ async def test_the_engine_is_asked_in_its_own_version_and_for_one_answer(stand: 
         ("DELETE /v1.41/%73ervices/x HTTP/1.1", 503, "the daemon cannot be reached"),
         (f"GET /{'x' * 70_000} HTTP/1.1", 431, "too large"),
         ("GET /containers/json", 400, "malformed request line"),
+        pytest.param(f"GET / HTTP/1.1\nA:{' ' * 60_000}\0", 400, "control character", id="blanks"),
+        ("POST /build HTTP/1.1\nContent-Length: 1\nContent-Length: 2", 400, "malformed"),
+        ("POST .0/networks/prune HTTP/1.1", 400, "must begin with a slash"),
         ("GET", 400, "malformed request line"),
     ],
 )
@@ -117,3 +123,20 @@ async def test_without_an_engine_the_refusal_says_what_to_do(stand: Stand) -> No
     answer = await stand.ask("GET /images/json HTTP/1.1\nHost: x")
     assert answer.startswith(b"HTTP/1.1 503")
     assert b"install Docker or Podman" in answer
+
+
+@pytest.mark.parametrize(
+    "prefix",
+    ["/v1.44.0", "/v1", "/v1.0044", "/v.", "/v1.44.", "http://x/v1.44", "http:", "/%761.44"],
+)
+async def test_no_spelling_of_a_swarm_route_reaches_the_engine(stand: Stand, prefix: str) -> None:
+    assert b"invalid JSON" in await stand.ask(f"POST {prefix}/swarm/init HTTP/1.1\nHost: x")
+    assert not stand.heads
+
+
+@pytest.mark.parametrize("end", ["\r\n\n", "\n\n", "\r\n\r\n"])
+async def test_a_bare_request_line_is_answered(stand: Stand, end: str) -> None:
+    assert (await stand.send(f"GET /ui/page.js HTTP/1.0{end}")).startswith(b"HTTP/1.0 200")
+    await stand.send(f"GET /v4.3.1/images/a%2Fb/json?é HTTP/1.0{end}")
+    line = "GET /v1.41/images/a%2Fb/json?%C3%A9 HTTP/1.0"
+    assert stand.heads == [f"{line}\r\nHost: swarm\r\nConnection: close\r\n\r\n"]

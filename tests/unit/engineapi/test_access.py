@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmctl.engineapi.access import reading_request
+from swarmctl.engineapi import access
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.head import parse_head_untrusted
 from swarmctl.engineapi.routes import ROUTES
 
 ENGINE_ROUTES = [
@@ -25,6 +26,11 @@ ALLOWED = {
     *("/containers/json", "/containers/{name}/json", "/containers/{name}/logs"),
     *("/containers/{name}/stats", "/images/json", "/images/{name}/json", "/images/{name}/history"),
 }
+
+
+def reading_request(line: str) -> bytes:
+    head, _ = parse_head_untrusted(f"{line}\r\nHost: x\r\nContent-Length: 9\r\n\r\n".encode())
+    return bytes(access.reading_request(head))
 
 
 def is_allowed(method: str, path: str) -> bool:
