@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import importlib
-import re
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
+from itertools import chain
 from typing import Any, Final
 
 import click
@@ -59,29 +59,26 @@ def _without_flag_values(ctx: click.Context, command: click.Command, words: list
     interspersed = command.context_settings.get(
         "allow_interspersed_args", command.allow_interspersed_args
     )
-
-    def takes_value(name: str) -> bool:
-        return name in options and not options[name].is_flag
-
-    result: list[str] = []
-    remaining = iter(words)
-    for word in remaining:
+    flags = {name: param for name, param in options.items() if param.is_flag}
+    turned_off = ctx.meta.setdefault(TURNED_OFF, set())
+    kept: list[list[str]] = []  # an argument, or an option with its value
+    remaining = deque(words)
+    while remaining and remaining[0] != "--" and (interspersed or remaining[0].startswith("-")):
+        word = remaining.popleft()
         name, equals, value = word.partition("=")
-        if word == "--" or not (interspersed or word.startswith("-")):
-            return [*result, word, *remaining]
-        if equals and name in options and options[name].is_flag:
-            if value.lower() not in BOOLEANS:
+        if name in flags:
+            if equals and value.lower() not in BOOLEANS:
                 raise click.BadParameter(f"{value!r} is not true or false", param_hint=name)
-            if BOOLEANS[value.lower()]:
-                result.append(name)
+            if not equals or BOOLEANS[value.lower()]:  # the last value wins
+                turned_off.discard(flags[name])
+                kept.append([name])
             else:
-                ctx.meta.setdefault(TURNED_OFF, []).append(options[name])
-            continue
-        result.append(word)
-        short = [f"-{letter}" for letter in word[1:]] if re.fullmatch(r"-\w+", word) else [word]
-        if takes_value(short[-1]) and not any(map(takes_value, short[:-1])):
-            result += islice(remaining, 1)
-    return result
+                turned_off.add(flags[name])
+        elif word[:2] in flags and word[2].isalnum():  # as in -it
+            remaining.extendleft((f"-{word[2:]}", word[:2]))
+        else:
+            kept.append([word, remaining.popleft()] if word in options and remaining else [word])
+    return [*chain(*(part for part in kept if flags.get(part[0]) not in turned_off)), *remaining]
 
 
 def for_each(names: Iterable[str], action: Callable[[str], str | None]) -> int:
