@@ -13,12 +13,9 @@ from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
+from typing import Any, TypeVar, cast
 
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import Any, TypeVar
-
-    F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., Any])
 
 MOVED = {
     "manager.process.garbage": "manager.process.gc_tuning",
@@ -89,7 +86,7 @@ def renamed_arguments(**new_names: str) -> Callable[[F], F]:
             return function(*args, **kwargs)
 
         vars(call)["renamed_arguments"] = new_names
-        return call  # type: ignore[return-value]
+        return cast("F", call)
 
     return decorate
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import ClassVar, Final
+from typing import ClassVar, Final
 
 
 class SwarmError(Exception):

@@ -5,10 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import sys
-
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import Any, Final
+from typing import Any, Final
 
 GC_THRESHOLDS: Final = (50_000, 20, 50)
 """The store and gossip create many long-lived objects without cycles. With Python's defaults, searching them

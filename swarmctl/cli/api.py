@@ -1,17 +1,16 @@
 """A client for the Docker API on the daemon's ``docker.sock``.
 
-It uses no HTTP library, because importing one would take longer than most commands. For the same reason, it uses
-``_socket`` without the ``socket`` module around it.
+It uses no HTTP library, because importing one would take longer than most commands.
 """
 
 from __future__ import annotations
 
-import _socket
-import io
 import json
 import os
-import re
+import socket
 from collections.abc import Mapping
+from typing import Any, BinaryIO, Final
+from urllib.parse import quote, urlencode
 
 from swarm.contract import DOCKER_SOCKET
 from swarm.daemon_socket import DaemonUnreachableError, socket_path
@@ -24,10 +23,6 @@ from swarm.errors import (
     UnavailableError,
     error_of,
 )
-
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import Any, BinaryIO, Final
 
 CALL_TIMEOUT: Final = 60.0
 """In seconds. The first call also waits until the process that answers has started."""
@@ -76,11 +71,7 @@ class Api:
 
     def stream(self, target: str) -> BinaryIO:
         """Return an answer that may have no end."""
-        import socket
-
-        connection = self._ask("GET", target, None, timeout=None)
-        with socket.socket(fileno=connection.detach()) as wrapped:
-            return _content(wrapped.makefile("rb"))
+        return _content(self._ask("GET", target, None, timeout=None))
 
     def _ask(
         self,
@@ -89,46 +80,38 @@ class Api:
         body: object,
         timeout: float | None = CALL_TIMEOUT,
         headers: Mapping[str, str] | None = None,
-    ) -> _socket.socket:
-        """Send a request, and return the connection, which the caller must close."""
+    ) -> BinaryIO:
+        """Send a request, and return the response, which the caller must close."""
         data = b"" if body is None else json.dumps(body).encode()
         fields = {"Host": "swarm", "Content-Length": len(data), **(headers or {})}
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
         head = f"{method} {target} HTTP/1.0\r\n{lines}\r\n"
-        connection = _socket.socket(_socket.AF_UNIX)
-        connection.settimeout(timeout)
-        try:
-            connection.connect(self._socket)
-            connection.sendall(head.encode() + data)
-        except OSError as error:
-            connection.close()
-            raise DaemonUnreachableError.at(self._daemon) from error
-        return connection
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(timeout)
+            try:
+                connection.connect(self._socket)
+                connection.sendall(head.encode() + data)
+            except OSError as error:
+                raise DaemonUnreachableError.at(self._daemon) from error
+            return connection.makefile("rb")
 
 
 def path(*parts: str, **query: object) -> str:
     """Return a path with a query. Maps and lists in it are sent as JSON, as filters are."""
-    text = "/" + "/".join(map(_quote, parts))
-    values = [
-        f"{name}={_quote(str(value) if isinstance(value, str | int) else json.dumps(value))}"
+    text = "/" + "/".join(quote(os.fsencode(part), safe="") for part in parts)
+    values = {
+        name: value if isinstance(value, str | int) else json.dumps(value)
         for name, value in query.items()
-    ]
-    return f"{text}?{'&'.join(values)}" if values else text
+    }
+    return f"{text}?{urlencode(values, errors='surrogateescape')}" if values else text
 
 
-def _quote(text: str) -> str:
-    """Like :func:`urllib.parse.quote`, which takes long to import."""
-    return re.sub(rb"[^\w.~-]", lambda found: b"%%%02X" % ord(found[0]), os.fsencode(text)).decode()
-
-
-def _json(connection: _socket.socket) -> Any:
+def _json(answer: BinaryIO) -> Any:
     try:
-        answer = b"".join(iter(lambda: connection.recv(1 << 16), b""))
+        with answer:
+            data = _content(answer).read()
     except TimeoutError as error:
         raise UnavailableError("the daemon is not responding") from error
-    finally:
-        connection.close()
-    data = _content(io.BytesIO(answer)).read()
     return json.loads(data) if data.strip() else None
 
 

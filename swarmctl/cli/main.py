@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
 import sys
@@ -18,10 +19,8 @@ def main() -> None:
     gc.set_threshold(*GC_THRESHOLDS)
     status = invoke(sys.argv[1:])
     for stream in filter(None, (sys.stdout, sys.stderr)):
-        try:  # noqa: SIM105  # contextlib takes long to import
+        with contextlib.suppress(OSError):
             stream.flush()
-        except OSError:
-            pass
     # A normal exit can hang: it stops gRPC's threads, and then runs finalizers that need their locks.
     os._exit(status)
 

@@ -7,17 +7,15 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple, Self
 
 import swarmctl.text
 from swarm.docker.times import rfc3339 as rfc3339  # noqa: PLC0414
 from swarmctl.cli import legacy
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import Any, Final, Self
-
-Row = Mapping[str, "Any"]
+Row = Mapping[str, Any]
 FilterTest = Callable[[str], bool]
 
 ID_LENGTH: Final = 12
@@ -103,7 +101,7 @@ class Labels(str):
         return self
 
 
-class _Listed(dict[str, "Any"]):
+class _Listed(dict[str, Any]):
     """A row, as templates see it."""
 
     def __missing__(self, key: str) -> Callable[[str], str]:
@@ -190,8 +188,6 @@ def _print_table(rows: Iterable[Iterable[str]]) -> None:
 
 def timestamp(text: str) -> int:
     """Parse what :func:`rfc3339` returns, up to microseconds; times before 1970 are negative."""
-    from datetime import UTC, datetime, timedelta
-
     since_epoch = datetime.fromisoformat(text) - datetime.fromtimestamp(0, UTC)
     return since_epoch // timedelta(microseconds=1) * 1000
 
@@ -310,20 +306,13 @@ def has_label(labels: Mapping[str, str]) -> FilterTest:
     return test
 
 
-class ListOptions:  # dataclasses take long to import
+class ListOptions(NamedTuple):
     """The options of a command that prints a list."""
 
-    def __init__(
-        self,
-        filters: Mapping[str, list[str]] | None = None,
-        form: str = "table",
-        no_trunc: bool = False,
-        quiet: bool = False,
-    ) -> None:
-        self.filters = filters or {}
-        self.form = form
-        self.no_trunc = no_trunc
-        self.quiet = quiet
+    filters: Mapping[str, list[str]] = {}
+    form: str = "table"
+    no_trunc: bool = False
+    quiet: bool = False
 
     @property
     def is_table(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from swarmctl.cli import legacy
 from swarmctl.cli.output import (
@@ -18,10 +19,6 @@ from swarmctl.cli.output import (
     since,
     timestamp,
 )
-
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import Any, Final
 
 MAX_ERROR: Final = 30
 _COLUMNS: Final = columns(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
 
 from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, REFUSED_PREFIX
 from swarmctl.cli import legacy
@@ -25,10 +26,6 @@ from swarmctl.cli.output import (
     show_ports,
 )
 from swarmctl.cli.tasks import ENDED, print_tasks
-
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import Any, Final
 
 _NODE_COLUMNS: Final = columns(
     "ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"

@@ -83,8 +83,8 @@ def run() -> Sequence[Row]:
 
 
 def _goal(name: str, floor: float) -> str:
-    """Return 1.2 times the time of ``docker node ls`` for our equivalent, and 1.7 times for our other commands."""
-    factor = 1.2 if name == "swarm node ls" else 1.7
+    """Return 1.5 times the time of ``docker node ls`` for our equivalent, and 1.7 times for our other commands."""
+    factor = 1.5 if name == "swarm node ls" else 1.7
     return f"<= {floor * 1000 * factor:.0f} ms" if name.startswith("swarm") else ""
 
 

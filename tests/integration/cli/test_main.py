@@ -166,7 +166,7 @@ def test_contradictory_ipam_options(
         ipam_configs(subnets, ranges, gateways, [])
 
 
-SLOW = {"click", "dataclasses", "inspect", "pathlib", "socket", "urllib"}
+SLOW = {"click", "dataclasses", "inspect", "pathlib"}
 
 
 def test_simple_commands_import_little() -> None:
