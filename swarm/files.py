@@ -181,7 +181,20 @@ def _checked(value: Any, *kinds: type) -> Any:
 
 def memory_dir(run_dir: Path) -> Path:
     """Return the daemon's directory for files that must never reach a disk."""
-    return Path("/dev/shm") / str(run_dir).strip("/").replace("/", "-")  # noqa: S108  # root creates it
+    return run_dir / "secrets"
+
+
+def legacy_memory_dir(run_dir: Path) -> Path:
+    """Return where releases before 0.4.0 kept those files. Any user can create this path."""
+    return Path("/dev/shm") / str(run_dir).strip("/").replace("/", "-")  # noqa: S108
+
+
+def public_directory(path: Path) -> None:
+    """Create a directory and its parents with mode 0755, whatever the umask. Raises OSError."""
+    for directory in (*reversed(path.parents), path):
+        if not directory.is_dir():
+            directory.mkdir(mode=0o755, exist_ok=True)
+            directory.chmod(0o755)
 
 
 def private_directory(path: Path, *, mode: int = 0o700) -> Path:

@@ -1,24 +1,34 @@
 """Secrets and configs as files for containers.
 
-They are in memory, in ``/dev/shm``, and only while their task has a container. Engines that run in a mount namespace of
-their own see this directory, too.
+They are in memory, below the run directory, and only while their task has a container. A task from
+before release 0.4.0 keeps its files in ``/dev/shm``, where its container's mounts refer to them.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+import stat
+import threading
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 from agent.engines.userns import IdMap
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.errors import InvalidArgumentError, PreconditionError, UnimplementedError
-from swarm.files import memory_dir
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError, UnimplementedError
+from swarm.files import legacy_memory_dir, memory_dir, private_directory
+from swarm.linux import libc
+from swarm.linux.mounts import is_on_tmpfs
 
 SECRETS: Final = PurePosixPath("/run/secrets")
 """Where containers find secrets whose target is only a name."""
+
+MAX_ID: Final = 2**32 - 2
+"""Of a user or group."""
+
+_MOUNTING: Final = threading.Lock()
+"""A second mount would hide the files in the first."""
 
 
 class TaskFiles:
@@ -32,23 +42,29 @@ class TaskFiles:
 
     def __init__(self, run_dir: Path, key: str, read: Callable[[str, str], bytes | None]) -> None:
         self._directory = memory_dir(run_dir) / key
+        self._run_dir = run_dir
         self._read = read
 
-    def write(self, spec: specs_pb2.ContainerSpec, users: IdMap, groups: IdMap) -> dict[str, Path]:
+    def write(
+        self,
+        spec: specs_pb2.ContainerSpec,
+        users: IdMap,
+        groups: IdMap,
+        engine_root: Path = Path("/"),
+    ) -> dict[str, Path]:
         """Write what a container needs, for its users and groups; return the files by their path in the container.
 
         Raises:
             PreconditionError: the managers have not sent a file.
+            HostError: there is no directory in memory that the engine can see.
         """
+        self._create_directory(engine_root)
+        os.chown(self._directory, users.on_host(0), groups.on_host(0))  # that user mounts the files
         found = {}
         for number, (kind, file_id, name, target) in enumerate(_references(spec)):
             data = self._read(kind, file_id)
             if data is None:
                 raise PreconditionError(f"{kind} {name} is not available on this node")
-            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            os.chown(
-                self._directory, users.on_host(0), groups.on_host(0)
-            )  # that user mounts the files
             path = self._directory / str(number)
             path.unlink(missing_ok=True)
             with os.fdopen(
@@ -63,14 +79,44 @@ class TaskFiles:
         return found
 
     def remove(self) -> None:
-        shutil.rmtree(self._directory, ignore_errors=True)
+        _remove(self._run_dir, lambda key: key == self._directory.name)
+
+    def _create_directory(self, engine_root: Path) -> None:
+        parent = self._directory.parent
+        with _MOUNTING:
+            private_directory(parent, mode=0o711)  # for the root user of userns-remap
+            # Configs may be scripts, and /run is often mounted with noexec.
+            if os.statvfs(parent).f_flag & os.ST_NOEXEC or not is_on_tmpfs(parent):
+                try:
+                    libc.mount_tmpfs(str(parent), "mode=711")
+                except OSError as error:
+                    raise HostError(f"cannot keep secrets in memory: {error}") from error
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        # The engine would mount an empty directory in place of each file.
+        seen_by_engine = engine_root / self._directory.resolve().relative_to("/")
+        if not seen_by_engine.exists() and engine_root.exists():
+            raise HostError(
+                f"the container engine cannot see the secrets and configs in {parent}: "
+                "restart it, or let the host's mounts propagate to its mount namespace"
+            )
 
 
 def remove_others(run_dir: Path, keys: Collection[str]) -> None:
     """Remove the files of all other tasks. Nothing else refers to them once somebody has removed their container."""
-    for directory in memory_dir(run_dir).glob("*"):
-        if directory.name not in keys:
-            shutil.rmtree(directory, ignore_errors=True)
+    _remove(run_dir, lambda key: key not in keys)
+
+
+def _remove(run_dir: Path, is_unused: Callable[[str], bool]) -> None:
+    for parent in (memory_dir(run_dir), legacy_memory_dir(run_dir)):
+        try:
+            status = parent.lstat()
+        except FileNotFoundError:
+            continue
+        # Another user's directory or link in /dev/shm could lead anywhere.
+        if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid():
+            for directory in parent.iterdir():
+                if is_unused(directory.name):
+                    shutil.rmtree(directory, ignore_errors=True)
 
 
 def _references(
@@ -87,6 +133,8 @@ def _references(
 
 def _id(text: str) -> int:
     """Parse the owner of a file; only the image knows names of users."""
-    if text and not text.isdecimal():
-        raise InvalidArgumentError(f"the owner {text!r} of a secret or config is not a number")
+    if text and not (text.isdecimal() and len(text) <= 20 and int(text) <= MAX_ID):
+        raise InvalidArgumentError(
+            f"the owner {text!r:.80} of a secret or config is not a number from 0 to {MAX_ID}"
+        )
     return int(text or 0)

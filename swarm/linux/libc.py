@@ -5,7 +5,8 @@ from __future__ import annotations
 import ctypes
 import os
 
-CLONE_NEWUTS, CLONE_NEWNET = 0x0400_0000, 0x4000_0000
+CLONE_FS, CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWNET = 0x200, 0x2_0000, 0x0400_0000, 0x4000_0000
+MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_REMOUNT = 0x1, 0x2, 0x4, 0x8, 0x20
 MS_BIND, MS_REC, MS_PRIVATE, MS_SHARED = 0x1000, 0x4000, 0x4_0000, 0x10_0000
 MNT_DETACH = 0x2
 _MFD_CLOEXEC = 0x1
@@ -43,6 +44,11 @@ def pidfd_send_signal(descriptor: int, number: int) -> None:
     _syscall("pidfd_send_signal", _PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
+def ptrace(request: int, pid: int, data: int = 0) -> None:
+    """Make a request that takes no address and returns no value."""
+    _check(_libc.ptrace(request, pid, None, ctypes.c_void_p(data)), "ptrace")
+
+
 def memfd_create(name: str) -> int:
     """Return the descriptor of a new file in memory, which is closed on exec."""
     return _check(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC), "memfd_create")
@@ -62,6 +68,13 @@ def mount(source: str, target: str, *, flags: int) -> None:
     """Bind a file or directory to a place, or change a mount."""
     result = _libc.mount(os.fsencode(source), os.fsencode(target), None, flags, None)
     _check(result, f"mount {source} on {target}")
+
+
+def mount_tmpfs(target: str, options: str) -> None:
+    """Mount a new file system in memory, without devices and set-user-ID programs."""
+    flags = MS_NOSUID | MS_NODEV
+    result = _libc.mount(b"tmpfs", os.fsencode(target), b"tmpfs", flags, options.encode())
+    _check(result, f"mount tmpfs on {target}")
 
 
 def unmount(target: str, *, flags: int = 0) -> None:

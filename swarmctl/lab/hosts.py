@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from swarm.errors import HostError
-from swarm.files import memory_dir
+from swarm.files import legacy_memory_dir
 from swarm.ip import IPNetwork
 from swarm.linux import libc
 from swarm.linux.netns import in_netns, open_netns
@@ -47,6 +47,9 @@ def create_host(lab: LabState, host: Host) -> None:
     netns = lab.netns(host.name)
     lab.uts(host.name).parent.mkdir(parents=True, exist_ok=True)
     lab.log(host.name).parent.mkdir(parents=True, exist_ok=True)
+    # In memory, as on a real host. The lab's engines would not see a mount that the daemon adds.
+    lab.run_dir(host.name).mkdir(parents=True, exist_ok=True)
+    libc.mount_tmpfs(str(lab.run_dir(host.name)), "mode=711")
     _create_namespace(netns, libc.CLONE_NEWNET, links.prepare)
     _create_namespace(lab.uts(host.name), libc.CLONE_NEWUTS, lambda: socket.sethostname(host.name))
     _connect(lab, host.name, netns)
@@ -99,7 +102,7 @@ def remove_host(lab: LabState, name: str) -> None:
     unmount_below(lab.run_root / name)
     unmount_below(lab.state_root / name)
     _remove_namespace(lab.uts(name))
-    shutil.rmtree(memory_dir(lab.run_dir(name)), ignore_errors=True)
+    shutil.rmtree(legacy_memory_dir(lab.run_dir(name)), ignore_errors=True)
     shutil.rmtree(lab.run_root / name, ignore_errors=True)
     shutil.rmtree(lab.state_root / name, ignore_errors=True)
 

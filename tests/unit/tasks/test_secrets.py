@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +16,10 @@ from agent.session.events import AssignmentsUpdate
 from agent.tasks.secrets import TaskFiles, remove_others
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.files import memory_dir
+from swarm.files import legacy_memory_dir, memory_dir
+from swarm.linux import libc
+from swarm.linux.mounts import is_on_tmpfs
+from swarmctl.lab.hosts import unmount_below
 
 DATA = {("secret", "s"): b"pass", ("config", "c"): b"page"}
 
@@ -22,9 +27,9 @@ DATA = {("secret", "s"): b"pass", ("config", "c"): b"page"}
 @pytest.fixture
 def run_dir(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path
+    remove_others(tmp_path, ())
     assert not [*memory_dir(tmp_path).glob("*")]
-    if memory_dir(tmp_path).exists():
-        memory_dir(tmp_path).rmdir()
+    unmount_below(tmp_path)
 
 
 def container() -> specs_pb2.ContainerSpec:
@@ -45,7 +50,7 @@ def test_containers_see_their_files_where_they_want_them(run_dir: Path) -> None:
         "/www/index.html": b"page",
     }
     assert stat.S_IMODE(found["/run/secrets/pass"].stat().st_mode) == 0o400
-    assert all(path.is_relative_to("/dev/shm") for path in found.values())
+    assert all(path.is_relative_to(run_dir) and is_on_tmpfs(path) for path in found.values())
     files.remove()
 
 
@@ -79,6 +84,56 @@ def test_files_of_unknown_tasks_are_removed(run_dir: Path) -> None:
     remove_others(run_dir, {"known"})
     assert [path.name for path in memory_dir(run_dir).iterdir()] == ["known"]
     remove_others(run_dir, ())
+
+
+def test_configs_can_be_executed_although_run_forbids_it(run_dir: Path) -> None:
+    run, spec = run_dir / "run", container()
+    run.mkdir()
+    libc.mount_tmpfs(str(run), "size=1m")
+    libc.mount("none", str(run), flags=libc.MS_REMOUNT | libc.MS_BIND | libc.MS_NOEXEC)
+    spec.configs[0].file.mode = 0o555
+    tasks = [
+        TaskFiles(run, task, lambda *key: DATA.get(key)).write(spec, IdMap(), IdMap())
+        for task in ("t1", "t2")
+    ]
+    assert all(os.access(files["/www/index.html"], os.X_OK) for files in tasks)
+
+
+def test_an_engine_that_cannot_see_the_files_is_reported(run_dir: Path) -> None:
+    files = TaskFiles(run_dir, "t1", lambda *key: DATA.get(key))
+    with pytest.raises(HostError, match="engine cannot see the secrets"):
+        files.write(container(), IdMap(), IdMap(), engine_root=run_dir)
+
+
+def test_files_of_an_earlier_release_stay_until_their_task_ends(run_dir: Path) -> None:
+    legacy = legacy_memory_dir(run_dir)
+    try:
+        for key in ("known", "unknown"):
+            (legacy / key).mkdir(parents=True)
+        remove_others(run_dir, {"known"})
+        assert [path.name for path in legacy.iterdir()] == ["known"]
+        TaskFiles(run_dir, "known", lambda *_: None).remove()
+        assert not [*legacy.iterdir()]
+    finally:
+        shutil.rmtree(legacy)
+
+
+def test_a_link_in_shared_memory_is_not_followed(run_dir: Path) -> None:
+    (run_dir / "precious").mkdir()
+    legacy_memory_dir(run_dir).symlink_to(run_dir)
+    try:
+        remove_others(run_dir, ())
+    finally:
+        legacy_memory_dir(run_dir).unlink()
+    assert (run_dir / "precious").exists()
+
+
+@pytest.mark.parametrize("owner", ["www", str(2**32 - 1), pytest.param("9" * 5000, id="long")])
+def test_an_owner_must_be_a_user_id(run_dir: Path, owner: str) -> None:
+    spec = container()
+    spec.secrets[0].file.uid = owner
+    with pytest.raises(InvalidArgumentError, match="is not a number from 0 to"):
+        TaskFiles(run_dir, "t1", lambda *key: DATA.get(key)).write(spec, IdMap(), IdMap())
 
 
 def test_a_file_that_is_missing_is_named(run_dir: Path) -> None:

@@ -1,0 +1,39 @@
+"""The mount table. Source: proc_pid_mountinfo(5)."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+
+class MountEntry(NamedTuple):
+    """A mount; ``options`` are its own, not those of its file system."""
+
+    path: Path
+    options: frozenset[str]
+    device: int
+    file_system: str
+
+
+def read_mounts(process: int | str = "thread-self") -> list[MountEntry]:
+    """Return the mounts of a process, including those that others cover. Raises OSError."""
+    entries = []
+    for line in Path(f"/proc/{process}/mountinfo").read_bytes().split(b"\n")[:-1]:
+        fields = os.fsdecode(line).split(" ")
+        path = re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), fields[4])
+        entries.append(
+            MountEntry(
+                path=Path(path),
+                options=frozenset(fields[5].split(",")),
+                device=os.makedev(*map(int, fields[2].split(":"))),
+                file_system=fields[fields.index("-", 6) + 1],
+            )
+        )
+    return entries
+
+
+def is_on_tmpfs(path: Path) -> bool:
+    device = path.stat().st_dev
+    return any(mount.device == device and mount.file_system == "tmpfs" for mount in read_mounts())
