@@ -16,7 +16,8 @@ system with the host's programs, and the restrictions of a Docker container. ``c
         await runtime.start(spec.id)
         async for stream, data in session: ...
 
-``bundle`` writes a container's files and configuration, ``confinement`` says what it may do, ``oci``
+``bundle`` writes a container's files and configuration, ``mounts`` says what it sees,
+``confinement`` what it may do, ``oci``
 calls ``conmon`` and ``crun``, ``session`` and ``logs`` carry input and output. ``shims`` adopts the containers
 of the first release. ``spec`` defines a container's spec and state, ``messages`` converts SwarmKit's mounts and limits,
 ``user`` resolves users, and ``naming`` generates names.

@@ -11,29 +11,32 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from agent.dns.redirect import ADDRESS
-from agent.runtime.confinement import CAPABILITIES, MASKED_PATHS, READONLY_PATHS, seccomp
+from agent.runtime.confinement import CAPABILITIES, DEVICES, READONLY_PATHS, masked_paths, seccomp
+from agent.runtime.mounts import NAME_FILES, TOP_LEVEL, container_mounts, protect_submounts
 from agent.runtime.spec import (
     CommandError,
     ContainerSpec,
     Limits,
-    Mount,
     decode_spec,
     encode_spec,
 )
 from agent.runtime.user import User, find_user
-from swarm.errors import ConflictError, InvalidArgumentError
-from swarm.files import replace_file
+from swarm.errors import ConflictError, HostError
+from swarm.files import private_directory, read_json, replace_file
+from swarm.linux import libc
 
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
-INIT: Final = "/usr/bin/tini-static"
-"""Process 1 of every container: passes signals on and reaps orphans."""
+STORAGE_SIZE: Final = "20%"
+"""Share of the host's memory for the files that a container writes to its root file system."""
 
 MAX_ARGUMENT: Final = 128 * 1024
 """Bytes of one argument that the kernel accepts (``MAX_ARG_STRLEN``)."""
@@ -44,13 +47,10 @@ MIN_CPU_QUOTA: Final = 1_000
 """Microseconds; the kernel accepts no less."""
 
 _MAX_LINKS: Final = 40
-_SHARED: Final = ("/usr", "/opt")
-_TOP_LEVEL: Final = ("bin", "lib", "lib32", "lib64", "libx32", "sbin")
-_ETC: Final = (
-    "alternatives", "bash.bashrc", "ca-certificates", "ethertypes", "group", "inputrc", "ld.so.cache", "ld.so.conf",
-    "ld.so.conf.d", "localtime", "mime.types", "nsswitch.conf", "passwd", "profile", "protocols", "python3*",
-    "rpc", "services", "ssl/certs", "ssl/openssl.cnf", "terminfo", "timezone",
-)  # fmt: skip
+_DIRECTORIES: Final = {
+    **dict.fromkeys((".", "etc", "root", "run", "var"), 0o755),
+    "var/tmp": 0o1777,
+}
 _HOSTS: Final = (
     ("127.0.0.1", "localhost"),
     ("::1", "localhost ip6-localhost ip6-loopback"),
@@ -67,8 +67,46 @@ class Bundle:
 
     path: Path
 
+    @property
+    def _storage(self) -> Path:
+        """Everything of the bundle that the container can write to."""
+        return self.path / "storage"
+
+    @property
+    def is_confined(self) -> bool:
+        """Whether :meth:`confine` was called, which releases before 0.4.0 did not do."""
+        return (self.path / "confined").exists()
+
+    def create(self) -> None:
+        """Create the directory, with a file system that keeps the container from filling ``/run``.
+
+        Raises:
+            ConflictError: the directory exists.
+            HostError: it cannot be created.
+        """
+        if self.path.exists():
+            raise ConflictError(f"{self.path} already exists")
+        private_directory(self.path)
+        try:
+            self._storage.mkdir()
+            libc.mount_tmpfs(str(self._storage), f"mode=700,size={STORAGE_SIZE}")
+        except OSError as error:
+            self.remove()
+            raise HostError(f"cannot create the container's file system: {error}") from error
+
+    def confine(self) -> None:
+        """Complete the confinement of a container that the runtime has created. Raises HostError."""
+        pid = int((self.path / "pid").read_text(encoding="ascii"))
+        protect_submounts(pid, read_json(self.path / "config.json")["mounts"])
+        (self.path / "confined").touch()
+
+    def remove(self) -> None:
+        with suppress(OSError):  # not mounted
+            libc.unmount(str(self._storage), flags=libc.MNT_DETACH)
+        shutil.rmtree(self.path, ignore_errors=True)
+
     def write(self, spec: ContainerSpec, netns: Path, shared: Sequence[str] = ()) -> None:
-        """Create the directory with everything that the runtime needs.
+        """Write everything that the runtime needs.
 
         Args:
             spec: what the user asked for.
@@ -76,23 +114,21 @@ class Bundle:
             shared: further directories of the host that the container sees, read-only.
 
         Raises:
-            ConflictError: the directory exists.
             InvalidArgumentError: the host does not have the user, or the source of a mount.
         """
-        config = _config(spec, self.path, netns, shared)
-        try:
-            self.path.mkdir(parents=True)
-        except FileExistsError as error:
-            raise ConflictError(f"{self.path} already exists") from error
-        for name in ("etc", "root", "run", "var/tmp"):
-            (self.path / "rootfs" / name).mkdir(parents=True)
-        self.path.chmod(0o700)
+        config = _config(spec, self._storage, netns, shared)
+        for name, mode in _DIRECTORIES.items():
+            private_directory(self._storage / "rootfs" / name, mode=mode)
+        for name in NAME_FILES:
+            replace_file(self._storage / name, b"", mode=0o644)
+        for name in ("rootfs", *NAME_FILES):  # where the bundles of all releases have them
+            (self.path / name).symlink_to(Path(self._storage.name, name))
         search = f"search {' '.join(spec.dns_search)}\n" if spec.dns_search else ""
         resolver = f"nameserver {ADDRESS}\n{search}options ndots:0\n"
         (self.path / "resolv.conf").write_text(resolver, encoding="utf-8")
         (self.path / "hostname").write_text(f"{spec.effective_hostname}\n", encoding="utf-8")
         self.set_addresses(spec, ())
-        for name in _TOP_LEVEL:
+        for name in TOP_LEVEL:
             if Path("/", name).is_symlink():
                 (self.path / "rootfs" / name).symlink_to(Path("/", name).readlink())
         (self.path / "config.json").write_text(json.dumps(config), encoding="utf-8")
@@ -152,7 +188,7 @@ class Bundle:
             for destination, source in mounts:
                 if inside == destination or inside.startswith(f"{destination}/"):
                     return Path(source + inside[len(destination) :])
-            return self.path / "rootfs" / inside.lstrip("/")
+            return (self.path / "rootfs").resolve() / inside.lstrip("/")
 
         done, left, links = Path("/"), [part for part in path.split("/") if part], 0
         while left:
@@ -213,11 +249,13 @@ def _is_program(path: Path) -> bool:
         raise
 
 
-def _config(spec: ContainerSpec, path: Path, netns: Path, shared: Sequence[str]) -> dict[str, Any]:
+def _config(
+    spec: ContainerSpec, storage: Path, netns: Path, shared: Sequence[str]
+) -> dict[str, Any]:
     return {
         "ociVersion": "1.0.2",
         "hostname": spec.effective_hostname,
-        "root": {"path": "rootfs", "readonly": spec.read_only},
+        "root": {"path": str(storage / "rootfs"), "readonly": spec.read_only},
         "process": process_config(
             ("/dev/init", "--", *spec.argv),
             environment(spec),
@@ -225,33 +263,7 @@ def _config(spec: ContainerSpec, path: Path, netns: Path, shared: Sequence[str])
             user=find_user(spec.user),
             tty=spec.tty,
         ),
-        "mounts": [
-            _mount("/proc", "proc", "noexec", "nodev"),
-            _mount("/sys", "sysfs", "noexec", "nodev", "ro"),
-            _mount("/dev", "tmpfs", "mode=755", "size=64k"),
-            _mount(
-                "/dev/pts", "devpts", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"
-            ),
-            _mount("/dev/shm", "tmpfs", "noexec", "nodev", "mode=1777", "size=64m"),  # noqa: S108  # inside the container
-            _mount("/tmp", "tmpfs", "nodev", "mode=1777"),  # noqa: S108  # inside the container
-            _bind("/dev/init", INIT),
-            *(
-                _bind(each, each)
-                for each in (*_SHARED, *_plain_top_level(), *shared)
-                if Path(each).exists()
-            ),
-            *(
-                _bind(str(path), str(path))
-                for pattern in _ETC
-                for path in Path("/etc").glob(pattern)
-                if path.exists()
-            ),
-            *(
-                _bind(f"/etc/{each}", str(path / each), writable=True)
-                for each in ("resolv.conf", "hosts", "hostname")
-            ),
-            *map(_user_mount, spec.mounts),
-        ],
+        "mounts": container_mounts(spec, storage, shared),
         "linux": {
             "namespaces": [
                 *({"type": each} for each in ("pid", "mount", "uts", "ipc", "cgroup")),
@@ -260,14 +272,14 @@ def _config(spec: ContainerSpec, path: Path, netns: Path, shared: Sequence[str])
             "cgroupsPath": f"/overswarm-{spec.id}",
             "resources": _resources(spec.limits),
             "seccomp": seccomp(),
-            "maskedPaths": MASKED_PATHS,
+            "maskedPaths": masked_paths(),
             "readonlyPaths": READONLY_PATHS,
         },
     }
 
 
 def _resources(limits: Limits) -> dict[str, Any]:
-    resources: dict[str, Any] = {}
+    resources: dict[str, Any] = {"devices": DEVICES}
     if limits.memory:
         resources["memory"] = {"limit": limits.memory}
         if _limits_swap():  # as much again, as in Docker
@@ -286,33 +298,3 @@ def _limits_swap() -> bool:
     return (cgroup / "memory" / "memory.memsw.limit_in_bytes").exists() or any(
         cgroup.glob("*/memory.swap.max")
     )
-
-
-def _plain_top_level() -> list[str]:
-    """Return ``/bin`` and the like where they are directories of their own instead of links to ``/usr``."""
-    found = (Path("/", name) for name in _TOP_LEVEL)
-    return [str(path) for path in found if path.is_dir() and not path.is_symlink()]
-
-
-def _mount(destination: str, kind: str, *options: str) -> dict[str, Any]:
-    return {
-        "destination": destination,
-        "type": kind,
-        "source": kind,
-        "options": ["nosuid", *options],
-    }
-
-
-def _user_mount(mount: Mount) -> dict[str, Any]:
-    if mount.source:
-        if not Path(mount.source).exists():
-            raise InvalidArgumentError(f"bind source path does not exist: {mount.source}")
-        return _bind(mount.target, mount.source, writable=not mount.read_only)
-    size = (f"size={mount.size}",) if mount.size else ()
-    mode = f"mode={mount.mode or 0o1777:o}"
-    return _mount(mount.target, "tmpfs", "nodev", mode, *size)
-
-
-def _bind(destination: str, source: str, *, writable: bool = False) -> dict[str, Any]:
-    options = ["rbind", "nodev", "rw" if writable else "ro"]
-    return {"destination": destination, "type": "bind", "source": source, "options": options}

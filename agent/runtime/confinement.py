@@ -1,8 +1,9 @@
-"""What a container may do: capabilities, system calls, and the parts of the kernel it sees."""
+"""What a container may do: capabilities, devices, system calls, and the parts of the kernel it sees."""
 
 from __future__ import annotations
 
 import errno
+from pathlib import Path
 from typing import Any, Final
 
 CAPABILITIES: Final = [
@@ -14,9 +15,13 @@ CAPABILITIES: Final = [
 ]  # fmt: skip
 """Docker's default set."""
 
-MASKED_PATHS: Final = [
-    "/proc/acpi", "/proc/asound", "/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/sched_debug",
-    "/proc/scsi", "/proc/timer_list", "/proc/timer_stats", "/sys/devices/virtual/powercap", "/sys/firmware",
+DEVICES: Final = [{"allow": False, "access": "rwm"}]
+"""The runtime adds the standard devices, such as ``/dev/null``. Without a rule, it allows all."""
+
+_MASKED_PATHS: Final = [
+    "/proc/acpi", "/proc/asound", "/proc/interrupts", "/proc/kcore", "/proc/keys",
+    "/proc/latency_stats", "/proc/sched_debug", "/proc/scsi", "/proc/timer_list",
+    "/proc/timer_stats", "/sys/devices/virtual/powercap", "/sys/firmware",
 ]  # fmt: skip
 READONLY_PATHS: Final = [
     "/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger",
@@ -83,11 +88,19 @@ _FORBIDDEN_CALLS: Final = """
 """Programs are told that they may not do this. All other calls do not exist for them, so that they use older ones."""
 
 _NAMESPACE_FLAGS: Final = 0x7E02_0000
-_AF_VSOCK: Final = 40
-"""Sockets to the hypervisor, which are not confined to a network namespace."""
+_AF_ALG, _AF_VSOCK, _AF_MAX = 38, 40, 46
+_SOCKET_FAMILIES: Final = sorted(set(range(_AF_MAX)) - {_AF_ALG, _AF_VSOCK})
+"""All but the kernel's crypto API and the hypervisor, which no network namespace confines. They
+are listed because the filter compares 64 bits, of which the kernel ignores the upper half."""
 
 _PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)
 """Linux, with or without the names of a 32-bit machine and of Linux 2.6; and the question for the current one."""
+
+
+def masked_paths() -> list[str]:
+    """Return the paths of ``/proc`` and ``/sys`` that appear empty."""
+    throttling = Path("/sys/devices/system/cpu").glob("cpu[0-9]*/thermal_throttle")
+    return [*_MASKED_PATHS, *map(str, throttling)]
 
 
 def seccomp() -> dict[str, Any]:
@@ -109,7 +122,7 @@ def seccomp() -> dict[str, Any]:
             },
             # clone3 has its flags in memory, where a filter cannot see them. Programs fall back to clone.
             allow("clone", "MASKED_EQ", _NAMESPACE_FLAGS),
-            allow("socket", "NE", _AF_VSOCK),
+            *(allow("socket", "EQ", family) for family in _SOCKET_FAMILIES),
             *(allow("personality", "EQ", each) for each in _PERSONALITIES),
         ],
     }

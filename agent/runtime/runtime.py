@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal as signals
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -120,7 +119,8 @@ class Runtime:
             except (SwarmError, OSError) as error:
                 log.warning("container.unreadable", directory=str(path), error=str(error))
                 continue
-            container = _Container(bundle, Container(spec=spec, state=State.CREATED))
+            current = Container(spec=spec, state=State.CREATED, is_confined=bundle.is_confined)
+            container = _Container(bundle, current)
             if not (path / "created").exists():
                 await self._delete(container)  # the agent died while creating it
                 continue
@@ -189,8 +189,9 @@ class Runtime:
     async def _create(self, container: _Container) -> None:
         spec, bundle = container.current.spec, container.bundle
         namespace = self._namespaces.path(spec.id)
-        bundle.write(spec, namespace, self._shared)
+        bundle.create()
         try:
+            await asyncio.to_thread(bundle.write, spec, namespace, self._shared)
             await asyncio.to_thread(self._create_namespace, spec.id)
             try:
                 bundle.check_command(spec.argv, environment(spec), spec.cwd)
@@ -198,6 +199,7 @@ class Runtime:
                 _write_failure(container.path, error)  # Docker reports this at the start, too
             else:
                 await self._oci.create(spec.id, bundle.path, stdin=spec.stdin_open, tty=spec.tty)
+                await asyncio.to_thread(bundle.confine)
             (container.path / "created").touch()
         except BaseException:
             await self._delete(container)
@@ -505,7 +507,7 @@ class Runtime:
 
     async def _delete(self, container: _Container) -> None:
         await self._release(container)
-        await asyncio.to_thread(shutil.rmtree, container.path, ignore_errors=True)
+        await asyncio.to_thread(container.bundle.remove)
 
     async def _forget(self, container: _Container) -> None:
         spec = container.current.spec

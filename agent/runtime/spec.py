@@ -122,6 +122,8 @@ class Container:
     """Why the command could not be started, if it could not."""
     netns_path: str = ""
     """Path of the network namespace; empty once it was released."""
+    is_confined: bool = True
+    """False if a release before 0.4.0 created it, so that it can open the host's devices."""
 
 
 def validate(spec: ContainerSpec) -> None:

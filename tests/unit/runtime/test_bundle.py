@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.runtime.bundle import Bundle
+from agent.runtime.mounts import public_settings
 from agent.runtime.spec import CommandError, ContainerSpec, Limits, Mount
 from swarm.errors import ConflictError, InvalidArgumentError
 
@@ -47,7 +48,20 @@ def test_files_of_etc(tmp_path: Path) -> None:
     assert lines[0] == "127.0.0.1\tlocalhost"
     assert lines[-2:] == ["10.0.0.7\tbox", "fd00::7\tbox"]
     with pytest.raises(ConflictError):
-        bundle.write(SPEC, tmp_path / "netns")
+        bundle.create()
+
+
+def test_red_hats_trusted_certificates_are_shared_without_its_keys(tmp_path: Path) -> None:
+    trusted = ["pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "pki/tls/certs/ca-bundle.crt"]
+    settings = ["pki/tls/openssl.cnf", "crypto-policies/back-ends/opensslcnf.config"]
+    keys = ["pki/tls/private/host.key", "pki/entitlement/1-key.pem", "pki/nssdb/key4.db"]
+    names = [*trusted, *settings, *keys]
+    for name in names:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    shared = list(public_settings(tmp_path))
+    visible = [name for name in names if any(map((tmp_path / name).is_relative_to, shared))]
+    assert visible == [*trusted, *settings]
 
 
 def test_a_container_sees_no_secrets_of_the_host(bundle: Bundle) -> None:
