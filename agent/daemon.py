@@ -68,6 +68,7 @@ def main(arguments: list[str] | None = None) -> int:
         if os.geteuid() != 0:
             raise HostError("the daemon needs root: it creates network namespaces and interfaces")
         allow_many()
+        os.umask(0o077)  # what other users or containers need gets its mode explicitly
         with _locked(options.run_dir):
             uvloop.run(_until_signalled(options))
     except (SwarmError, BaseExceptionGroup) as failure:

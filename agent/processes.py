@@ -23,8 +23,11 @@ from swarm.release import version
 STOP_TIMEOUT: Final = 10.0
 """Seconds between SIGTERM and SIGKILL."""
 
-UNPROTECTED: Final = ("sh", "-c", 'echo 0 2>/dev/null >/proc/self/oom_score_adj; exec "$@"', "sh")
-"""Precedes a command that starts containers, which must not inherit the daemon's protection from the OOM killer."""
+UNPROTECTED: Final = (
+    "sh", "-c", 'umask 022; echo 0 2>/dev/null >/proc/self/oom_score_adj; exec "$@"', "sh",
+)  # fmt: skip
+"""Precedes a container runtime, which must inherit neither the daemon's umask nor its protection
+from the OOM killer."""
 
 log = structlog.get_logger(component="processes")
 

@@ -38,9 +38,26 @@ import structlog
 from agent.member.address import Addresses, split_host_port
 from agent.networks.files import NetworkFiles
 from swarm.api import codec
-from swarm.contract import BACKUP, CERTIFICATES, ETCD_STATE, MANAGER_CONFIG, RAFT
+from swarm.contract import (
+    BACKUP,
+    CERTIFICATES,
+    DAEMON_SOCKET,
+    DOCKER_SOCKET,
+    ETCD_STATE,
+    MANAGER_CONFIG,
+    RAFT,
+)
 from swarm.errors import HostError, PreconditionError, SwarmError
-from swarm.files import from_json, load, private_directory, read_json, replace_file, write_json
+from swarm.files import (
+    from_json,
+    load,
+    memory_dir,
+    private_directory,
+    public_directory,
+    read_json,
+    replace_file,
+    write_json,
+)
 from swarm.identity.keystore import KeyStore
 from swarm.model import EncryptionKey, Node, NodeDescription, Peer
 
@@ -263,6 +280,15 @@ class RunDirectory:
 
         Raises HostError.
         """
+        # Releases before 0.4.0 relied on the directory's mode to protect its files.
+        was_private = self.path.exists() and not self.path.stat().st_mode & 0o077
+        for entry in self.path.glob("*") if was_private else ():
+            if entry.name not in {DAEMON_SOCKET, DOCKER_SOCKET} and entry != memory_dir(self.path):
+                with contextlib.suppress(OSError):
+                    if not entry.is_symlink():
+                        entry.chmod(entry.stat().st_mode & 0o700)
+        with contextlib.suppress(OSError):  # reported below
+            public_directory(self.path.parent)
         private_directory(self.path, mode=0o711)
 
     @property

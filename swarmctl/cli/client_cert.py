@@ -70,6 +70,7 @@ def create(
     ):
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
         with os.fdopen(os.open(directory / file, flags, mode), "wb") as output:
+            os.fchmod(output.fileno(), mode)  # the file may have existed
             output.write(content)
     click.echo(str(directory))
 

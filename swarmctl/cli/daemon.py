@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from swarm.contract import DAEMON_CONFIG, RUN_DIR, SOCKET_GROUP, STATE_DIR, SWARM_CONFIG
 from swarm.errors import HostError
-from swarm.files import replace_file
+from swarm.files import public_directory, replace_file
 from swarm.log import LEVELS
 from swarmctl.cli.options import flag, option, repeatable
 
@@ -107,7 +107,7 @@ def _systemctl(*verbs: str) -> bool:
 def _set_switch(path: Path, key: str, *, value: bool) -> None:
     """Set a key in the configuration file, and keep everything else in it."""
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        public_directory(path.parent)
         path.touch(mode=0o644)
         data, mode = path.read_bytes(), path.stat().st_mode & 0o777
     except OSError as error:

@@ -23,7 +23,7 @@ import structlog
 from agent.engines.cni import plugin
 from agent.engines.cni.requests import CAPABILITIES, VERSIONS
 from swarm.contract import RUN_DIR
-from swarm.files import replace_file
+from swarm.files import public_directory, replace_file
 from swarm.model import Network
 
 ROOT: Final = Path("/")
@@ -95,7 +95,7 @@ class RuntimeFiles:
                 (self._root / path).mkdir(parents=True, exist_ok=True)
         elif any((self._root / path).exists() for path in NETAVARK):
             for path in (NETAVARK_PLUGINS, NETAVARK_NETWORKS):
-                (self._root / path).mkdir(parents=True, exist_ok=True)
+                public_directory(self._root / path)
             if usable and not any(map(any, map(_our_cni_files, self._existing(*CNI_NETWORKS)))):
                 _let_podman_choose()
         for directory in self._existing(*CNI_PLUGINS, NETAVARK_PLUGINS):
@@ -170,7 +170,13 @@ def _let_podman_choose() -> None:
     If it found our CNI networks then, it would choose CNI, and might lack the plugins for its own network.
     """
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        subprocess.run(["podman", "info"], capture_output=True, timeout=PODMAN_TIMEOUT, check=False)
+        subprocess.run(
+            ["podman", "info"],
+            capture_output=True,
+            timeout=PODMAN_TIMEOUT,
+            check=False,
+            umask=0o022,
+        )
 
 
 def _names_of_others(directory: Path) -> set[str]:

@@ -1,0 +1,127 @@
+"""What the users of a host can do with the daemon and its files, whatever its umask."""
+
+from __future__ import annotations
+
+import grp
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from support.application.operator import Operator
+from support.docker_clients import DockerLab
+from support.labs import clean_lab
+from support.waiting import eventually
+
+from swarmctl.lab import processes
+from swarmctl.lab.engine import destroy_engines, require_engine, start_engines
+from swarmctl.lab.image import IMAGE
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+
+SWARM_GROUP = "staff"
+"""Stands for the group ``swarm``, which only the packages create."""
+
+
+@pytest.fixture(scope="module", params=["000", pytest.param("077", marks=pytest.mark.release)])
+def lab(request):
+    require_engine()
+    with clean_lab("users") as lab:
+        lab.state.config("m1").parent.mkdir(parents=True)
+        lab.state.config("m1").write_text(f'socket-group = "{SWARM_GROUP}"\n')
+        command, with_umask = processes.command, f'umask {request.param}; exec "$@"'
+        with patch.object(
+            processes, "command", lambda *words: ["sh", "-c", with_umask, "sh", *command(*words)]
+        ):
+            lab.build(["m1"])
+        engines = start_engines(lab, ["m1"])
+        try:
+            lab.form(["m1"])
+            docker = DockerLab(lab).docker
+            docker("m1", "network", "create", "-d", "overlay", "--attachable", "blue")
+            docker("m1", "secret", "create", "key", "-", stdin="hush")
+            docker(
+                "m1", "service", "create", "-d", "--no-resolve-image", "--name=db", "--secret=key",
+                "--network=blue", "--stop-signal=KILL", IMAGE, "sleep", "1000",
+            )  # fmt: skip
+            eventually(lambda: docker("m1", "service", "ls", "--format={{.Replicas}}"), "1/1")
+            box = ("run", "-d", "--name=box", "--network=blue", "--", "sleep", "1000")
+            assert lab.run("m1", "swarm", *box).returncode == 0
+            yield lab
+        finally:
+            destroy_engines(engines.values())
+
+
+def as_member(group: str) -> list[str]:
+    return ["setpriv", "--reuid=65534", "--regid=65534", f"--groups={grp.getgrnam(group).gr_gid}"]
+
+
+@pytest.mark.parametrize("group", ["docker", SWARM_GROUP, "nogroup"])
+def test_both_groups_and_nobody_else_can_use_docker(lab, group: str) -> None:
+    with Operator(lab.state.run_dir("m1") / "docker.sock") as user:
+        docker = (f"{user.home}/docker", f"--config={user.home}", "-H", f"unix://{user.socket}")
+        for command in ("ps", "service ls", "service update -d --label-add a=b db"):
+            result = lab.run("m1", *as_member(group), *docker, *command.split())
+            if group == "nogroup":
+                assert "permission denied" in result.stderr
+            else:
+                assert "db" in result.stdout, result.stderr
+
+
+def test_only_its_group_can_use_swarm(lab) -> None:
+    swarm = [sys.executable, "-P", "-c", "from swarmctl.cli.main import main; main()"]
+    if lab.run("m1", *as_member("nogroup"), *swarm, "--help").returncode:  # in root's home
+        swarm[:0] = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+    for command, expected in {
+        "ps": "box",
+        "node ls": "Leader",
+        "service scale -d db=1": "db",
+        "run --rm -- echo hello": "hello",
+        "service exec db cat /run/secrets/key": "hush",
+        "doctor": "connected to a manager",
+    }.items():
+        result = lab.run("m1", *as_member(SWARM_GROUP), *swarm, *command.split())
+        assert expected in result.stdout, result.stderr
+    for group in ("docker", "nogroup"):
+        result = lab.run("m1", *as_member(group), *swarm, "ps")
+        assert "permission denied on the daemon's socket" in result.stderr
+
+
+def exposed(path: Path) -> Iterator[tuple[str, int, int, str]]:
+    """Yield what others than root have any access to."""
+    try:
+        status = path.lstat()
+    except FileNotFoundError:
+        return
+    if status.st_uid or status.st_mode & 0o077:
+        group = grp.getgrgid(status.st_gid).gr_name
+        yield path.name, stat.S_IMODE(status.st_mode), status.st_uid, group
+        for child in path.iterdir() if stat.S_ISDIR(status.st_mode) else ():
+            yield from exposed(child)
+
+
+def test_other_users_have_access_to_the_sockets_only(lab) -> None:
+    assert set(exposed(lab.state.state_dir("m1"))) == set()
+    assert set(exposed(lab.state.run_dir("m1"))) == {
+        ("run", 0o711, 0, "root"),
+        ("secrets", 0o711, 0, "root"),
+        ("docker.sock", 0o660, 0, "docker"),
+        ("swarm.sock", 0o660, 0, SWARM_GROUP),
+    }
+
+
+def test_a_containers_files_have_the_usual_modes(lab) -> None:
+    script = "umask; stat -c %a / /etc /etc/ssl/certs /etc/hosts /etc/resolv.conf /var/tmp"
+    result = lab.run("m1", "swarm", "exec", "-u", "nobody", "box", "sh", "-c", script)
+    assert result.stdout.split() == ["0022", "755", "755", "755", "644", "644", "1777"]
+
+
+def test_a_container_cannot_fill_the_run_directory(lab) -> None:
+    devices = lab.run("m1", "swarm", "exec", "box", "stat", "-c%d", "/", "/etc/hosts").stdout
+    (device,) = set(map(int, devices.split()))
+    assert device != lab.state.run_dir("m1").stat().st_dev
+    pages = int(lab.run("m1", "swarm", "exec", "box", "stat", "-f", "-c%b", "/").stdout)
+    assert pages == pytest.approx(os.sysconf("SC_PHYS_PAGES") / 5, rel=0.01)
