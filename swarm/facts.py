@@ -5,7 +5,8 @@ Facts come from other nodes. Before printing them, pass them through :func:`swar
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 from swarm.flows import FlowFacts, FlowsQuestion, RecordingFacts
@@ -197,6 +198,7 @@ class NodeFacts:
     software_checksums: bool = False
     drift: int = 0
     fast_path: str = ""
+    unconfined: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

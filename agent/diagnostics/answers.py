@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
+from pathlib import Path
 from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
@@ -186,7 +187,8 @@ class Answers:
 
     async def _node(self) -> NodeFacts:
         member, running = self._member, self._member.running
-        disk = shutil.disk_usage(member.settings.state_dir)
+        state_dir = member.settings.state_dir  # may not exist outside a swarm
+        disk = shutil.disk_usage(next(filter(Path.exists, (state_dir, *state_dir.parents))))
         facts = NodeFacts(
             hostname=member.settings.hostname,
             version=version(),
@@ -195,6 +197,11 @@ class Answers:
             error=member.error,
             disk_free=disk.free,
             disk_size=disk.total,
+            unconfined={
+                container.spec.name: container.spec.labels.get("com.docker.swarm.service.name", "")
+                for container in self._runtime.list()
+                if not container.is_confined and not container.state.over
+            },
         )
         if member.info is None or running is None:
             return facts
