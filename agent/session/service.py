@@ -46,6 +46,7 @@ from swarm.identity.certs import MANAGER_NAME, CertificateError
 from swarm.model import (
     EncryptionKey,
     NetworkAttachmentConfig,
+    Node,
     NodeDescription,
     Peer,
     Task,
@@ -156,6 +157,11 @@ class Session:
     @property
     def removed(self) -> frozenset[str]:
         return self._core.removed
+
+    @property
+    def node(self) -> Node | None:
+        """This node's object in the cluster; None before the first session."""
+        return self._core.node
 
     @property
     def source(self) -> str:

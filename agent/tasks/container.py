@@ -16,6 +16,10 @@ class ContainerLostError(Exception):
     """The container was ended by its engine or its host, or can no longer be observed. That is not the task's fault."""
 
 
+class ResumeAgainError(Exception):
+    """Raised by ``guard``: take the task over once more, as after a restart of the agent."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
     """A snapshot of a container's state.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import replace
 from typing import Final
 
@@ -11,7 +12,7 @@ import structlog
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
-from agent.tasks.container import Command, TaskContainer
+from agent.tasks.container import Command, ResumeAgainError, TaskContainer
 from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
 from agent.tasks.logs import publish_logs
@@ -88,9 +89,10 @@ class TaskRunner:
         self._adopted.notify()
 
     async def _run(self, task_id: str) -> None:
-        await self._tasks[task_id].run()
+        with contextlib.suppress(ResumeAgainError):
+            await self._tasks[task_id].run()
         del self._tasks[task_id]
-        if task := self._session.task(task_id):  # it has been assigned again meanwhile
+        if task := self._session.task(task_id):  # it is still assigned, or again
             self._start(task, has_image=task.spec.container is not None)
 
     def _containers(self) -> list[tuple[Task, TaskContainer]]:
