@@ -149,6 +149,10 @@ FORMER_MANAGER_LABEL: Final = "overswarm.migrate.manager"
 REPLACE_SUFFIX: Final = ".replace"
 """Ends the name of a task's container that the agent must create again instead of adopting it."""
 
+DERIVED_MAC_OPTION: Final = "overswarm.derived-mac"
+"""Driver option of a migrated endpoint: its MAC address follows from its IP address, as in Docker's
+overlay driver. Containers on Docker's nodes have cached that one."""
+
 PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 """Label of networks that every engine has by default."""
 

@@ -31,6 +31,7 @@ from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
 from swarm import policy
+from swarm.contract import DERIVED_MAC_OPTION
 from swarm.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -93,6 +94,7 @@ class _Lease:
         networks: that gave the addresses.
         endpoint_id: once dockerd has created it.
         interface: the name that the user has chosen for it in the container, if any.
+        derives_mac: we replace ``mac``, which dockerd chose, once it has set the interface up.
     """
 
     id: str
@@ -103,6 +105,7 @@ class _Lease:
     addresses: tuple[str, ...]
     endpoint_id: str = ""
     interface: str = ""
+    derives_mac: bool = False
     is_joining: bool = False
 
     def address(self, version: int) -> str:
@@ -276,6 +279,7 @@ class Driver:
             raise PermissionDeniedError(f"the address belongs to task {lease.task.task_id}")
         lease.endpoint_id = _text(request, "EndpointID")
         lease.interface = _text(request.get("Options") or {}, NAME_OPTION)
+        lease.derives_mac = _text(request.get("Options") or {}, DERIVED_MAC_OPTION) == "true"
         return {"Interface": {} if mac else {"MacAddress": lease.mac}}
 
     async def _join(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -310,7 +314,7 @@ class Driver:
             wanted,
             netns=netns,
             interface=interface,
-            mac=lease.mac,
+            mac="" if lease.derives_mac else lease.mac,
             owner=NetnsOwner.DOCKER,
             upstreams=wanted.upstreams if is_limited else (ENGINE_RESOLVER,),
             endpoint_id=endpoint_id,
@@ -320,7 +324,7 @@ class Driver:
         else:
             attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
         self._leases = [each for each in self._leases if each is not lease]
-        self.await_interface(networks, docker_network, attachment)
+        self.await_interface(networks, docker_network, attachment, lease.mac)
         names = {"SrcName": interface, "DstPrefix": "eth"}
         if lease.interface:
             names["DstName"] = lease.interface
@@ -381,17 +385,20 @@ class Driver:
     # -- interfaces ----------------------------------------------------------------------------
 
     def await_interface(
-        self, networks: Networks, docker_network: str, attachment: Attachment
+        self, networks: Networks, docker_network: str, attachment: Attachment, mac: str = ""
     ) -> None:
-        """Complete an endpoint as soon as dockerd has moved its interface into the container."""
+        """Complete an endpoint as soon as dockerd has moved its interface into the container.
+
+        ``mac`` is the address that dockerd gives the interface, by default the endpoint's.
+        """
         endpoint_id = attachment.endpoint_id
         if endpoint_id not in self._waiting:
-            task = self._group.create_task(self._settle(networks, docker_network, attachment))
+            task = self._group.create_task(self._settle(networks, docker_network, attachment, mac))
             self._waiting[endpoint_id] = task
             task.add_done_callback(lambda _: self._waiting.pop(endpoint_id))
 
     async def _settle(
-        self, networks: Networks, docker_network: str, attachment: Attachment
+        self, networks: Networks, docker_network: str, attachment: Attachment, mac: str
     ) -> None:
         try:
             async with asyncio.timeout(START_SECONDS):
@@ -402,7 +409,7 @@ class Driver:
                     attachment = replace(attachment, netns=netns)
                 await networks.refresh_dns(attachment.container_id)
                 await networks.attach_expected(attachment.container_id)
-                name = await await_link(attachment.netns, attachment.mac)
+                name = await await_link(attachment.netns, mac or attachment.mac)
             if (rename := self._renames.get(attachment.endpoint_id)) and rename.name != name:
                 name = await _renamed(attachment, name, rename)
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)

@@ -59,6 +59,7 @@ class AdoptedContainer(ImageContainer):
         await self._delete_spare()
 
     async def _reconnect(self) -> None:
+        self._wiring.is_adopted = True
         await self._wiring.refresh()
         settings = (await self._call("GET", "json"))["NetworkSettings"]
         await self._wiring.adopt(self._id, self._spec, settings.get("Networks") or ())
@@ -67,6 +68,7 @@ class AdoptedContainer(ImageContainer):
 
     async def _replace(self) -> None:
         self._is_outdated = self._was_healthy = False
+        self._wiring.is_adopted = True
         old_id = self._id
         _reuse_anonymous_volumes(self._spec, (await self._call("GET", "json"))["Mounts"])
         await self._delete_spare()  # it may lack some of its networks

@@ -16,13 +16,14 @@ from urllib.parse import quote
 
 from agent.engines.detect import TASK_OPTION
 from agent.networks.allocation import allocated_addresses
+from agent.networks.attachment import mac_of
 from agent.networks.expected import INGRESS_INTERFACE, TaskEndpoint
 from agent.networks.network import is_overlay, overlay_network
 from agent.tasks import endpoints, spec
 from agent.tasks.host import ImageHost
 from agent.tasks.image_spec import NetworkSettings
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import PREDEFINED_LABEL
+from swarm.contract import DERIVED_MAC_OPTION, PREDEFINED_LABEL
 from swarm.errors import DeadlineError
 from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
@@ -34,6 +35,9 @@ SETTLE_SECONDS: Final = 30.0
 
 class Wiring:
     """The networks of one task's container in Docker."""
+
+    is_adopted = False
+    """The task comes from Docker's swarm mode, and keeps the MAC addresses that it had there."""
 
     _engine_routes_ipv6 = False
 
@@ -98,7 +102,10 @@ class Wiring:
             names = (self._task.service_annotations.name, *assigned.aliases)
             return {"DriverOpts": options, "Aliases": list(filter(None, names))}
         ips = (ipaddress.ip_interface(address).ip for address in allocated_addresses(assigned))
+        if self.is_adopted:
+            options[DERIVED_MAC_OPTION] = "true"  # engines before 25 ignore MacAddress
         return {
+            "MacAddress": mac_of(allocated_addresses(assigned)[0]) if self.is_adopted else "",
             "IPAMConfig": {f"IPv{ip.version}Address": str(ip) for ip in ips},
             "DriverOpts": {**options, TASK_OPTION: self._task.id},
         }
