@@ -6,12 +6,15 @@ They work as in ``docker service create --constraint``. Source: SwarmKit ``manag
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Final
 
+from swarm.caching import bytes_cache
 from swarm.contract import FORMER_MANAGER_LABEL
 from swarm.errors import InvalidArgumentError
+from swarm.ip import IPAddress
 from swarm.model import Node, Platform
 from swarm.specs import parse_placement
 
@@ -62,6 +65,7 @@ def check_constraints(placement: bytes | None) -> None:
             raise InvalidArgumentError(f"value '{value.strip():.256}' is invalid")
 
 
+@bytes_cache(maxsize=1024)
 def is_well_formed(placement: bytes | None) -> bool:
     """Return whether all constraints have a key, an operator and a value; 0.1.0 also stored others."""
     return all(map(_FORM.fullmatch, parse_placement(placement).constraints))
@@ -74,10 +78,8 @@ def is_key(text: str) -> bool:
 
 def satisfies(placement: bytes | None, node: Node) -> bool:
     """Return whether a node satisfies the constraints of a placement; none satisfies an invalid one."""
-    try:
-        return all(_holds(node, *parse(text)) for text in parse_placement(placement).constraints)
-    except InvalidArgumentError:
-        return False
+    conditions = _conditions(placement)
+    return conditions is not None and all(condition.holds(node) for condition in conditions)
 
 
 def spread_keys(placement: bytes | None) -> tuple[str, ...]:
@@ -112,17 +114,54 @@ def _architecture(platform: Platform) -> str:
     return _ARCHITECTURES.get(platform.architecture, platform.architecture)
 
 
-def _holds(node: Node, key: str, equal: bool, value: str) -> bool:
-    if key.lower() != "node.ip":
-        return (value_of(node, key).lower() == value.lower()) is equal
+@dataclass(slots=True)
+class _Condition:
+    """All constraints on one key. Testing a node takes the same time however many there are."""
+
+    key: str
+    required: set[object] = field(default_factory=set)
+    excluded: set[object] = field(default_factory=set)
+    prefix_lengths: set[int] = field(default_factory=set)
+
+    def add(self, value: str, *, equal: bool) -> None:
+        values = self.required if equal else self.excluded
+        if self.key == "node.ip":
+            subnet = ip_network(value, strict=False)
+            values.add(_prefix(subnet.network_address, subnet.prefixlen))
+            self.prefix_lengths.add(subnet.prefixlen)
+        else:
+            values.add(value.lower())
+
+    def holds(self, node: Node) -> bool:
+        actual = self._values_of(node)
+        return self.required <= actual and self.excluded.isdisjoint(actual)
+
+    def _values_of(self, node: Node) -> set[object]:
+        if self.key != "node.ip":
+            return {value_of(node, self.key).lower()}
+        try:
+            address = ip_address(node.status.addr)
+        except ValueError:  # the node has not connected yet
+            return set()
+        return {_prefix(address, length) for length in self.prefix_lengths}
+
+
+def _prefix(address: IPAddress, length: int) -> tuple[int, str]:
+    """Return the IP version and the first bits of an address."""
+    return address.version, f"{address:b}"[:length]
+
+
+@bytes_cache(maxsize=1024)
+def _conditions(placement: bytes | None) -> tuple[_Condition, ...] | None:
+    """Return None if a constraint is invalid."""
+    conditions: dict[str, _Condition] = {}
     try:
-        subnet = ip_network(value, strict=False)
-    except ValueError:
-        return False
-    try:
-        return (ip_address(node.status.addr) in subnet) is equal
-    except ValueError:  # the node has not connected yet
-        return not equal
+        for spelling, equal, value in map(parse, parse_placement(placement).constraints):
+            key = spelling.lower() if spelling.lower() in _KEYS else spelling
+            conditions.setdefault(key, _Condition(key)).add(value, equal=equal)
+    except (InvalidArgumentError, ValueError):
+        return None
+    return tuple(conditions.values())
 
 
 def value_of(node: Node, key: str) -> str:
