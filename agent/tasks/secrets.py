@@ -16,6 +16,7 @@ from typing import Final
 
 from agent.engines.userns import IdMap
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.template import TemplateError
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError, UnimplementedError
 from swarm.files import legacy_memory_dir, memory_dir, private_directory
 from swarm.linux import libc
@@ -62,7 +63,10 @@ class TaskFiles:
         os.chown(self._directory, users.on_host(0), groups.on_host(0))  # that user mounts the files
         found = {}
         for number, (kind, file_id, name, target) in enumerate(_references(spec)):
-            data = self._read(kind, file_id)
+            try:
+                data = self._read(kind, file_id)
+            except TemplateError as error:
+                raise TemplateError(f"{kind} {name}: {error}") from None
             if data is None:
                 raise PreconditionError(f"{kind} {name} is not available on this node")
             path = self._directory / str(number)
