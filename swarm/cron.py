@@ -11,6 +11,7 @@ from swarm.errors import InvalidArgumentError
 
 SECOND: Final = 1_000_000_000
 MAX_EXPRESSION: Final = 256
+MAX_ZONE_NAME: Final = 64
 
 _NAMES: Final = {
     "@hourly": "0 * * * *",
@@ -33,9 +34,13 @@ def next_time(expression: str, zone_name: str, after: int) -> int:
 
     from cronsim import CronSim, CronSimError
 
+    if len(zone_name) > MAX_ZONE_NAME:  # zoneinfo imports a package for each part
+        raise InvalidArgumentError(
+            f"label {TIMEZONE_LABEL} is longer than {MAX_ZONE_NAME} characters"
+        )
     try:
         zone = UTC if zone_name == "UTC" else ZoneInfo(zone_name)
-    except (ZoneInfoNotFoundError, ValueError, OSError) as error:
+    except (ZoneInfoNotFoundError, ValueError, TypeError, OSError) as error:
         raise InvalidArgumentError(
             f"label {TIMEZONE_LABEL}: unknown time zone {zone_name[:64]!r}; use a name such as"
             " Europe/Paris"

@@ -45,7 +45,9 @@ def id_maps(info: Mapping[str, Any], root: Path) -> tuple[IdMap, IdMap]:
 def _read(path: Path, first: int) -> IdMap:
     """Return all ranges of the user who has the one that begins with ``first``."""
     try:
-        lines = re.findall(r"(?m)^\s*([^#:\s]+):(\d+):(\d+)\s*$", path.read_text(errors="replace"))
+        lines = re.findall(
+            r"(?m)^[ \t]*([^#:\s]+):(\d+):(\d+)\s*$", path.read_text(errors="replace")
+        )
     except OSError as error:
         raise HostError(f"cannot read {path}, which userns-remap uses: {error.strerror}") from error
     owner = next((name for name, start, _ in lines if int(start) == first), None)

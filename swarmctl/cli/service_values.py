@@ -55,7 +55,7 @@ def ulimit(text: str) -> Json:
 
 
 def constraint(text: str) -> str:
-    found = re.fullmatch(r"\s*(\S+?)\s*[=!]=\s*\S.*", text)
+    found = re.fullmatch(r"(?>\s*(\S+?)\s*[=!]=)\s*\S.*", text)
     if found is None:
         raise click.BadParameter(f"{text!r} is not of the form key==value or key!=value")
     if not _NODE_KEY.fullmatch(found[1]):
