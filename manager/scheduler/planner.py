@@ -351,7 +351,12 @@ class _Planner:
 
     def _replace(self, slot: Slot, head: Task, state: SlotState) -> None:
         """Give a slot a new task because of its old one, not because it is its turn in an update."""
-        if slot.is_outdated:
+        # A rollback may return to a task that start-first has kept, but that cannot stay.
+        is_restored = self._is_serving(head) and any(
+            task.slot_state and (task.meta.created_at or 0) > (head.meta.created_at or 0)
+            for task in slot.tasks
+        )
+        if slot.is_outdated or (is_restored and self._update.is_active):
             is_under_way = state.paced and state.settled_at is None
             first = self._update.first_state(paced=is_under_way or not is_active(head))
             state = replace(

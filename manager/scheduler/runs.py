@@ -54,7 +54,9 @@ class Runs:
         """Return whether a task that could be retried for ever must make way for the next run."""
         policy = restart_policy_of(task.spec)
         is_endless = not policy.max_attempts or policy.window > 0
-        return self._is_next_due and is_endless and state.restarts > 0
+        # Another slot may have taken its place, so a change of the schedule does not revive it.
+        is_over = self._is_next_due or (self.is_running and not is_active(task))
+        return is_over and is_endless and state.restarts > 0
 
     def plan_end(self, slots: Collection[Slot], *, awaits_nodes: bool) -> None:
         """End the run if its tasks are done or its time is up.

@@ -15,6 +15,7 @@ from support.managers.scheduling.queries import (
 )
 from support.managers.scheduling.services import labelled, scaled
 
+from manager.cluster.services import roll_back_service
 from manager.scheduler import rebalance
 from manager.scheduler.drain import rehearse_drain
 from manager.scheduler.rebalance import plan_moves
@@ -154,3 +155,12 @@ def test_a_rehearsal_predicts_a_drain_and_changes_nothing(world):
         ("pinned.1", "wait", reasons(world, "pinned")[0], ""),
         ("web.1", "move", "", running(world)[0].node_id),
     ]
+
+
+def test_a_rollback_during_a_drain_waits_for_the_task_that_it_starts(world):
+    deploy(world, world.spec("web", start_first=True))
+    deploy(world, world.spec("web", start_first=True, behaviour="rejected"))
+    world.set_availability("n1", NodeAvailability.DRAIN)
+    world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
+    seconds_until(world, lambda: status(world) == "rollback_completed")
+    assert {task.node_id for task in running(world)} - {"n1"}

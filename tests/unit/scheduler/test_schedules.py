@@ -102,6 +102,17 @@ def test_a_run_that_hangs_is_stopped_and_the_last_success_is_kept(world, mode):
     assert (status(world).last_result, status(world).last_error) == ("completed", "")
 
 
+def test_a_task_that_was_given_up_is_not_revived_by_a_new_schedule(world):
+    spec = world.spec("web", "job", 2, behaviour="first crashes")
+    deploy(world, labelled(spec, {SCHEDULE_LABEL: OFTEN}))
+    seconds_until(world, lambda: any(task.slot == 0 for task in running(world)))
+    world.agents.cut_off.add("n1")  # so slot 0 keeps the run going
+    world.run(30)
+    created = world.checker.counts["tasks created"]
+    deploy(world, labelled(spec, {SCHEDULE_LABEL: RARELY}))
+    assert (status(world).running, world.checker.counts["tasks created"]) == (True, created)
+
+
 def test_a_paused_job_runs_only_by_force_and_makes_up_for_nothing(world):
     labels = {SCHEDULE_LABEL: RARELY, PAUSED_LABEL: "yes"}
     deploy(world, labelled(world.spec("web", "job"), labels))
