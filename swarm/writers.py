@@ -37,6 +37,19 @@ def start_first_orders(spec: ServiceSpec) -> list[str]:
     return [kind for kind in kinds if update_config_of(spec, rollback=kind != "update").start_first]
 
 
+def sticky_warnings(spec: ServiceSpec) -> list[str]:
+    """Return what the user must know about the writers of a sticky service."""
+    if not must_stop_first(spec) or SCHEDULER_LABEL in spec.annotations.labels:
+        return []
+    warnings = [f"{risk.text}; {risk.fix}" for risk in two_writers(spec)]
+    if start_first_orders(spec):
+        warnings.append(
+            f"service {spec.annotations.name} is sticky, so its tasks stop first: with start-first,"
+            f" two of them would write to {', '.join(inherited_data(spec))}"
+        )
+    return warnings
+
+
 def two_writers(spec: ServiceSpec) -> list[Risk]:
     """Return how a service's data could get two writers; nothing if it is declared not sticky."""
     name, labels, data = spec.annotations.name, spec.annotations.labels, inherited_data(spec)

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
-from swarm.contract import SCHEDULE_LABEL, STICKY_LABEL, TIMEZONE_LABEL
+from swarm.contract import PAUSED_LABEL, SCHEDULE_LABEL, STICKY_LABEL, TIMEOUT_LABEL, TIMEZONE_LABEL
 from swarmctl.cli.options import option, switch
+
+_LABELS: Final = {
+    "--sticky": STICKY_LABEL,
+    "--schedule": SCHEDULE_LABEL,
+    "--schedule-timezone": TIMEZONE_LABEL,
+    "--schedule-timeout": TIMEOUT_LABEL,
+    "--schedule-paused": PAUSED_LABEL,
+}
 
 
 def label_options() -> list[Any]:
@@ -22,13 +30,14 @@ def label_options() -> list[Any]:
             type=str,
             metavar="ZONE",
         ),
+        option("--schedule-timeout", "Stop a run that takes longer", type=str, metavar="DURATION"),
+        switch("--schedule-paused", "Skip the scheduled runs"),
     ]
 
 
 def edit_labels(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
     """Apply the options to a spec."""
-    if (sticky := flags.get("--sticky")) is not None:
-        spec["Labels"] = {**(spec.get("Labels") or {}), STICKY_LABEL: str(sticky).lower()}
-    for name, key in ("--schedule", SCHEDULE_LABEL), ("--schedule-timezone", TIMEZONE_LABEL):
+    for name, key in _LABELS.items():
         if (value := flags.get(name)) is not None:
-            spec["Labels"] = {**(spec.get("Labels") or {}), key: value}
+            text = str(value).lower() if isinstance(value, bool) else value
+            spec["Labels"] = {**(spec.get("Labels") or {}), key: text}

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from swarm.errors import NotFoundError
+from swarmctl.cli import node_drain
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.completion import complete_nodes
 from swarmctl.cli.groups import Group, for_each
@@ -21,7 +22,7 @@ from swarmctl.cli.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.output import ListOptions, Row, print_warning
+from swarmctl.cli.output import ListOptions, Row
 from swarmctl.cli.progress import spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.tasks import print_tasks
@@ -77,9 +78,28 @@ def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
 @option("--role", "Role of the node", type=click.Choice(["worker", "manager"]))
 @repeatable("--label-add", "Add or update a node label", type=KEY_VALUE)
 @repeatable("--label-rm", "Remove a node label if exists", "KEY")
+@flag("--dry-run", "Only list what a drain would move, stop or leave waiting")
+@flag("-y, --yes", "Do not pause after the warnings of a drain")
 @pass_api
+def update(api: Api, name: str, dry_run: bool, yes: bool, **changes: Any) -> None:
+    """Update a node.
+
+    A drain first warns about the services that have data on the node.
+    """
+    if changes["availability"] == "drain":
+        node_id = find_node(api, name)["ID"]
+        node_drain.warn(api, node_id, pauses=not (yes or dry_run))
+        if dry_run:
+            node_drain.print_effects(api, click.get_current_context().obj, node_id)
+            return
+    elif dry_run:
+        raise click.UsageError("--dry-run needs --availability drain")
+    _edit(api, name, **changes)
+    click.echo(name)
+
+
 @retry_if_changed
-def update(
+def _edit(
     api: Api,
     name: str,
     availability: str | None,
@@ -87,7 +107,6 @@ def update(
     label_add: tuple[tuple[str, str], ...],
     label_rm: tuple[str, ...],
 ) -> None:
-    """Update a node."""
     found = find_node(api, name)
     labels = found["Spec"]["Labels"]
     for key in label_rm:
@@ -96,7 +115,6 @@ def update(
         del labels[key]
     labels.update(label_add)
     _update(api, found, Role=role, Availability=availability)
-    click.echo(name)
 
 
 @node.command("set-address")
@@ -147,10 +165,7 @@ def reconnect(client: Client, managers: tuple[str, ...]) -> None:
 def _update(api: Api, node: Row, **changes: str | None) -> None:
     """Send a node's spec back with changes; None keeps a value."""
     spec = {**node["Spec"], **{key: value for key, value in changes.items() if value is not None}}
-    query = {"warnings": 1} if changes.get("Availability") == "drain" else {}
-    target = path("nodes", node["ID"], "update", version=node["Version"]["Index"], **query)
-    for warning in (api.call("POST", target, spec) or {}).get("Warnings") or ():
-        print_warning(warning)
+    api.call("POST", path("nodes", node["ID"], "update", version=node["Version"]["Index"]), spec)
 
 
 def _change_role(api: Api, names: tuple[str, ...], role: str, message: str) -> int:

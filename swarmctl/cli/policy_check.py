@@ -54,6 +54,9 @@ def check(host: str | None, stack: str, files: Sequence[str], strict: bool, form
 
 def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: bytes) -> None:
     """Print the warnings of ``docker stack deploy ARGUMENTS`` that the docker command does not print."""
+    from swarm.api import codec
+    from swarm.model import ServiceSpec
+    from swarm.writers import sticky_warnings
     from swarmctl.policy.dry_run import read_stack
     from swarmctl.policy.findings import SERVICE
 
@@ -69,6 +72,9 @@ def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: byt
     for finding in cluster.of_stack(stack):
         if finding.kind != SERVICE or finding.name not in cluster.services:  # else it is updated
             print_warning(str(finding))
+    for name in sorted(stack.services.keys() - cluster.services.keys()):
+        for warning in sticky_warnings(codec.decode(ServiceSpec, stack.services[name])):
+            print_warning(warning)
 
 
 def _cluster(host: str | None) -> Specs:

@@ -28,6 +28,7 @@ _services_argument = click.argument("names", metavar="SERVICE...", nargs=-1, req
     lazy={
         "create": "swarmctl.cli.service_edit:create",
         "exec": "swarmctl.cli.service_exec:exec_",
+        "homes": "swarmctl.cli.service_slots:homes",
         "logs": "swarmctl.cli.service_logs:logs",
         "rebalance": "swarmctl.cli.service_slots:rebalance",
         "release": "swarmctl.cli.service_slots:release",

@@ -145,7 +145,7 @@ def update(
 def _update(api: Api, name: str, flags: Flags) -> None:
     service = api.get(path("services", name))
     update_spec(service["Spec"], flags, partial(_resolve, api))
-    send_update(api, service, _credentials(service["Spec"], flags))
+    send_update(api, service, _credentials(service["Spec"], flags), registryAuthFrom="spec")
 
 
 def _by_option(values: dict[str, Any]) -> Flags:

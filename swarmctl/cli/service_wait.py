@@ -40,7 +40,8 @@ def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool 
     """Wait until a service's tasks run with its current spec, or until its job has completed. Ctrl-C ends the wait.
 
     Raises:
-        PreconditionError: the update was paused or rolled back, or the service was removed.
+        PreconditionError: the update was paused or rolled back, a scheduled job has failed,
+            or the service was removed.
     """
     service_id = api.get(path("services", name))["ID"]
     previous, since = Progress("", is_done=False, running=frozenset()), time.monotonic_ns()
@@ -69,6 +70,11 @@ def progress(service: Row, tasks: Sequence[Row], *, is_rollback: bool = False) -
     if state.endswith("paused") or (state == "rollback_completed" and not is_rollback):
         outcome = "paused" if state.endswith("paused") else "rolled back"
         raise PreconditionError(f"service update {outcome}: {update.get('Message', '')}")
+    job = service.get("JobStatus") or {}
+    if job and update:  # a scheduled job whose update has started no run
+        return Progress(update.get("Message", ""), is_done=True, running=frozenset())
+    if job.get("LastError") and not job.get("Running"):
+        raise PreconditionError(f"the run {job['LastResult']}: {job['LastError']}")
     mode, spec = next(iter(service["Spec"]["Mode"].items()))
     if mode.endswith("Job"):
         iteration = service.get("JobStatus", {}).get("JobIteration")

@@ -256,12 +256,14 @@ def _addressing(labels: Mapping[str, str]) -> Iterable[tuple[str, str]]:
 
 def _runs(job: Row) -> Iterable[tuple[str, str]]:
     """Yield the status of a job with a schedule."""
-    if "NextExecution" not in job:
+    if "NextExecution" not in job and not job.get("Paused"):
         return
     started = go_time(job["LastExecution"]) if "LastExecution" in job else "never"
     yield "Running since" if job.get("Running") else "Last run", started
     yield "Last result", job.get("LastResult", "")
-    yield "Next run", go_time(job["NextExecution"])
+    yield "Last error", job.get("LastError", "")
+    yield "Next run", "paused" if job.get("Paused") else go_time(job["NextExecution"])
+    yield "Last success", go_time(job["LastSuccess"]) if "LastSuccess" in job else ""
 
 
 def _replicas(service: Row) -> str:

@@ -6,13 +6,11 @@ from typing import Any
 
 from aiohttp import web
 
-from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.docker.convert import to_json, to_text
-from swarm.local_data import is_sticky, risk_of
-from swarm.model import Node, Service
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
+from swarmctl.engineapi.sticky import drain_warnings
 
 
 async def list_(call: Call) -> web.Response:
@@ -36,6 +34,8 @@ async def inspect(call: Call) -> web.Response:
         result["NetworkAddresses"] = {
             each.network.spec.annotations.name: list(each.addresses) for each in node.attachments
         }
+    if call.flag("warnings"):  # ours: for 'swarm node update --availability drain'
+        result["DrainWarnings"] = await drain_warnings(call, node.id)
     return answer(result)
 
 
@@ -43,8 +43,8 @@ async def update(call: Call) -> web.Response:
     node = await call.daemon.find("node", call.name)
     spec, _ = read_spec(specs_pb2.NodeSpec, await call.body())
     spec.membership = node.spec.membership
-    wants_warnings = call.flag("warnings")  # ours: for 'swarm node update --availability drain'
-    warnings = await _drain_warnings(call, node.id) if wants_warnings else []
+    wants_warnings = call.flag("warnings")  # ours: for the command of release 0.3
+    warnings = await drain_warnings(call, node.id) if wants_warnings else []
     await call.daemon.manager(
         "UpdateNode",
         control_pb2.UpdateNodeRequest(
@@ -54,27 +54,6 @@ async def update(call: Call) -> web.Response:
         ),
     )
     return answer({"Warnings": warnings}) if wants_warnings else answer()
-
-
-async def _drain_warnings(call: Call, node_id: str) -> list[str]:
-    """Return what a drain means for the services that keep data on a node."""
-    tasks = await call.daemon.list(
-        "task", node_ids=[node_id], desired_states=[types_pb2.TASK_STATE_RUNNING]
-    )
-    service_ids = {task.service_id for task in tasks}
-    services = await call.daemon.list_by("service", "id_prefixes", service_ids - {""})
-    nodes = [codec.decode(Node, node) for node in await call.daemon.list("node")]
-    warnings = []
-    for service in services:
-        spec = codec.decode(Service, service).spec
-        if is_sticky(spec):
-            warnings.append(
-                f"service {spec.annotations.name} is sticky: its tasks on this node stop, and wait"
-                " until the node is active again"
-            )
-        elif risk := risk_of(spec, nodes):
-            warnings.append(f"{risk}; 'swarm service update --sticky' prevents that")
-    return sorted(warnings)
 
 
 async def remove(call: Call) -> web.Response:

@@ -9,9 +9,10 @@ from typing import Any, Final
 from aiohttp import web
 
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
-from swarm.contract import PROCESS_KIND
+from swarm.contract import PAUSED_LABEL, PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
+from swarm.label_values import is_on
 from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.names import random_name, unused_name
@@ -19,6 +20,7 @@ from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
 from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
+from swarmctl.engineapi.sticky import is_deployment, protect_data, unstick_warnings
 from swarmctl.label_warnings import deferred_changes
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
@@ -71,6 +73,7 @@ async def create(call: Call) -> web.Response:
         spec.annotations.name = unused_name(stem, {each.spec.annotations.name for each in similar})
     await resolve_targets(call, spec.task.networks)
     warnings += _job_warnings(spec) + await rule_warnings(call, spec)
+    warnings += await protect_data(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     made = await call.daemon.manager("CreateService", request)
@@ -96,6 +99,9 @@ async def update(call: Call) -> web.Response:
         job.max_concurrent = job.max_concurrent or job.total_completions
     warnings += _job_warnings(spec) + await rule_warnings(call, spec)
     warnings += deferred_changes(service.spec, spec)
+    warnings += await protect_data(call, spec, service.spec)
+    if is_deployment(call, spec):
+        warnings += _resume_warnings(service.spec, spec)
     if not _set_registry_auth(call, spec):
         source = service.spec
         if call.query.get("registryAuthFrom") == "previous-spec":
@@ -107,6 +113,8 @@ async def update(call: Call) -> web.Response:
     rollback = call.query.get("rollback", "")
     if rollback not in {"", "none", "previous"}:
         raise RefusedError(400, f"unrecognized rollback option {rollback}")
+    coming = service.previous_spec if rollback == "previous" else spec
+    warnings += unstick_warnings(service.spec, coming)
     request = control_pb2.UpdateServiceRequest(
         service_id=service.id,
         service_version=types_pb2.Version(index=call.object_version()),
@@ -162,6 +170,12 @@ def _job_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
     size = job_size(spec)
     is_stalled = size.completions and not size.concurrent
     return ["the job starts no task, because MaxConcurrent is 0"] if is_stalled else []
+
+
+def _resume_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> list[str]:
+    if not is_on(old.annotations.labels, PAUSED_LABEL) or PAUSED_LABEL in new.annotations.labels:
+        return []
+    return [f"the schedule of {new.annotations.name} resumes: its stack file lacks {PAUSED_LABEL}"]
 
 
 def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:

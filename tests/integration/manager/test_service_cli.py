@@ -11,6 +11,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL, SWARM
 from swarm.net.sockets import listen_unix
 from swarm.scheduler import TaskPlacement, connect_local
 from swarm.specs import resources_of, restart_policy_of
+from swarmctl.cli import node_drain
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.main import invoke
 from swarmctl.engineapi.daemon import Daemon
@@ -383,3 +385,32 @@ async def test_tokens_keys_and_settings(
     await run("update", "--scheduler", "true", "--autolock", "false")
     assert swarm.cluster.spec.annotations.labels == {}
     assert not swarm.cluster.spec.encryption_config.auto_lock_managers
+
+
+@pytest.mark.long
+async def test_a_drain_can_be_cancelled_in_a_terminal(swarm, api, monkeypatch, capsys):
+    def press_ctrl_c(seconds):
+        assert seconds == node_drain.PAUSE_SECONDS
+        raise KeyboardInterrupt
+
+    async def run(line):
+        status = await asyncio.to_thread(invoke, line.split())
+        return status, swarm.view.nodes.require(engine.node_id).spec.availability.name
+
+    monkeypatch.setenv(SWARM_HOST, f"unix://{swarm.run_dir / MANAGER_SOCKET}")
+    engine = await swarm.worker("w7")
+    session = await engine.register()
+    await run("service create --name db --image db --sticky")
+    service_id = swarm.view.services.find("db").id
+    async with connect_local(swarm.run_dir / MANAGER_SOCKET) as client:
+        await client.create_tasks(
+            [TaskPlacement(node_id=engine.node_id, service_id=service_id, slot=1)]
+        )
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setattr(node_drain, "time", SimpleNamespace(sleep=press_ctrl_c))
+    assert await run("node update --availability drain w7") == (130, "ACTIVE")
+    assert "service db is sticky" in capsys.readouterr().err
+    assert await run("node update --availability pause --dry-run w7") == (1, "ACTIVE")
+    assert await run("node update --availability drain --dry-run w7") == (0, "ACTIVE")
+    assert await run("node update --availability drain --yes w7") == (0, "DRAIN")
+    await session.close()

@@ -1,0 +1,88 @@
+"""Keeps deployments and drains from silently separating a service from its data."""
+
+from __future__ import annotations
+
+from swarm.api import codec
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.contract import STICKY_LABEL
+from swarm.label_values import is_on
+from swarm.local_data import is_sticky, risk_of
+from swarm.model import Node, ServiceSpec
+from swarm.policy import STACK_LABEL
+from swarm.writers import inherited_data, sticky_warnings
+from swarmctl.engineapi.request import Call
+
+
+async def protect_data(
+    call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None = None
+) -> list[str]:
+    """Keep a service sticky whose stack file does not mention the label, and return warnings."""
+    name, labels = spec.annotations.name, spec.annotations.labels
+    warnings = []
+    is_omitted = STICKY_LABEL not in labels and is_deployment(call, spec)
+    if is_omitted and await _has_data_at_home(call, spec, current):
+        labels[STICKY_LABEL] = current.annotations.labels[STICKY_LABEL] if current else "true"
+        warnings.append(
+            f"service {name} stays sticky, although its stack file does not say so: add"
+            f' {STICKY_LABEL}: "true" to its deploy.labels, or "false" to let it leave its data'
+        )
+    if is_on(labels, STICKY_LABEL):
+        warnings += sticky_warnings(codec.decode(ServiceSpec, spec))
+    return warnings
+
+
+def is_deployment(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
+    """Return whether a spec comes from a stack file, and is not an edit of the stored one.
+
+    ``service update`` says which stored spec has the registry credentials; ``stack deploy`` does not.
+    """
+    is_edit = "registryAuthFrom" in call.query or call.query.get("rollback") == "previous"
+    return STACK_LABEL in spec.annotations.labels and not is_edit
+
+
+def unstick_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> list[str]:
+    if not is_on(old.annotations.labels, STICKY_LABEL) or STICKY_LABEL in new.annotations.labels:
+        return []
+    name = old.annotations.name
+    return [f"service {name} is no longer sticky: its tasks can move to nodes without their data"]
+
+
+async def _has_data_at_home(
+    call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None
+) -> bool:
+    if not spec.task.container.mounts or spec.WhichOneof("mode") in {"global", "global_job"}:
+        return False
+    if not inherited_data(codec.decode(ServiceSpec, spec)):
+        return False
+    if current is not None:
+        return is_on(current.annotations.labels, STICKY_LABEL)
+    homes = (await call.daemon.cluster()).slot_homes  # they outlive 'stack rm'
+    return any(home.service == spec.annotations.name for home in homes)
+
+
+async def drain_warnings(call: Call, node_id: str) -> list[str]:
+    """Return what a drain means for the services that keep data on a node.
+
+    The advice works before the drain and after it.
+    """
+    states = [types_pb2.TASK_STATE_READY, types_pb2.TASK_STATE_RUNNING]
+    slots: dict[str, set[int]] = {}
+    for task in await call.daemon.list("task", node_ids=[node_id], desired_states=states):
+        slots.setdefault(task.service_id, set()).add(task.slot)
+    nodes = [codec.decode(Node, node) for node in await call.daemon.list("node")]
+    warnings = []
+    for service in await call.daemon.list_by("service", "id_prefixes", slots.keys() - {""}):
+        spec = codec.decode(ServiceSpec, service.spec)
+        name = spec.annotations.name
+        if is_sticky(spec):
+            warnings.append(
+                f"service {name} is sticky: its tasks on this node stop, and wait"
+                " until the node is active again"
+            )
+        elif risk := risk_of(spec, nodes):
+            targets = " ".join(f"{name}.{slot}" for slot in sorted(slots[service.id]))
+            warnings.append(
+                f"{risk}; to keep it with its data, run 'swarm service update --sticky {name}'"
+                f" and then 'swarm service release --force --to {node_id} {targets}'"
+            )
+    return sorted(warnings)
