@@ -15,7 +15,7 @@ from manager.cluster.annotations import check_labels
 from manager.cluster.features import require_feature
 from manager.cluster.secrets import File, FileSpec, check_file
 from manager.cluster.services import switch_files
-from manager.store import Table, Transaction, View, name_of
+from manager.store import ObjectTable, Transaction, View, name_of
 from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
@@ -32,7 +32,7 @@ def update_file(
 
     ``deploying`` says that this is a step of a stack's deployment, which always sends the content.
     """
-    table: Table[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
+    table: ObjectTable[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
     current, labels = item.spec, spec.annotations.labels
     if item.retired:
         raise PreconditionError(

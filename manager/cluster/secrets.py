@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from manager.cluster.annotations import check_labels
 from manager.cluster.runtime_spec import files_of
-from manager.store import Table, Transaction
+from manager.store import ObjectTable, Transaction
 from swarm.docker.task_templates import check_driver
 from swarm.errors import ConflictError, InvalidArgumentError, UnimplementedError
 from swarm.labels import Place, check_values
@@ -49,7 +49,7 @@ def check_file(spec: FileSpec) -> None:
 
 def create_file(tx: Transaction, item: File) -> None:
     """Store a new secret or config."""
-    table: Table[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
+    table: ObjectTable[Any] = tx.secrets if isinstance(item, Secret) else tx.configs
     name = item.spec.annotations.name
     if table.find(name) is not None:
         raise ConflictError(f"{table.id.noun} {name} already exists")
@@ -74,7 +74,7 @@ def remove_file(tx: Transaction, item: File) -> None:
 
 def check_files_exist(tx: Transaction, task: TaskSpec) -> None:
     """Check that the secrets and configs exist that a service's tasks need."""
-    tables: dict[str, Table[Any]] = {"secret": tx.secrets, "config": tx.configs}
+    tables: dict[str, ObjectTable[Any]] = {"secret": tx.secrets, "config": tx.configs}
     for kind, table in tables.items():
         missing = [
             each.name or each.id

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from enum import StrEnum
 from typing import Final
 
 from manager.cluster import homes, schedules
@@ -48,9 +49,6 @@ ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 
 PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 """States in which no more tasks are replaced until the user updates the service again."""
-
-REBALANCE: Final = "rebalance"
-"""Begins the status message of an update that only moves tasks."""
 
 SHUTDOWN_AT_ONCE: Final = 1000
 """Tasks of a removed service that are stopped in its transaction; the task reaper stops the others."""
@@ -93,7 +91,7 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
         joins_update = (
             (same_tasks or _has_only_new_files(service))
             and state in {UpdateState.UPDATING, UpdateState.PAUSED}
-            and not is_rebalance(service)
+            and UpdateKind.of(service) is UpdateKind.UPDATE
         )
         updated = _with_spec(service, spec, keeps_previous=continues or joins_update)
     if not (same_tasks and state in ACTIVE):
@@ -139,9 +137,19 @@ def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -
     _store(tx, updated, status)
 
 
-def is_rebalance(service: Service) -> bool:
-    """Return whether the latest update of a service is a rebalance, which does not change its spec."""
-    return service.update_status is not None and service.update_status.message.startswith(REBALANCE)
+class UpdateKind(StrEnum):
+    UPDATE = "update"
+    ROLLBACK = "rollback"
+    REBALANCE = "rebalance"  # moves tasks, and leaves the spec alone
+
+    @classmethod
+    def of(cls, service: Service) -> UpdateKind:
+        """Decode the kind of a service's unfinished update."""
+        status = service.update_status or UpdateStatus()
+        if status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
+            return cls.ROLLBACK
+        # SwarmKit's status has no field for this, so it is stored as the message's first word.
+        return cls.REBALANCE if status.message.startswith(cls.REBALANCE) else cls.UPDATE
 
 
 def has_external_scheduler(view: View, service: Service) -> bool:

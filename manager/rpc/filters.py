@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeVar
 
-from manager.store import Table, TableId, name_of
+from manager.store import ObjectTable, TableId, name_of
 from swarm.errors import InvalidArgumentError
 from swarm.model import Cluster, Config, Network, Node, Secret, Service, Task
 from swarm.policy import STACK_LABEL
@@ -20,7 +20,7 @@ T = TypeVar("T", Cluster, Node, Network, Service, Task, Secret, Config)
 V = TypeVar("V")
 
 
-def select(table: Table[T], filters: Any, among: Iterable[T] | None = None) -> list[T]:
+def select(table: ObjectTable[T], filters: Any, among: Iterable[T] | None = None) -> list[T]:
     """Return the objects that match the filters for names and ids, which all lists have.
 
     ``among`` are the only objects of the table that other filters leave. The caller must still apply those filters, and

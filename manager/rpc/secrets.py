@@ -10,7 +10,7 @@ from manager.cluster.secrets import check_file, create_file, remove_file
 from manager.rpc.access import Caller
 from manager.rpc.filters import has_labels, select
 from manager.rpc.requests import StoreClient, check_version, required, required_field
-from manager.store import Table, TooLargeError, Transaction, View
+from manager.store import ObjectTable, TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.model import Config, ConfigSpec, Secret, SecretSpec
@@ -80,7 +80,7 @@ class Files:
         )
         return getattr(pb, f"Remove{self._kind.__name__}Response")()
 
-    def _table(self, view: View) -> Table[Any]:
+    def _table(self, view: View) -> ObjectTable[Any]:
         return view.secrets if self._kind is Secret else view.configs
 
     def _id(self, request: Any) -> str:

@@ -62,12 +62,12 @@ def write_slots(
         return Outcome(is_complete=False)
     outcome, placer = Outcome(), Placer(tx)
     stored: dict[SlotKey, list[Task]] = {}
-    for number in {slot.key[0] for slot in slots}:
+    for number in {slot.key.number for slot in slots}:
         if tasks := tx.tasks.by_slot(service.id, number):
             stored |= group_by_slot(service, tasks)
     homes, new_homes = homes_of(tx, service.spec), {}
     for slot in slots:
-        is_released = homes.get(slot.key[0]) != slot.stored_home
+        is_released = homes.get(slot.key.number) != slot.stored_home
         if is_released or (slot.key in stored and _is_stale(slot, stored[slot.key])):
             outcome.is_complete = False
             continue
@@ -75,7 +75,7 @@ def write_slots(
             outcome.is_complete = False
             continue
         if slot.has_new_home:
-            new_homes[slot.key[0]] = slot.home
+            new_homes[slot.key.number] = slot.home
         for task in slot.tasks:
             if task.id in slot.changes:
                 _change(tx, task, slot.changes[task.id])
@@ -88,7 +88,7 @@ def write_slots(
                 placement = TaskPlacement(
                     node_id=new.node_id,
                     service_id=service.id,
-                    slot=slot.key[0],
+                    slot=slot.key.number,
                     desired_state=new.desired_state,
                 )
                 placer.place(placement, task_id, slot_state=slot.state, resources=new.resources)

@@ -103,7 +103,9 @@ class _Planner:
     def plan_slots(self, numbers: Collection[int]) -> ServicePlan | None:
         """Plan some slots of a steady service; None if their changes concern the others too."""
         by_slot = self._view.tasks.by_slot
-        slots = [self._slot((n, ""), list(by_slot(self._service.id, n))) for n in sorted(numbers)]
+        slots = [
+            self._slot(SlotKey(n), list(by_slot(self._service.id, n))) for n in sorted(numbers)
+        ]
         if any(slot.head is None or slot.is_outdated for slot in slots):
             return None
         for slot in slots:
@@ -154,13 +156,13 @@ class _Planner:
             and not (self._update.is_active or plan.is_waiting)
             and not any(slot.is_outdated for slot in wanted)
         ):
-            plan.steady = frozenset(slot.key[0] for slot in wanted)
+            plan.steady = frozenset(slot.key.number for slot in wanted)
         return self._finish(slots.values())
 
     def _slot(self, key: SlotKey, tasks: list[Task]) -> Slot:
         slot = Slot(self._view, self._service, key, tasks)
-        if self._is_sticky and (key[0] or self._service.job_status is not None):
-            slot.stick(self._homes.get(key[0]))
+        if self._is_sticky and (key.number or self._service.job_status is not None):
+            slot.stick(self._homes.get(key.number))
         return slot
 
     def _start(self, slots: list[Slot]) -> None:
@@ -189,13 +191,13 @@ class _Planner:
         replicated = self._service.spec.replicated
         if replicated is None:
             return [slot for slot in slots.values() if slot.head is not None]
-        used = [slot for slot in slots.values() if slot.head is not None and slot.key[0]]
+        used = [slot for slot in slots.values() if slot.head is not None and slot.key.number]
         if (unnumbered := slots.get((0, ""))) is not None:  # another scheduler's tasks
             unnumbered.remove(task for task in unnumbered.tasks if self._is_lost(task))
         if has_stable_slots(self._service.spec):
             for slot in used:
-                slot.remove(slot.tasks if slot.key[0] > replicated.replicas else ())
-            return [slot for slot in used if slot.key[0] <= replicated.replicas]
+                slot.remove(slot.tasks if slot.key.number > replicated.replicas else ())
+            return [slot for slot in used if slot.key.number <= replicated.replicas]
         if len(used) <= replicated.replicas:
             return used
         used.sort(key=lambda slot: not slot.is_running)
@@ -215,7 +217,7 @@ class _Planner:
     def _add_slots(self, slots: dict[SlotKey, Slot], used: list[Slot]) -> list[Slot]:
         """Add the lowest free slots that a replicated service or job lacks, and return them."""
         spec, first = self._service.spec, 1
-        taken = {slot.key[0] for slot in used}
+        taken = {slot.key.number for slot in used}
         if spec.replicated_job is not None:
             job = job_size(spec)
             occupied = sum(slot.is_occupied for slot in used)
@@ -233,7 +235,7 @@ class _Planner:
         free = chain(with_data, (number for number in count(first) if number not in taken))
         added = []
         for number in islice(free, max(min(missing, MAX_NEW_SLOTS - pending), 0)):
-            key = number, ""
+            key = SlotKey(number)
             if key not in slots:
                 slots[key] = self._slot(key, [])
             self._fill(slots[key])
@@ -249,7 +251,7 @@ class _Planner:
         able = {node.id for node in nodes if can_run(node.description, runtime)}
         wanted, frozen = [], []
         for node in nodes:
-            key = 0, node.id
+            key = SlotKey(node_id=node.id)
             if (
                 node.spec.availability is NodeAvailability.PAUSE
                 or node.status.state is NodeState.DISCONNECTED
@@ -264,7 +266,7 @@ class _Planner:
                 wanted.append(slots[key])
         present = {node.id for node in nodes}
         for slot in slots.values():
-            if slot.key[1] not in present:
+            if slot.key.node_id not in present:
                 self._vacate(slot)
         return wanted, frozen
 
@@ -345,7 +347,7 @@ class _Planner:
         """Replace a head; not ahead of time if preparing a task is what fails."""
         if ended_unstarted(head) and (retry_at := state.start_at or 0) > self._now:
             slot.is_backing_off = True
-            self._plan.wake(retry_at, slot.key[0])
+            self._plan.wake(retry_at, slot.key.number)
         else:
             self._replace(slot, head, state)
 
@@ -431,7 +433,7 @@ class _Planner:
     def _may_update(self, slot: Slot) -> bool:
         # A slot that has finished runs again only because of an update, and a global one needs its node.
         return (slot.is_occupied or self._update.is_active) and (
-            not slot.key[1] or self._is_reachable(slot)
+            not slot.key.node_id or self._is_reachable(slot)
         )
 
     # Nodes

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from manager.cluster.services import ACTIVE, PAUSED, REBALANCE, has_external_scheduler, is_rebalance
+from manager.cluster.services import ACTIVE, PAUSED, UpdateKind, has_external_scheduler
 from manager.cluster.tasks import is_active, status_time
 from manager.scheduler.nodes import NodeChooser
 from manager.scheduler.slots import Slot, group_by_slot
@@ -38,7 +38,7 @@ def plan_moves(view: View, service: Service, now: int) -> list[Move]:
     for key, tasks in sorted(group_by_slot(service, view.tasks.by_service(service.id)).items()):
         slot = Slot(view, service, key, tasks)
         head = slot.head
-        if key[0] and head and is_active(head) and head.status.state is TaskState.RUNNING:
+        if key.number and head and is_active(head) and head.status.state is TaskState.RUNNING:
             movable.setdefault(head.node_id, []).append((head, slot.state))
     counts = {node_id: len(heads) for node_id, heads in movable.items()}
     moves = NodeChooser(view, service, now, {}).even_out(counts, MAX_MOVES)
@@ -59,7 +59,7 @@ def start_rebalance(tx: Transaction, service: Service) -> list[Move]:
         )
         tx.update(replace(task, slot_state=marked))
     if moves:
-        message = f"{REBALANCE} in progress"
+        message = f"{UpdateKind.REBALANCE} in progress"
         status = UpdateStatus(state=UpdateState.UPDATING, started_at=tx.now, message=message)
         tx.update(replace(service, update_status=status))
     return moves
@@ -80,6 +80,6 @@ def _why_not(view: View, service: Service) -> str:
         )
     if state in ACTIVE:
         return "an update or rebalance is in progress; wait until it has completed"
-    if state in PAUSED and not is_rebalance(service):
+    if state in PAUSED and UpdateKind.of(service) is not UpdateKind.REBALANCE:
         return "its update is paused; resume it or roll it back first"
     return ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from manager.cluster.tasks import (
     ended_by_itself,
@@ -18,10 +18,14 @@ from manager.store import View
 from swarm.local_data import is_sticky
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
 
-SlotKey: TypeAlias = tuple[int, str]
-"""(number, "") in replicated services and jobs, (0, node id) in global ones."""
-
 EMPTY_STATE: Final = SlotState()
+
+
+class SlotKey(NamedTuple):
+    """Slots of replicated services and jobs have a number, those of global ones a node."""
+
+    number: int = 0
+    node_id: str = ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -187,7 +191,7 @@ def group_by_slot(service: Service, tasks: Iterable[Task]) -> dict[SlotKey, list
     slots: dict[SlotKey, list[Task]] = {}
     for task in tasks:
         node_id = task.node_id or (task.slot_state or EMPTY_STATE).node_id
-        slots.setdefault((0, node_id) if by_node else (task.slot, ""), []).append(task)
+        slots.setdefault(SlotKey(0, node_id) if by_node else SlotKey(task.slot), []).append(task)
     return slots
 
 

@@ -59,12 +59,12 @@ class Starter:
         unassigned.sort(key=lambda entry: (not entry[0].home, not entry[0].state.paced))
         obstacles = why_wait(self.view, self.service, self._may_be_running)
         for slot, new in unassigned:
-            self._assign(slot, new, obstacles.get(None) or obstacles.get(slot.key[0], ""))
+            self._assign(slot, new, obstacles.get(None) or obstacles.get(slot.key.number, ""))
 
     def _may_start(self, slot: Slot, own: Task | None) -> bool:
         start_at = slot.state.start_at or 0
         if start_at > self.now:
-            self.plan.wake(start_at, slot.key[0])
+            self.plan.wake(start_at, slot.key.number)
             return False
         earlier = [task for task in slot.tasks if task is not own and self._may_be_running(task)]
         if not self.start_first:
@@ -83,7 +83,7 @@ class Starter:
         if may_start:
             new.desired_state = TaskState.RUNNING
         # A desired state never goes back, so a pending task that is to run stays pending while it must wait.
-        may_prepare = self.may_prepare and slot.key[0] not in self.fixed
+        may_prepare = self.may_prepare and slot.key.number not in self.fixed
         if obstacle:
             new.error = obstacle
         elif may_start or (may_prepare and new.desired_state is TaskState.READY):
@@ -104,11 +104,11 @@ class Starter:
     def _explain(self, slot: Slot) -> str:
         if slot.home:
             return why_not_home(self.view, self.service, slot, self.chooser().explain)
-        return self.chooser().explain(self.view.nodes.get(slot.key[1]))
+        return self.chooser().explain(self.view.nodes.get(slot.key.node_id))
 
     def _choose(self, slot: Slot) -> Choice | None:
         chooser, nodes = self.chooser(), self.view.nodes
-        only = nodes.get(slot.home or slot.key[1])
+        only = nodes.get(slot.home or slot.key.node_id)
         if slot.home and only is None:
             return None
         if (target := nodes.get(slot.move_to)) and (choice := chooser.choose_only(target)):

@@ -11,16 +11,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
 
-from manager.cluster.services import ACTIVE, PAUSED, REBALANCE, is_rebalance
+from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
 from manager.cluster.tasks import ended_by_itself, status_time
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot
 from swarm.model import Service, SlotState, TaskState, UpdateState, UpdateStatus
 from swarm.specs import update_config_of
-
-_ROLLING_BACK: Final = frozenset({UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED})
 
 
 class Update:
@@ -37,10 +34,8 @@ class Update:
         self._now = now
         self._status = service.update_status or UpdateStatus()
         self._id = self._status.started_at or 0
-        self._is_rollback = self._status.state in _ROLLING_BACK
-        self._name = (
-            "rollback" if self._is_rollback else REBALANCE if is_rebalance(service) else "update"
-        )
+        self._kind = UpdateKind.of(service)
+        self._is_rollback = self._kind is UpdateKind.ROLLBACK
         self.config = update_config_of(service.spec, rollback=self._is_rollback)
         self.is_active = self._status.state in ACTIVE
         self.is_paused = self._status.state in PAUSED
@@ -89,14 +84,11 @@ class Update:
             return None
         last = max(failed, key=lambda state: state.settled_at or 0)
         cause = f"due to failure or early termination of task {last.failed_task}"
-        if self._is_rollback:
-            state, message = UpdateState.ROLLBACK_PAUSED, f"rollback paused {cause}"
-        elif self._name == REBALANCE:
-            state, message = UpdateState.PAUSED, f"{REBALANCE} paused {cause}"
-        elif self.config.failure_action == "rollback" and self._service.previous_spec is not None:
+        state = UpdateState.ROLLBACK_PAUSED if self._is_rollback else UpdateState.PAUSED
+        message = f"{self._kind} paused {cause}"
+        can_roll_back = self._kind is UpdateKind.UPDATE and self._service.previous_spec is not None
+        if can_roll_back and self.config.failure_action == "rollback":
             state, message = UpdateState.ROLLBACK_STARTED, f"update rolled back {cause}"
-        else:
-            state, message = UpdateState.PAUSED, f"update paused {cause}"
         return replace(self._status, state=state, message=message)
 
     def room(self, slots: Sequence[Slot], plan: ServicePlan) -> int:
@@ -128,7 +120,7 @@ class Update:
             return None
         state = UpdateState.ROLLBACK_COMPLETED if self._is_rollback else UpdateState.COMPLETED
         return replace(
-            self._status, state=state, completed_at=self._now, message=f"{self._name} completed"
+            self._status, state=state, completed_at=self._now, message=f"{self._kind} completed"
         )
 
     def _is_member(self, slot: Slot) -> bool:

@@ -53,7 +53,9 @@ def why_not_home(view: View, service: Service, slot: Slot, explain: Callable[[No
     node = view.nodes.get(slot.home)
     home = slot.stored_home
     if home is None or home.node_id != slot.home:
-        home = SlotHome(service=service.spec.annotations.name, slot=slot.key[0], node_id=slot.home)
+        home = SlotHome(
+            service=service.spec.annotations.name, slot=slot.key.number, node_id=slot.home
+        )
     status = status_of(home, view.nodes.all())
     problem = status.problem
     if node is not None and not problem:

@@ -34,7 +34,7 @@ from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
 from manager.store.next_log import state_for_next_log
 from manager.store.store import Store
-from manager.store.tables import StoreObject, Table, TableId, name_of
+from manager.store.tables import ObjectTable, StoreObject, TableId, name_of
 from manager.store.transaction import Transaction, View
 from manager.store.watch import Change, Commit, Watch
 
@@ -46,12 +46,12 @@ __all__ = [
     "AddressPool",
     "Change",
     "Commit",
+    "ObjectTable",
     "RepeatedError",
     "Store",
     "StoreAction",
     "StoreObject",
     "Subnet",
-    "Table",
     "TableId",
     "TooLargeError",
     "Transaction",

@@ -15,10 +15,10 @@ from manager.store.tables import (
     ConfigTable,
     NetworkTable,
     NodeTable,
+    ObjectTable,
     SecretTable,
     ServiceTable,
     StoreObject,
-    Table,
     TableId,
     TaskTable,
     name_of,
@@ -68,7 +68,7 @@ class StoreState:
         self.tasks = TaskTable()
         self.secrets = SecretTable()
         self.configs = ConfigTable()
-        self.tables: dict[TableId, Table[Any]] = {
+        self.tables: dict[TableId, ObjectTable[Any]] = {
             table.id: table
             for table in (
                 self.clusters,
@@ -87,7 +87,7 @@ class StoreState:
         self.last_ports: dict[str, int] = {}
         self._holders: dict[UniqueKey, str] = {}
 
-    def table_of(self, item: StoreObject) -> Table[Any]:
+    def table_of(self, item: StoreObject) -> ObjectTable[Any]:
         """Return the table that an object belongs to."""
         return self.tables[TABLE_IDS[type(item)]]
 

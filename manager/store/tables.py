@@ -61,7 +61,7 @@ class TableId(IntEnum):
         return self.name.lower()
 
 
-class Table(Generic[T]):
+class ObjectTable(Generic[T]):
     """The objects of one type."""
 
     id: TableId
@@ -200,7 +200,7 @@ class Table(Generic[T]):
         return tuple([self._objects[each] for each in sorted(ids)])
 
 
-class ClusterTable(Table[Cluster]):
+class ClusterTable(ObjectTable[Cluster]):
     """The cluster object."""
 
     id = TableId.CLUSTER
@@ -216,7 +216,7 @@ class ClusterTable(Table[Cluster]):
         raise NotFoundError("cluster not found")
 
 
-class NodeTable(Table[Node]):
+class NodeTable(ObjectTable[Node]):
     """Nodes."""
 
     id = TableId.NODE
@@ -241,7 +241,7 @@ class NodeTable(Table[Node]):
             yield "network", attachment.network.id
 
 
-class NetworkTable(Table[Network]):
+class NetworkTable(ObjectTable[Network]):
     """Networks."""
 
     id = TableId.NETWORK
@@ -260,7 +260,7 @@ class NetworkTable(Table[Network]):
         return tuple([each for each in self.all() if not each.pending_delete])
 
     def resolve(self, argument: str) -> Network:
-        """Resolve a visible network. Raises as :meth:`Table.resolve`."""
+        """Resolve a visible network. Raises as :meth:`ObjectTable.resolve`."""
         found = super().resolve(argument)
         if found.pending_delete:
             raise NotFoundError(f"network {argument} not found")
@@ -276,7 +276,7 @@ class NetworkTable(Table[Network]):
             yield ("attachable",)
 
 
-class ServiceTable(Table[Service]):
+class ServiceTable(ObjectTable[Service]):
     """Services."""
 
     id = TableId.SERVICE
@@ -330,7 +330,7 @@ class ServiceTable(Table[Service]):
                 yield "host port", port.protocol, port.published_port
 
 
-class FileTable(Table[T]):
+class FileTable(ObjectTable[T]):
     """Secrets or configs."""
 
     def retired(self) -> tuple[T, ...]:
@@ -356,7 +356,7 @@ class ConfigTable(FileTable[Config]):
         return iter([("retired",)]) if item.retired else super()._keys(item)
 
 
-class TaskTable(Table[Task]):
+class TaskTable(ObjectTable[Task]):
     """The tasks of services, and those that stand for attached containers."""
 
     id = TableId.TASK

@@ -19,7 +19,7 @@ from manager.store.log_format import (
     TransactionWriter,
 )
 from manager.store.state import StoreState
-from manager.store.tables import StoreObject, Table, TableId, name_of
+from manager.store.tables import ObjectTable, StoreObject, TableId, name_of
 from manager.store.undo import UndoLog
 from swarm.api.overswarm.v1 import store_pb2
 from swarm.errors import (
@@ -164,7 +164,7 @@ class Transaction(View):
         """
         if not item.id or len(item.id.encode()) > MAX_ID_BYTES:
             raise InvalidArgumentError(f"an object needs an id of 1-{MAX_ID_BYTES} bytes")
-        table: Table[T] = self._state.table_of(item)
+        table: ObjectTable[T] = self._state.table_of(item)
         if item.id in table:
             raise ConflictError(f"{table.id.noun} {item.id} already exists")
         stored = item if item.meta is self.fresh else replace(item, meta=self.fresh)
@@ -185,7 +185,7 @@ class Transaction(View):
             PreconditionError: the subnets of a network change while it is in use.
             InvalidArgumentError: malformed.
         """
-        table: Table[T] = self._state.table_of(item)
+        table: ObjectTable[T] = self._state.table_of(item)
         old = table.require(item.id)
         self._check_version(table.id, old, item.meta.version)
         self._check_version(table.id, old, expect)

@@ -19,7 +19,7 @@ from manager.cluster.policy import set_policy
 from manager.cluster.services import create_service
 from manager.cluster.task_lookup import running_task
 from manager.scheduler.scheduler import Scheduler
-from manager.store import Change, StoreAction, Table
+from manager.store import Change, ObjectTable, StoreAction
 from swarm import model
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2, networks_pb2_grpc
@@ -132,7 +132,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     found = []
 
     def count(read: Any) -> Any:
-        def counted(table: Table[Any], *arguments: Any) -> Any:
+        def counted(table: ObjectTable[Any], *arguments: Any) -> Any:
             objects = read(table, *arguments)
             found.append(len(objects))
             return objects
@@ -140,7 +140,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return counted
 
     for name in ("all", "_in_order"):
-        monkeypatch.setattr(Table, name, count(getattr(Table, name)))
+        monkeypatch.setattr(ObjectTable, name, count(getattr(ObjectTable, name)))
     return found
 
 
