@@ -49,12 +49,16 @@ class Upstream:
     """A DNS server that queries are forwarded to.
 
     Attributes:
-        netns: path of the container in which it is the engine's own server; empty for any other.
+        netns: path of the container from which it is queried; empty for the host.
     """
 
     host: str
     port: int = 53
     netns: str = ""
+
+    @property
+    def is_engine(self) -> bool:
+        return self.host == redirect.ADDRESS
 
     @classmethod
     def parse(cls, text: str) -> Upstream:
@@ -75,8 +79,12 @@ class Upstream:
 
 def parse_upstreams(texts: Iterable[str], netns: str) -> tuple[Upstream, ...]:
     """Parse the servers of the container with a network namespace; raises like :meth:`Upstream.parse`."""
-    parsed = map(Upstream.parse, texts)
-    return tuple(replace(u, netns=netns) if u.host == redirect.ADDRESS else u for u in parsed)
+    upstreams = []
+    for text in texts:
+        upstream = Upstream.parse(text.removeprefix(redirect.ON_OVERLAY))
+        is_inside = upstream.is_engine or text.startswith(redirect.ON_OVERLAY)
+        upstreams.append(replace(upstream, netns=netns) if is_inside else upstream)
+    return tuple(upstreams)
 
 
 class Channel:
@@ -182,7 +190,7 @@ class Forwarder:
         self, query: Query, upstream: Upstream, *, tcp: bool, idle: Idle | None
     ) -> bytes | None:
         """Return a server's reply, or None if another server should be asked."""
-        exchange = _ask_tcp if tcp else partial(_ask_udp, idle=idle if upstream.netns else None)
+        exchange = _ask_tcp if tcp else partial(_ask_udp, idle=idle if upstream.is_engine else None)
         try:
             reply, code = await exchange(query, upstream, self._rng.randbytes(2))
         except (OSError, EOFError, WireError):
@@ -254,7 +262,9 @@ async def _connect(upstream: Upstream, kind: socket.SocketKind) -> socket.socket
     """Return a socket that is connected to a server."""
     if upstream.netns:
         try:
-            sock = await asyncio.to_thread(redirect.engine_socket, upstream.netns, kind)
+            sock = await asyncio.to_thread(
+                redirect.upstream_socket, upstream.netns, kind, upstream.host
+            )
         except SwarmError as error:
             raise OSError(str(error)) from error
     else:

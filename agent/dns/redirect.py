@@ -14,12 +14,14 @@ first answer. So queries to other addresses can be translated, too.
 from __future__ import annotations
 
 import socket
+import struct
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from typing import Final
 
 from agent.linux.descriptors import lifted
-from agent.linux.rtnetlink import loopback_up
+from agent.linux.rtnetlink import LOOPBACK, loopback_up
+from agent.linux.subscription import attach_filter
 from agent.nft import compare
 from agent.nft.table import Chain, Table, change_commands, delete_commands, replace_commands
 from swarm.errors import HostError
@@ -27,13 +29,25 @@ from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Listing, Nftables, NftablesError
 
 ADDRESS: Final = "127.0.0.11"
+ON_OVERLAY: Final = "overlay:"
+"""Precedes the address of an upstream server that is queried from the container's namespace."""
 RECEIVE_BUFFER: Final = 1 << 20
 """Bytes of queries that can wait in the socket while the event loop is busy."""
 
 _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h; goes beyond net.core.rmem_max
 _TABLE: Final = "ip overswarm_dns"
 _MARK: Final = 0x6F76646E
-"""Packet mark of queries to the engine's own DNS server."""
+"""Packet mark of the queries that are forwarded from inside a container."""
+
+_NOT_FROM_LOOPBACK: Final = tuple(
+    struct.pack("HBBi", *instruction)
+    for instruction in (
+        (0x20, 0, 0, -0x1000 + 8),  # ld ifindex
+        (0x15, 0, 1, LOOPBACK),  # jeq
+        (0x06, 0, 0, 0),  # drop
+        (0x06, 0, 0, -1),  # accept
+    )
+)
 
 
 def open_sockets(
@@ -79,16 +93,21 @@ def open_sockets(
         return udp, tcp, table
 
 
-def engine_socket(netns: str, kind: socket.SocketKind) -> socket.socket:
-    """Return a socket that reaches the engine's own DNS server in a container. Call it in a worker thread.
+def upstream_socket(netns: str, kind: socket.SocketKind, server: str) -> socket.socket:
+    """Return a socket in a container that bypasses the redirect. Call it in a worker thread.
+
+    Answers can open outbound rules, so the container must not reply in the name of a server on its
+    networks. The socket ignores local packets, and the router drops those with a forged source.
 
     Raises:
         OSError: the host refused.
         SwarmError: the namespace does not exist.
     """
     with in_netns(netns):
-        sock = socket.socket(socket.AF_INET, kind)
+        sock = socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, kind)
     try:
+        if server != ADDRESS:
+            attach_filter(sock, _NOT_FROM_LOOPBACK)
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _MARK)
         return lifted(sock)

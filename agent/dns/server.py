@@ -84,7 +84,7 @@ class Server:
 
     @property
     def _has_engine(self) -> bool:
-        return any(upstream.netns for upstream in self._upstreams)
+        return any(upstream.is_engine for upstream in self._upstreams)
 
     def configure(self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...]) -> None:
         self._networks, self._upstreams = networks, upstreams
@@ -193,7 +193,7 @@ class Server:
             self._networks,
             self._rng,
             MAX_MESSAGE if tcp else query.udp_limit,
-            forward_labels=self._has_engine,
+            forward_labels=any(upstream.netns for upstream in self._upstreams),
             prepare=partial(self._prepared.put, query, tcp=tcp),
         )
         if local is None:

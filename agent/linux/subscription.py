@@ -80,6 +80,13 @@ OVERWRITES: Final = (
 """Replaced routes, and the neighbour and forwarding entries that a program sets."""
 
 
+def attach_filter(sock: socket.socket, program: Sequence[bytes]) -> None:
+    """Attach the instructions of a classic BPF program to a socket."""
+    code = ctypes.create_string_buffer(b"".join(program))
+    header = struct.pack("HP", len(program), ctypes.addressof(code))
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, header)
+
+
 def subscribe(
     protocol: int,
     groups: Collection[int],
@@ -104,10 +111,7 @@ def subscribe(
         with contextlib.suppress(PermissionError):
             sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
         if clauses:
-            program = _compile(clauses)
-            code = ctypes.create_string_buffer(b"".join(program))
-            header = struct.pack("HP", len(program), ctypes.addressof(code))
-            sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, header)
+            attach_filter(sock, _compile(clauses))
         if peers:
             sock.setsockopt(_SOL_NETLINK, _NETLINK_LISTEN_ALL_NSID, 1)
         sock.bind((0, sum(1 << (group - 1) for group in groups)))

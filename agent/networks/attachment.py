@@ -157,9 +157,11 @@ class Attachment:
         mac: lower-case colon form.
         addresses: CIDR form, IPv4 first.
         order: increases with every attach; a container's first endpoint has the default route.
+        priority: Docker's ``gw-priority``; names on a network with a higher one take precedence.
         default_route: the container reaches the outside through this endpoint.
         published: the ports that are published, with the numbers they got.
-        waiting: the engine has not moved the interface into the container yet. It is not announced until then.
+        waiting: the engine has not moved the interface into the container yet, or is taking it
+            back. It is not announced meanwhile.
     """
 
     endpoint_id: str
@@ -174,6 +176,7 @@ class Attachment:
     addresses: tuple[str, ...]
     aliases: tuple[str, ...] = ()
     order: int = 0
+    priority: int = 0
     owner: NetnsOwner = NetnsOwner.AGENT
     default_route: bool = False
     upstreams: tuple[str, ...] = ()

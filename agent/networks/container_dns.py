@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import functools
+import ipaddress
+from collections.abc import Sequence
 
+from agent.dns.redirect import ON_OVERLAY
 from agent.dns.resolvconf import copied_name_servers, name_servers
 from agent.dns.service import DnsService
-from agent.networks.attachment import AttachRequest, NetnsOwner
+from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner
 from agent.networks.local import LocalNetworks
 from agent.networks.records import limited_interface
 from swarm.linux.netns import netns_exists
@@ -36,16 +39,52 @@ class ContainerDns:
         first, interface = attachments[0], limited_interface(attachments)
         if first.waiting and not netns_exists(first.netns):
             return  # older engines create the namespace after they have connected it
-        has_route = any(other.default_route or other.owner.is_foreign for other in attachments)
         gate = self._local.policy.gate
         await self._dns.serve(
             container_id,
             first.netns,
-            networks=tuple(attachment.network_id for attachment in attachments),
-            upstreams=(first.upstreams or name_servers()) if has_route else (),
+            networks=self._search_order(attachments),
+            upstreams=self._upstreams(attachments),
             replaces=_replaced_servers(first.owner),
             admit=functools.partial(gate.admit, interface) if interface else None,
         )
+
+    def _search_order(self, attachments: Sequence[Attachment]) -> tuple[str, ...]:
+        """Return the ids of a container's networks, first the one whose names take precedence.
+
+        Docker connects networks in random order, and sorts them in libnetwork's ``Endpoint.Less``.
+        """
+
+        def rank(attachment: Attachment) -> tuple[int, bool, str]:
+            network = self._local.by_id[attachment.network_id]
+            return -attachment.priority, network.overlay.internal, network.name
+
+        if any(own.service or own.owner is NetnsOwner.DOCKER for own in attachments):
+            attachments = sorted(attachments, key=rank)
+        return tuple(attachment.network_id for attachment in attachments)
+
+    def _upstreams(self, attachments: Sequence[Attachment]) -> tuple[str, ...]:
+        """Return the servers for other names. Only the container reaches those on its networks."""
+        has_route = any(own.default_route or own.owner.is_foreign for own in attachments)
+        upstreams = []
+        for server in attachments[0].upstreams:
+            if any(self._leads_to(attachment, server) for attachment in attachments):
+                upstreams.append(ON_OVERLAY + server)
+            elif has_route:
+                upstreams.append(server)
+        return tuple(upstreams) or (name_servers() if has_route else ())
+
+    def _leads_to(self, attachment: Attachment, server: str) -> bool:
+        """Return whether a server is on an endpoint's network, or in a prefix behind its gateways."""
+        try:
+            ip = ipaddress.ip_address(server)
+        except ValueError:
+            return False  # it has a port, which no engine accepts
+        network = self._local.by_id[attachment.network_id]
+        routes = (route.prefix for route in network.overlay.options.routes)
+        is_routed = any(ip in prefix for prefix in routes if prefix.prefixlen)
+        is_inside = is_routed or network.overlay.subnet_of(ip) is not None
+        return is_inside and not (network.ingress or ip.is_loopback)
 
 
 def _replaced_servers(owner: NetnsOwner) -> tuple[str, ...]:

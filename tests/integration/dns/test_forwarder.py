@@ -227,7 +227,7 @@ def test_a_kept_socket_survives_what_happens_between_queries(
 ) -> None:
     """With the daemon's event loop, which treats errors of sockets in its own way."""
     opened: list[socket.socket] = []
-    engine = Upstream("127.0.0.1", netns="container")
+    engine = Upstream("127.0.0.11", netns="container")
 
     async def scenario() -> None:
         idle: module.Idle = {}

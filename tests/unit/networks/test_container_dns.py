@@ -1,0 +1,32 @@
+"""Which networks and servers a container's names come from."""
+
+from dataclasses import replace
+from itertools import permutations
+
+import pytest
+from support.networks import CONTAINER, network, request
+
+from agent.networks import NetnsOwner, ServiceConfig
+
+
+@pytest.mark.parametrize("order", list(permutations((1, 2, 3))))
+@pytest.mark.parametrize("kind", [{"owner": NetnsOwner.DOCKER}, {"service": ServiceConfig()}, {}])
+async def test_tasks_and_dockers_containers_have_dockers_order(world, order, kind):
+    internal = replace(network(1), spec=replace(network(1).spec, internal=True))
+    world.session.networks |= {"backend1": internal, "backend3": network(3)}
+    async with world.start() as networks:
+        for number in order:
+            await networks.attach(request(f"backend{number}", netns="/proc/self/ns/net", **kind))
+        wanted = (2, 3, 1) if kind else order
+        assert world.dns.served[CONTAINER] == tuple(network(number).id for number in wanted)
+
+
+async def test_servers_on_a_containers_networks_are_asked_from_inside(world):
+    world.session.networks["backend2"] = network(2, **{"overswarm.routes": "10.9.0.0/16 via vpn"})
+    servers = ("10.0.2.53", "10.9.0.53", "192.0.2.53")
+    async with world.start() as networks:
+        await networks.attach(request(upstreams=servers))
+        assert world.dns.upstreams[CONTAINER] == servers
+        await networks.attach(request("backend2"))
+        inside = ("overlay:10.0.2.53", "overlay:10.9.0.53")
+        assert world.dns.upstreams[CONTAINER] == (*inside, "192.0.2.53")
