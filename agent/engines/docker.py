@@ -21,7 +21,7 @@ from agent.engines.userns import IdMap, id_maps
 from agent.networks.attachment import MAX_ALIASES, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
 from swarm.docker.client import Engine, EngineError
-from swarm.errors import UnavailableError
+from swarm.errors import SwarmError, UnavailableError
 from swarm.ip import IPNetwork
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 
@@ -35,13 +35,14 @@ NETWORK_OPTION: Final = "network"
 """IPAM option with the id of our network, because the driver is told neither its name nor its id."""
 
 SHORT_ID: Final = 12
+DATA_ROOT: Final = "/var/lib/docker"
 
 _ENDPOINT_SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
 """What a user can set when connecting a container."""
 
 _EVENTS: Final = {
     "type": ["container", "network"],
-    "event": ["create", "destroy", "die", "health_status", "rename"],
+    "event": ["create", "destroy", "die", "health_status", "kill", "rename"],
 }
 
 T = TypeVar("T")
@@ -55,11 +56,13 @@ class Container:
         id: 64 hex digits.
         name: without a slash.
         aliases: by the id of the endpoint.
+        priorities: ``gw-priority``, likewise.
     """
 
     id: str
     name: str
     aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    priorities: Mapping[str, int] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -83,6 +86,7 @@ class Docker(Adapter):
 
     def __init__(self, path: Path) -> None:
         super().__init__(Engine(path), Engine(path, chunked=False), EngineVersion(api=()))
+        self._data_root = ""
 
     async def close(self) -> None:
         await self.api.close()
@@ -110,6 +114,7 @@ class Docker(Adapter):
     async def describe(self) -> NodeDescription:
         info = await self.api.call("GET", "/info")
         facts = engine_facts(info, await self.api.call("GET", "/plugins") or ())
+        self._data_root = str(info.get("DockerRootDir") or "")
         self.keeps_containers = bool(info.get("LiveRestoreEnabled"))
         return facts
 
@@ -169,6 +174,13 @@ class Docker(Adapter):
                         filters={"name": [f"^/{re.escape(names[0])}$"]},
                     )
         return None
+
+    async def data_root(self) -> str:
+        """Return the directory of dockerd's files; the default while it has never answered."""
+        if not self._data_root and self.version.api:
+            with contextlib.suppress(TimeoutError, SwarmError):
+                await asyncio.wait_for(self.describe(), JOIN_SECONDS)
+        return self._data_root or DATA_ROOT
 
     async def endpoints(self, network_id: str) -> dict[str, str]:
         """Return the ids of the containers on one of Docker's networks, by the id of their endpoint.
@@ -346,8 +358,9 @@ def _read_listed(found: Any, name: str) -> Container:
 
 def _read_container(found: Any) -> Container:
     name, container_id = str(found["Name"]).removeprefix("/"), str(found["Id"])
-    aliases = {}
+    aliases, priorities = {}, {}
     for each in found["NetworkSettings"]["Networks"].values():
+        priorities[str(each["EndpointID"])] = int(each.get("GwPriority") or 0)
         # Older engines list the short id as an alias, newer ones keep all names in DNSNames.
         names = dict.fromkeys([*(each.get("Aliases") or ()), *(each.get("DNSNames") or ())])
         # Docker limits neither their number nor their length.
@@ -357,4 +370,6 @@ def _read_container(found: Any) -> Container:
             one for one in valid[:MAX_ALIASES] if one not in known
         )
     labels = dict(found["Config"]["Labels"] or {})
-    return Container(id=container_id, name=name[:MAX_NAME], aliases=aliases, labels=labels)
+    return Container(
+        id=container_id, name=name[:MAX_NAME], aliases=aliases, priorities=priorities, labels=labels
+    )

@@ -58,7 +58,11 @@ class DockerPlugin:
         self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks")
         self._group = asyncio.TaskGroup()
         self._driver = Driver(
-            gate, joining=docker.joining, settled=self._settled, group=self._group
+            gate,
+            joining=docker.joining,
+            settled=self._settled,
+            data_root=docker.data_root,
+            group=self._group,
         )
         self._server: asyncio.Task[None] | None = None
         self._inode = 0  # of the driver's socket
@@ -193,5 +197,9 @@ class DockerPlugin:
                     log.warning("policy.invalid", container=container.name, reason=str(error))
                 labels = {k: v for k, v in container.labels.items() if k != OUTBOUND}
                 await networks.change(
-                    endpoint_id, container_name=container.name, aliases=aliases, labels=labels
+                    endpoint_id,
+                    container_name=container.name,
+                    aliases=aliases,
+                    labels=labels,
+                    priority=container.priorities.get(endpoint_id, 0),
                 )

@@ -3,6 +3,7 @@
 To connect a container, dockerd calls ``RequestAddress`` for each IP version, ``CreateEndpoint`` and ``Join``. The
 container's namespace may not exist before ``Join`` is answered. So the answer names an interface of the host, which
 dockerd moves into the container. As soon as it is there, we configure the rest and announce the container.
+After ``Leave``, dockerd moves it back, so it is deleted only in ``DeleteEndpoint``.
 
 Source: moby ``libnetwork/drivers/remote``, ``libnetwork/ipams/remote``, ``libnetwork/endpoint.go``.
 """
@@ -24,7 +25,8 @@ import structlog
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import SHORT_ID, Container
-from agent.engines.links import NAME_OPTION, await_link, rename_link
+from agent.engines.hosts_file import remove_address, unmap_address
+from agent.engines.links import NAME_OPTION, await_link, name_prefix, rename_link
 from agent.engines.plugin import NAME, Call
 from agent.networks import AttachRequest, NetnsOwner, Networks, NetworksGate
 from agent.networks.attachment import Attachment
@@ -132,6 +134,7 @@ class Driver:
         joining: returns a container that is being connected, given the ids of Docker's network and endpoint; None if it
             is not known yet.
         settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
+        data_root: returns the directory of dockerd's files, below ``root``.
         group: owns the tasks that wait for interfaces.
 
     Attributes:
@@ -145,6 +148,7 @@ class Driver:
         *,
         joining: Callable[[str, str], Awaitable[Container | None]],
         settled: Callable[[str, str], Awaitable[None]],
+        data_root: Callable[[], Awaitable[str]],
         group: asyncio.TaskGroup,
     ) -> None:
         self.root = Path("/")
@@ -153,6 +157,7 @@ class Driver:
         self._left: deque[str] = deque(maxlen=MAX_LEFT)
         self._joining = joining
         self._settled = settled
+        self._data_root = data_root
         self._group = group
         self._leases: list[_Lease] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
@@ -167,7 +172,7 @@ class Driver:
             "IpamDriver.RequestAddress": self._request_address,
             "IpamDriver.ReleaseAddress": self._release_address,
             "NetworkDriver.CreateEndpoint": self._create_endpoint,
-            "NetworkDriver.DeleteEndpoint": self._leave,
+            "NetworkDriver.DeleteEndpoint": self._delete_endpoint,
             "NetworkDriver.Join": self._join,
             "NetworkDriver.EndpointOperInfo": self._describe_endpoint,
             "NetworkDriver.Leave": self._leave,
@@ -219,7 +224,7 @@ class Driver:
             self._leases.remove(lease)
             both = tuple(filter(None, (other, wanted)))
             lease_id, addresses = await networks.leases.replace(lease.id, network_id, both)
-        elif (task := networks.expected.with_address(network_id, wanted)) is not None:
+        elif (task := _unconnected_task(networks, network_id, wanted)) is not None:
             lease_id, addresses = "", task.addresses
         else:
             fixed = (wanted,) if wanted else ()
@@ -325,7 +330,7 @@ class Driver:
             attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
         self._leases = [each for each in self._leases if each is not lease]
         self.await_interface(networks, docker_network, attachment, lease.mac)
-        names = {"SrcName": interface, "DstPrefix": "eth"}
+        names = {"SrcName": interface, "DstPrefix": name_prefix(lease.interface, endpoint_id)}
         if lease.interface:
             names["DstName"] = lease.interface
             self._renames[endpoint_id] = _Rename(lease.interface, netns)
@@ -336,11 +341,22 @@ class Driver:
 
     async def _describe_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """From version 28 on, dockerd asks this after it has set the interface up, and before it runs the command."""
-        rename = self._renames.get(_text(request, "EndpointID"))
+        endpoint_id = _text(request, "EndpointID")
+        await self._edit_hosts_file(endpoint_id, unmap_address)
+        rename = self._renames.get(endpoint_id)
         if rename is not None and netns_exists(rename.netns):
             rename.may_begin.set()
             await wait_for(rename.has_ended, RENAME_SECONDS)
         return {"Value": {}}
+
+    async def _edit_hosts_file(
+        self, endpoint_id: str, edit: Callable[[Path, str, str], None]
+    ) -> None:
+        networks = self._gate.current
+        for attachment in networks.attachments() if networks else ():
+            if attachment.endpoint_id == endpoint_id and (ip := attachment.ips[0]).version == 4:
+                containers = self.root / (await self._data_root()).lstrip("/") / "containers"
+                await asyncio.to_thread(edit, containers, attachment.container_id, str(ip))
 
     def _lease_lost(self) -> SwarmError:
         self.turned_away.set()
@@ -363,6 +379,16 @@ class Driver:
         return hashlib.sha256(netns.encode()).hexdigest(), "", None
 
     async def _leave(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        """An interface that dockerd cannot take back stays on its list, and breaks ``docker stats``."""
+        endpoint_id = _text(request, "EndpointID")
+        if (waiting := self._waiting.get(endpoint_id)) is not None:
+            waiting.cancel()
+        if (networks := self._gate.current) is not None:
+            await networks.hand_back(endpoint_id, INTERFACE_PREFIX + endpoint_id[:SHORT_ID])
+            await self._edit_hosts_file(endpoint_id, remove_address)
+        return {}
+
+    async def _delete_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         endpoint_id = _text(request, "EndpointID")
         if (waiting := self._waiting.get(endpoint_id)) is not None:
             waiting.cancel()
@@ -426,6 +452,13 @@ class Driver:
     def _end_rename(self, endpoint_id: str) -> None:
         if (rename := self._renames.pop(endpoint_id, None)) is not None:
             rename.has_ended.set()
+
+
+def _unconnected_task(networks: Networks, network_id: str, ip: str) -> TaskEndpoint | None:
+    """Return the endpoint of a task with this address, unless its container is using it."""
+    task = networks.expected.with_address(network_id, ip) if ip else None
+    connected = networks.attachments(task.request.container_id) if task else ()
+    return None if any(own.network_id == network_id for own in connected) else task
 
 
 async def _renamed(attachment: Attachment, name: str, rename: _Rename) -> str:

@@ -42,12 +42,26 @@ async def await_link(netns: str, mac: str) -> str:
     return name
 
 
+def name_prefix(chosen: str, endpoint_id: str) -> str:
+    """Return what dockerd appends a number to, to name an interface in the container.
+
+    A renamed interface keeps that name as an alternative one, so it must be free on the host too.
+    """
+    return f"ov{endpoint_id[:10]}-" if _is_free(chosen) else "eth"
+
+
+def _is_free(name: str) -> bool:
+    return name.isascii() and _FREE_NAME.fullmatch(name) is not None
+
+
 def rename_link(netns: str, old: str, new: str) -> None:
     """Rename an interface; its IPv6 addresses and routes are lost. Blocks, and raises SwarmError or OSError."""
-    if not _FREE_NAME.fullmatch(new) or not new.isascii():
+    if not _is_free(new):
         raise InvalidArgumentError("this name is invalid, or reserved for other interfaces")
     with in_netns(netns), RouteSocket() as netlink:
         if netlink.link(new) is not None:
             raise ConflictError("the container has another interface with this name")
-        for message in rtnetlink.rename_link(netlink.index(old), new):
+        index = netlink.index(old)
+        # dockerd looks for the old name, to read the statistics and to remove the interface.
+        for message in (*rtnetlink.rename_link(index, new), rtnetlink.add_altname(index, old)):
             netlink.request(message)

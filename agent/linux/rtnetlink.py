@@ -56,6 +56,7 @@ _IFF_UP: Final = 1
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_LINKINFO = 1, 3, 4, 5, 18
 _IFLA_IFALIAS, _IFLA_STATS64, _IFLA_AF_SPEC, _IFLA_GROUP, _IFLA_NET_NS_FD = 20, 23, 26, 27, 28
 _IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS = 29, 8
+_NEWLINKPROP, _IFLA_PROP_LIST, _IFLA_ALT_IFNAME = 108, 52, 53
 _IFLA_INFO_KIND, _IFLA_INFO_DATA, _VETH_INFO_PEER = 1, 2, 1
 _IFLA_VXLAN_ID, _IFLA_VXLAN_LOCAL, _IFLA_VXLAN_LEARNING, _IFLA_VXLAN_UDP_CSUM = 1, 4, 7, 18
 _IFLA_VXLAN_PORT_RANGE, _IFLA_VXLAN_PORT, _IFLA_VXLAN_LOCAL6, _IFLA_VXLAN_DF = 10, 15, 17, 29
@@ -199,6 +200,13 @@ def rename_link(index: int, name: str) -> tuple[Message, Message]:
     down = _IFINFO.pack(0, 0, index, 0, _IFF_UP)
     up = _ifinfo(index, _IFF_UP) + attribute(_IFLA_IFNAME, name)
     return Message(_SETLINK, 0, down), Message(_SETLINK, 0, up)
+
+
+def add_altname(index: int, name: str) -> Message:
+    """Give a link an alternative name; this does nothing before Linux 5.5."""
+    names = nested(_IFLA_PROP_LIST, attribute(_IFLA_ALT_IFNAME, name))
+    unsupported = frozenset({errno.EOPNOTSUPP})
+    return Message(_NEWLINKPROP, 0, _ifinfo(index) + names, accepted=unsupported)
 
 
 def loopback_up() -> None:

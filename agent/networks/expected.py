@@ -52,7 +52,7 @@ class TaskEndpoint:
 
 
 class ExpectedEndpoints:
-    """The endpoints of the containers that are starting now."""
+    """The endpoints of the containers that are starting now, or that a user may restart."""
 
     def __init__(self) -> None:
         self._containers: dict[str, Sequence[TaskEndpoint]] = {}

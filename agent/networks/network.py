@@ -95,12 +95,16 @@ class LocalNetwork:
         """Return the name of the gossip member that has a remote endpoint."""
         return self.cache.entries[PEER_TABLE, key].owner
 
-    def has_backend(self, service_id: str, *, besides: Attachment) -> bool:
+    def has_backend(self, service_id: str, *, besides: Attachment, in_slot: bool = False) -> bool:
         """Tell whether a service has a serving endpoint on this network other than the given one."""
         own = addresses_by_key(besides)
         rows = self.endpoints.rows.items()
         records = (each.record for key, each in rows if key not in own and not each.silent)
-        return any(each.service_id == service_id and not each.service_disabled for each in records)
+        slot = f"{besides.container_name.rpartition('.')[0]}." if in_slot else ""  # SERVICE.SLOT.ID
+        serving = (record for record in records if not record.service_disabled)
+        return any(
+            other.service_id == service_id and other.name.startswith(slot) for other in serving
+        )
 
     def choose_routes(self) -> dict[IPNetwork, IPAddress]:
         """Return the current routes through containers, and enter the holders of floating addresses in the table."""

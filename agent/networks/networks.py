@@ -24,6 +24,7 @@ from agent.networks.network import LocalNetwork
 from agent.networks.operations import Operations
 from agent.policy import HOST
 from agent.watched import Changes
+from swarm.balancing import Balancing
 from swarm.errors import (
     ConflictError,
     HostError,
@@ -331,6 +332,22 @@ class Networks:
                 self.save(changed)
                 self._announce(changed)
 
+    def set_balancing(self, container_id: str, options: Balancing) -> None:
+        """Announce how connections are distributed to a service task from now on."""
+        for attachment in self.attachments(container_id):
+            if attachment.service is None:
+                continue
+            service = dataclasses.replace(
+                attachment.service,
+                weight=options.weight,
+                sticky=options.sticky,
+                prefer_local=options.prefer_local,
+            )
+            if service != attachment.service:
+                changed = dataclasses.replace(attachment, service=service)
+                self.save(changed)
+                self._announce(changed)
+
     def announce_names(self, container_id: str) -> None:
         """Give a healthy task its names although it does not listen yet. Only load balancers wait for that."""
         attachments = self.attachments(container_id)
@@ -346,6 +363,18 @@ class Networks:
                 self._announce(changed)
 
     # -- detach --------------------------------------------------------------------------------
+
+    @_operation
+    async def hand_back(self, /, endpoint_id: str, interface: str) -> None:
+        """Withdraw an endpoint whose engine is about to move it to the host, as ``interface``."""
+        async with self.locked(endpoint_id) as attachment:
+            if attachment is None:
+                return
+            self.local.exchange.withdraw(attachment)
+            self.local.by_id[attachment.network_id].withdraw(attachment)
+            leaving = dataclasses.replace(attachment, waiting=True, interface=interface)
+            self.save(leaving)
+            await self._dataplane.settle(leaving.local_endpoint())
 
     @_operation
     async def detach(self, endpoint_id: str) -> None:
@@ -431,10 +460,12 @@ class Networks:
         attachments = (own for local in self.local.in_use() for own in local.attachments.values())
         return next((own.container_id for own in attachments if own.attachment_id == task_id), "")
 
-    def has_other_backends(self, container_id: str) -> bool:
-        """Tell whether another task of a container's service accepts connections."""
+    def has_other_backends(self, container_id: str, *, in_slot: bool = False) -> bool:
+        """Tell whether another task of a container's service, or of its slot, accepts connections."""
         return any(
-            self.local.by_id[own.network_id].has_backend(own.service.service_id, besides=own)
+            self.local.by_id[own.network_id].has_backend(
+                own.service.service_id, besides=own, in_slot=in_slot
+            )
             for own in self.attachments(container_id)
             if own.service is not None and own.service.service_id
         )

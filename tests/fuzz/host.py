@@ -168,7 +168,13 @@ def docker_plugin(data: bytes) -> None:
         group: Any = SimpleNamespace(create_task=create_task)
         gate = NetworksGate()
         gate.current = networks
-        made = driver.Driver(gate, joining=joining, settled=settled, group=group)
+        made = driver.Driver(
+            gate,
+            joining=joining,
+            settled=settled,
+            data_root=lambda: asyncio.sleep(0, "/nowhere"),
+            group=group,
+        )
         source = Source(data, (*TEXTS, *JSON_TEXTS))
         while choice := source.byte():
             name, valid = _DOCKER_CALLS[(choice - 1) % len(_DOCKER_CALLS)]

@@ -97,11 +97,16 @@ async def engine(world: World) -> AsyncIterator[Dockerd]:
     async def settled(_: str, endpoint_id: str) -> None:
         started.append(endpoint_id)
 
+    async def data_root() -> str:
+        return "/nowhere"
+
     gate = NetworksGate()
     async with world.start() as networks, asyncio.TaskGroup() as group:
         with gate.open(networks):
             yield Dockerd(
-                Driver(gate, joining=joining, settled=settled, group=group), networks, started
+                Driver(gate, joining=joining, settled=settled, data_root=data_root, group=group),
+                networks,
+                started,
             )
 
 
@@ -130,6 +135,16 @@ async def test_a_container_is_announced_once_it_has_its_interface(
         await dockerd.remove("10.0.1.2")
         assert not world.dataplane.endpoints
         await until(lambda: ("release", "task2") in world.log)
+
+
+async def test_an_interface_outlasts_its_names_until_dockerd_has_taken_it_back(world):
+    async with engine(world) as dockerd:
+        await dockerd.run()
+        await dockerd.call("NetworkDriver.Leave", EndpointID=ENDPOINT)
+        assert published(world) is None
+        assert world.dataplane.endpoints[ENDPOINT].netns == "", "it would be repaired"
+        await dockerd.call("NetworkDriver.DeleteEndpoint", EndpointID=ENDPOINT)
+        assert not world.dataplane.endpoints
 
 
 async def test_a_container_joins_before_the_restart_of_dockerd_is_noticed(world: World) -> None:
@@ -212,7 +227,7 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
     async with engine(world) as dockerd:
         await dockerd.run()
     gate = NetworksGate(lambda: "the swarm is locked")
-    driver = Driver(gate, joining=None, settled=None, group=None)
+    driver = Driver(gate, joining=None, settled=None, data_root=None, group=None)
     offline = Dockerd(driver, None, [])
     await offline.remove("10.0.1.2")
     pool = {"Pool": "10.0.1.0/24", "Options": {"network": NETWORK}}
