@@ -12,6 +12,7 @@ each, which runs the task's command or image as a container on the task's networ
   ``image`` for images, with the host's container engine (``host``).
 - ``adoption``: containers that ``swarm migrate`` hands over.
 - ``outage``: when a task is lost because that engine does not answer.
+- ``restart``: how a task outlives ``docker restart``.
 - ``image_spec``: what the engine is asked to create. ``wiring`` and ``podman_wiring`` have it connect the container,
   ``secrets`` writes its files.
 - ``spec``, ``endpoints``: the command, names, ports and load balancing options of a task.

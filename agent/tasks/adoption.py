@@ -85,6 +85,7 @@ class AdoptedContainer(ImageContainer):
     async def healthy(self) -> None:
         if not self._was_healthy:
             await super().healthy()
+        self._was_healthy = False  # for the next start
 
     async def remove(self) -> None:
         await super().remove()

@@ -20,6 +20,10 @@ class ResumeAgainError(Exception):
     """Raised by ``guard``: take the task over once more, as after a restart of the agent."""
 
 
+class ContainerRestartedError(Exception):
+    """A user has restarted the container. It is connected again, but does not serve yet."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
     """A snapshot of a container's state.
@@ -108,7 +112,12 @@ class TaskContainer(Protocol):
         """Wait until the command is healthy, or :meth:`wait` would return. Raises as that."""
 
     async def wait(self) -> None:
-        """Wait until the command has ended, or is unhealthy; raise ContainerLostError if it was interrupted."""
+        """Wait until the command has ended, or is unhealthy.
+
+        Raises:
+            ContainerLostError: it was interrupted.
+            ContainerRestartedError: it runs anew.
+        """
 
     async def guard(self) -> None:
         """Run beside the other methods until cancelled; raise ContainerLostError if the runtime fails for too long."""

@@ -17,16 +17,25 @@ from agent.engines.host import EngineState
 from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
+from agent.supervision import first_of
 from agent.tasks import image_spec
-from agent.tasks.container import Command, ContainerLostError, LogOptions, Observed
+from agent.tasks.container import (
+    Command,
+    ContainerLostError,
+    ContainerRestartedError,
+    LogOptions,
+    Observed,
+)
 from agent.tasks.devices import check_offered
 from agent.tasks.endpoints import overlays
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.health import Health, StartChecks
 from agent.tasks.host import ImageHost
+from agent.tasks.names import container_name
 from agent.tasks.outage import OutageGuard
 from agent.tasks.podman_wiring import PodmanWiring
+from agent.tasks.restart import RESTART_SECONDS, RestartWatch
 from agent.tasks.secrets import TaskFiles
 from agent.tasks.spec import workload_id
 from agent.tasks.wiring import Wiring
@@ -34,7 +43,7 @@ from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET
 from swarm.docker.client import EngineError
-from swarm.docker.task_templates import expand_payload, task_name
+from swarm.docker.task_templates import expand_payload
 from swarm.errors import SwarmError, UnavailableError
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task, TaskState
 
@@ -83,6 +92,7 @@ class ImageContainer:
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
         self._engine = host.engine
         self._guard = OutageGuard(host, task)
+        self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # without a check
         self._finished_at = ""
 
@@ -108,6 +118,7 @@ class ImageContainer:
         return expand_payload(
             file.data,
             file.templating,
+            is_secret=kind == "secret",
             spec=specs.container_of(self._task.spec),
             task=self._task,
             node=image_spec.node_description(self._host.settings.hostname),
@@ -140,6 +151,7 @@ class ImageContainer:
                 raise
             self.observed = self._leftover  # somebody has removed it
             return self.observed
+        self._restarts.note(found["State"])
         health, self._finished_at = Health(found), found["State"].get("FinishedAt", "")
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
         observed = _observed(found, health)
@@ -238,7 +250,7 @@ class ImageContainer:
             network=network,
             secrets=secrets,
         )
-        query = {"name": task_name(self._task)}
+        query = {"name": container_name(self._task)}
         answer = await engine.api.call(
             "POST", "/containers/create", request, query=query, timeout=CREATE_TIMEOUT
         )
@@ -295,10 +307,17 @@ class ImageContainer:
             await self._guard.run()
         finally:
             self._guard.forget_process()
+            self._restarts.end()
 
     async def _follow(self, *, until_healthy: bool) -> None:
+        if not self._restarts.has_begun and not self._pause_id:
+            self._restarts.begin(
+                self._id,
+                self._host.networks.preparing(own.network for own in overlays(self._task)),
+                self._wiring.expecting(self._id, self._spec),
+            )
         with self._engine.events(self._id) as events:
-            while (observed := await self.observe(patient=True)) and not observed.state.over:
+            while (observed := await self._observe_run()) and not observed.state.over:
                 engine = await self._engine.up()
                 self._guard.note_process(engine.root, observed.pid, self._id)
                 if observed.unhealthy or (observed.healthy and until_healthy):
@@ -306,6 +325,11 @@ class ImageContainer:
                 try:
                     if until_healthy and self._has_silent_start(engine.version):
                         await asyncio.sleep(START_POLL)
+                    elif engine.version.podman:
+                        await first_of(
+                            engine.next_change(self._id, events, self._health_interval),
+                            self._restarts.reconnected(self._id),
+                        )
                     else:
                         await engine.next_change(self._id, events, self._health_interval)
                 except SwarmError:  # the next look tells what is gone
@@ -315,6 +339,19 @@ class ImageContainer:
             if finished_at.year > 1 and await engine.has_interrupted(finished_at.timestamp()):
                 raise ContainerLostError("the container was stopped with its engine or its host")
 
+    async def _observe_run(self) -> Observed | None:
+        """Look at the container; raise ContainerRestartedError if its command runs anew."""
+        observed = await self.observe(patient=True)
+        if observed and observed.state is State.EXITED and self._restarts.may_return:
+            await asyncio.sleep(RESTART_SECONDS)
+            observed = await self.observe(patient=True)
+        if observed and observed.state is State.RUNNING and self._restarts.take_restart():
+            vars(self).pop("_start_checks", None)  # they have to pass again
+            if not self._pause_id:
+                await self._wiring.complete(self._id)
+            raise ContainerRestartedError
+        return observed
+
     def _has_silent_start(self, version: EngineVersion) -> bool:
         """Return whether no event will say that the container has become healthy."""
         return version.podman or (self._start_checks is not None and not version.has_start_interval)
@@ -322,6 +359,10 @@ class ImageContainer:
     async def stop(self, grace: float) -> None:
         if not self._id:
             return
+        if self._restarts.may_return:
+            await self.observe(
+                patient=True
+            )  # it may have been last seen in the middle of a restart
         seconds = max(round(grace), 0)
         while self.observed is None or not self.observed.state.over:
             await self._engine.up()
@@ -339,6 +380,7 @@ class ImageContainer:
                 return
 
     async def disconnect(self) -> None:
+        self._restarts.end()
         if not self._pause_id:
             return
         path = f"/containers/{self._pause_id}/kill"  # Podman does not remove it before the other
@@ -346,12 +388,13 @@ class ImageContainer:
             await self._engine.call("POST", path)
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
-        """A log that is followed continues after a restart of the engine, which ends its streams."""
+        """A log that is followed continues after a restart of the engine or the container."""
         if not self._id:
             await self._find()
         last: tuple[int, ...] = ()  # seconds and nanoseconds of the last line
         while True:
             before, asked_at, known = self._engine.state.value, time.time(), last
+            restarts = self._restarts.count.value
             try:
                 async for lines in self._read_log(options):
                     last = lines[-1].seconds, lines[-1].nanos
@@ -363,13 +406,20 @@ class ImageContainer:
             except UnavailableError:
                 if not options.follow:
                     raise
-            if not options.follow or self.observed is None or self.observed.state.over:
-                return
-            if not await self._has_failed_since(before):
+            if not options.follow or not await self._has_restarted(before, restarts):
                 return
             await self._engine.up()
             if last or options.tail is not None:
                 options = replace(options, tail=None, since=last[0] if last else asked_at)
+
+    async def _has_restarted(self, engine_state: EngineState, restarts: int | None) -> bool:
+        """Wait until it is known whether a log has ended with a restart, or with the task."""
+        state, count = self._engine.state, self._restarts.count
+        await first_of(
+            state.until(lambda: state.value != engine_state),
+            count.until(lambda: count.value is None or count.value != restarts),
+        )
+        return count.value is not None
 
     async def _read_log(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         engine = await self._engine.require()
@@ -384,6 +434,9 @@ class ImageContainer:
             "since": f"{options.since:.9f}",
         }
         path, tty = f"/containers/{self._id}/logs", specs.container_of(self._task.spec).tty
+        if tty and engine.version.podman:
+            # Only frames delimit the parts of a line, and only Podman's own route always has them.
+            path, tty = f"/v4.0.0/libpod{path}", False
         async with engine.plain.stream("GET", path, query=query) as content:
             async for lines in read_lines(content.iter_any(), tty=tty, details=details):
                 yield lines

@@ -5,18 +5,34 @@ A backend that is announced before its first ``listen()`` would refuse connectio
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from typing import Final
+
 from agent.dns.redirect import ADDRESS as NAME_SERVER
-from agent.linux.sockets import listeners
+from agent.linux.sockets import Listener, listeners
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 
+EPHEMERAL_PORTS: Final = range(32768, 61000)
+"""A UDP socket on one of these is usually a client's, such as that of musl's resolver."""
 
-def listening_versions(netns: str) -> set[int]:
-    """Return the IP versions in which anything but a name server listens in a namespace. Call it in a worker thread."""
+
+def listening_versions(netns: str, ports: Collection[tuple[str, int]] = ()) -> set[int]:
+    """Return the IP versions in which a server listens in a namespace. Call it in a worker thread.
+
+    If ``ports`` are given, as protocol and number, only they count.
+    """
+
+    def is_server(listener: Listener) -> bool:
+        if ports:
+            return (listener.protocol, listener.port) in ports
+        return listener.protocol == "tcp" or listener.port not in EPHEMERAL_PORTS
+
     try:
         with in_netns(netns):
-            found = [each.ip for each in listeners() if str(each.ip) != NAME_SERVER]
+            servers = list(filter(is_server, listeners()))
     except (SwarmError, OSError):
         return set()
-    reachable = [ip for ip in found if not ip.is_loopback]
-    return {ip.version for ip in reachable or found}
+    ips = [server.ip for server in servers if str(server.ip) != NAME_SERVER]
+    reachable = [ip for ip in ips if not ip.is_loopback]
+    return {ip.version for ip in reachable or ips}

@@ -124,6 +124,12 @@ def published_ports(task: Task, mode: PublishMode) -> tuple[str, ...]:
     )
 
 
+def target_ports(task: Task) -> set[tuple[str, int]]:
+    """Return the protocol and number of the TCP and UDP ports that published ports lead to."""
+    ports = {(port.protocol.name.lower(), port.target_port) for port, _ in _ports(task)}
+    return {port for port in ports if port[0] != "sctp"}
+
+
 def has_restricted_host_port(task: Task) -> bool:
     """Return whether a host-mode port is published on some addresses only, which engines cannot do for us."""
     return any(

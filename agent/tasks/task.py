@@ -17,7 +17,13 @@ from agent.runtime.spec import CommandError, State
 from agent.session.service import Session
 from agent.supervision import first_of
 from agent.tasks import spec
-from agent.tasks.container import ContainerLostError, Observed, TaskContainer
+from agent.tasks.container import (
+    ContainerLostError,
+    ContainerRestartedError,
+    Observed,
+    TaskContainer,
+)
+from agent.tasks.endpoints import overlays
 from agent.tasks.listening import listening_versions
 from agent.watched import Changes, Watched
 from swarm.errors import InvariantError, SwarmError, UnavailableError
@@ -44,6 +50,8 @@ class TaskTiming:
     Attributes:
         listen: a task that does not listen is announced after this time. Less would announce slow
             commands too early, more would delay commands that never listen.
+        takeover: replaces ``listen`` for a task with published ports whose predecessor still
+            serves, as with start-first. It is expected to listen, and no client waits for it.
         poll: between two checks whether it listens.
         propagation: from the announcement that a backend drains until it is stopped, at least. Other nodes
             need this time to notice; Docker engines wait 2 s too.
@@ -54,6 +62,7 @@ class TaskTiming:
     """
 
     listen: float = 3.0
+    takeover: float = 30.0
     poll: float = 0.05
     propagation: float = 2.0
     successor: float = 1.0
@@ -121,8 +130,7 @@ class ServiceTask:
     async def _live(self) -> None:
         try:
             if await self._start():
-                await self._unless_stopping(self.container.healthy())
-                await self._finish()
+                await self._serve()
         except (InvariantError, ContainerLostError):
             raise
         except SwarmError as error:
@@ -179,6 +187,7 @@ class ServiceTask:
         """Start the command if an earlier agent has not; return False if it is not going to run."""
         observed = await self._find_container()
         if observed is not None and observed.state is not State.CREATED:
+            self._message = _MESSAGES[TaskState.RUNNING]
             if observed.state is State.RUNNING:
                 await self.container.resume()
             return True
@@ -254,29 +263,49 @@ class ServiceTask:
 
     # -- running -------------------------------------------------------------------------------
 
+    async def _serve(self) -> None:
+        """Serve until the task ends. A restarted container has to become healthy and listen again."""
+        while True:
+            try:
+                await self._unless_stopping(self.container.healthy())
+                return await self._finish()
+            except ContainerRestartedError:
+                log.info("task.restarted", task=self.task.id)
+
     async def _announce(self, ended: asyncio.Future[None]) -> None:
         """Announce the names of a healthy task, make it a backend as soon as it listens, and report that it runs."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._timing.listen
+        began, ports = loop.time(), spec.target_ports(self.task)
 
         def is_well() -> bool:
             observed = self.container.observed
-            return observed is not None and not (observed.state.over or observed.unhealthy)
+            is_ending = ended.done() or self._should_stop
+            return not (is_ending or observed is None or observed.state.over or observed.unhealthy)
 
-        is_new = self._stage() is Stage.STARTING
-        while is_new and self._stage() and is_well() and not ended.done() and not self._should_stop:
-            versions = await asyncio.to_thread(listening_versions, self._netns)
-            if versions or loop.time() > deadline:
-                self._networks.set_stage(self._id, Stage.SERVING, ipv4_only=versions == {4})
+        # An engine removes the endpoints of a crashed command before it reports the crash.
+        is_new = self._stage() in {Stage.STARTING, None} and overlays(self.task)
+        while is_new and is_well():
+            versions: set[int] = set()
+            if attachments := self._networks.attachments(self._id):
+                versions = await asyncio.to_thread(listening_versions, attachments[0].netns, ports)
+            if versions or self._is_overdue(loop.time() - began):
+                if not versions:
+                    await self.container.observe(patient=True)  # nothing else shows that it lives
+                if is_well():
+                    self._networks.set_stage(self._id, Stage.SERVING, ipv4_only=versions == {4})
                 break
             self._networks.announce_names(self._id)
             await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
-        if is_well() and not ended.done():
+        if is_well():
             self.report_container()
 
-    @property
-    def _netns(self) -> str:
-        return self._networks.attachments(self._id)[0].netns
+    def _is_overdue(self, seconds: float) -> bool:
+        """Return whether a command that has not listened for so long counts as running anyway."""
+        if seconds <= self._timing.listen:
+            return False
+        if seconds > self._timing.takeover or not spec.target_ports(self.task):
+            return True
+        return not self._networks.has_other_backends(self._id, in_slot=True)
 
     def _stage(self) -> Stage | None:
         services = [attachment.service for attachment in self._networks.attachments(self._id)]
@@ -288,7 +317,9 @@ class ServiceTask:
         ended.add_done_callback(lambda _: self._changes.notify())
         try:
             await self._announce(ended)
-            await self._changes.until(lambda: ended.done() or self._should_stop)
+            while not ended.done() and not self._should_stop:
+                self._networks.set_balancing(self._id, spec.balancing_options(self.task))
+                await self._changes.changed()
             stopping = not ended.done()
             if ended.done():
                 await ended
@@ -369,10 +400,12 @@ class ServiceTask:
         if observed is None or observed.state is State.CREATED:
             return
         if observed.state is State.RUNNING:
-            status = self.task.status
-            is_other = status.container and status.container.container_id != observed.container_id
+            known = self.task.status.container
+            process = observed.container_id, observed.pid
+            is_other = known is not None and (known.container_id, known.pid) != process
             # After a restart of the agent, managers know it already.
-            if status.state is not TaskState.RUNNING or is_other:
+            is_news = self.task.status.state is not TaskState.RUNNING or is_other
+            if is_news and self._stage() is not Stage.STARTING:
                 self._report(TaskState.RUNNING)
         elif observed.exit_code == 0:
             self._report(TaskState.COMPLETE)

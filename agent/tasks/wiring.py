@@ -140,16 +140,24 @@ class Wiring:
         self, container_id: str, container: specs_pb2.ContainerSpec
     ) -> AsyncIterator[None]:
         """Connect a container that is started in the block; all its endpoints work when the block has ended."""
-        gateway = self._gateway()
-        wanted = [
-            self._for_engine(each, gateway) for each in self._endpoints(container_id, container)
-        ]
-        with self._networks.expected.expecting(container_id, wanted):
+        with self.expecting(container_id, container):
             yield
-            await self._settled(container_id)
-            await self._networks.attach_expected(container_id)
+            await self.complete(container_id)
+
+    def expecting(
+        self, container_id: str, container: specs_pb2.ContainerSpec
+    ) -> contextlib.AbstractContextManager[None]:
+        """Give the container the task's addresses whenever the engine starts it in the block."""
+        gateway, wanted = self._gateway(), self._endpoints(container_id, container)
+        adapted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
+        return self._networks.expected.expecting(container_id, adapted)
+
+    async def complete(self, container_id: str) -> None:
+        """Add what the engine does not provide to an expected container that has started."""
+        await self._settled(container_id)
+        await self._networks.attach_expected(container_id)
         ports = spec.published_ports(self._task, PublishMode.HOST)
-        if ports and gateway is not None and self._networks.attachments(container_id):
+        if ports and self._gateway() is not None and self._networks.attachments(container_id):
             await self._networks.publish(container_id, ports)
 
     def _endpoints(

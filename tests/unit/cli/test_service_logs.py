@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from swarmctl.cli.service_logs import _since, _tail
+from swarmctl.cli.service_logs import _Prefixes, _since, _tail
 
 
 def test_tail() -> None:
@@ -22,3 +22,10 @@ def test_since(monkeypatch: pytest.MonkeyPatch) -> None:
     assert _since("5.25") == "5.250000000"
     with pytest.raises(click.BadParameter, match="yesterday"):
         _since("yesterday")
+
+
+def test_a_long_line_of_a_terminal_has_one_prefix(monkeypatch):
+    monkeypatch.setattr(_Prefixes, "_describe", lambda _, task, node: f"{task}@{node} | ")
+    prefix = b"NOON com.docker.swarm.node.id=n,com.docker.swarm.task.id=t "
+    line = prefix + b"lo" + prefix + b"ng\n"
+    assert _Prefixes(None, None).replace(line, timestamps=True) == b"NOON t@n | long\n"

@@ -30,9 +30,11 @@ from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.errors import ConflictError, HostError, NotFoundError
 from swarm.model import (
     Annotations,
+    Endpoint,
     GenericRuntimeSpec,
     Network,
     NetworkAttachment,
+    PortConfig,
     Task,
     TaskSpec,
     TaskState,
@@ -98,6 +100,7 @@ class FakeNetworks:
     busy: int = 0
     alone: bool = False
     named: bool = False
+    balancing: Any = None
 
     async def attach_task(
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
@@ -126,6 +129,9 @@ class FakeNetworks:
             self.events.append("detach")
         self.held.clear()
 
+    def set_balancing(self, container_id: str, options: Any) -> None:
+        self.balancing = options
+
     def announce_names(self, container_id: str) -> None:
         self.named = True
 
@@ -142,7 +148,7 @@ class FakeNetworks:
     def task_container(self, task_id: str) -> str:
         return next((each.container_id for each in self.held), "")
 
-    def has_other_backends(self, container_id: str) -> bool:
+    def has_other_backends(self, container_id: str, *, in_slot: bool = False) -> bool:
         return not self.alone
 
     async def count_connections(self, container_id: str) -> int:
@@ -254,7 +260,7 @@ class World:
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
     monkeypatch.setattr(
-        module, "listening_versions", lambda netns: {4} if netns == "/proc/1/ns/net" else set()
+        module, "listening_versions", lambda netns, _: {4} if netns == "/proc/1/ns/net" else set()
     )
     return World()
 
@@ -273,7 +279,7 @@ async def test_a_task_runs_and_is_announced_once_it_listens(world: World) -> Non
 async def test_a_task_that_does_not_listen_yet_has_only_its_names(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "listening_versions", lambda _: set())
+    monkeypatch.setattr(module, "listening_versions", lambda *_: set())
     monkeypatch.setitem(globals(), "FAST", replace(FAST, listen=3600))
     async with world.start():
         world.assign(task())
@@ -284,11 +290,78 @@ async def test_a_task_that_does_not_listen_yet_has_only_its_names(
 async def test_a_task_that_never_listens_is_announced_after_a_while(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "listening_versions", lambda _: set())
+    monkeypatch.setattr(module, "listening_versions", lambda *_: set())
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
         assert world.events[-1] == "serving"
+
+
+class Polls:
+    """A command that never listens."""
+
+    def __init__(self, monkeypatch, **timing):
+        self.count = 0
+        monkeypatch.setattr(module, "listening_versions", self)
+        monkeypatch.setitem(globals(), "FAST", replace(FAST, **timing))
+
+    def __call__(self, *_):
+        self.count += 1
+        return set()
+
+
+@pytest.mark.parametrize("meanwhile", ["its endpoints vanish", "the agent restarts"])
+async def test_a_task_that_crashes_before_it_listens_never_runs(world, monkeypatch, meanwhile):
+    Polls(monkeypatch, listen=3600)
+    async with contextlib.AsyncExitStack() as agent:
+        await agent.enter_async_context(world.start())
+        world.assign(task())
+        await until(lambda: world.networks.named)
+        if meanwhile == "the agent restarts":
+            await agent.aclose()
+            await agent.enter_async_context(world.start())
+        else:
+            world.networks.held.clear()
+        for _ in range(2):
+            world.networks.named = False
+            await until(lambda: world.networks.named or "RUNNING" in world.session.states)
+        world.runtime.end(ID, 1)
+        await world.reached("FAILED")
+    assert "RUNNING" not in world.session.states
+
+
+PUBLISHED = Endpoint(ports=(PortConfig(target_port=80, published_port=8080),))
+
+
+async def test_a_slow_server_does_not_replace_one_that_serves(world, monkeypatch):
+    polls = Polls(monkeypatch, listen=0, takeover=3600)
+    async with world.start():
+        world.assign(task(endpoint=PUBLISHED))
+        await until(lambda: polls.count > 3)
+        assert "RUNNING" not in world.session.states
+        world.networks.alone = True
+        await world.reached("RUNNING")
+
+
+async def test_the_wait_for_a_slow_server_is_limited(world, monkeypatch):
+    Polls(monkeypatch, listen=0, takeover=0.01)
+    async with world.start():
+        world.assign(task(endpoint=PUBLISHED))
+        await world.reached("RUNNING")
+        assert world.events[-1] == "serving"
+
+
+async def test_a_running_task_follows_its_balancing_labels(world):
+    labels = {"overswarm.weight": "3", "overswarm.grace": "0"}
+    changed = task(service_annotations=Annotations(name="web", labels=labels))
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+        world.assign(changed)
+        await until(lambda: world.networks.balancing.weight == 3)
+        world.remove("t1")
+        await world.reached("SHUTDOWN")
+        assert world.runtime.graces == [0]
 
 
 @pytest.mark.parametrize(("code", "state"), [(0, "COMPLETE"), (3, "FAILED")])

@@ -1,0 +1,81 @@
+"""Lets users and their tools restart the container of a task, which keeps its addresses.
+
+An engine announces a restart only when it is over. Until then, it looks like the command's end,
+except that the engine was asked to send a signal first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from typing import Any, Final
+
+from agent.engines.detect import Event
+from agent.tasks.host import ImageHost
+from agent.watched import Watched
+
+RESTART_SECONDS: Final = 1.0
+"""Time for an engine to begin starting a container that it has stopped. It needs milliseconds,
+and then does not describe the container until the start is over."""
+
+
+class RestartWatch:
+    """Tells the restart of one container from its end.
+
+    Attributes:
+        count: the restarts that were noticed; None once the task has ended.
+    """
+
+    def __init__(self, host: ImageHost) -> None:
+        self.count: Watched[int | None] = Watched(0)
+        self._host = host
+        self._held = contextlib.ExitStack()
+        self._events: asyncio.Queue[Event] | None = None
+        self._state: Mapping[str, Any] = {}
+        self._started_at = ""
+        self._was_signalled = False
+
+    @property
+    def has_begun(self) -> bool:
+        return self._events is not None
+
+    def begin(self, container_id: str, *needs: contextlib.AbstractContextManager[None]) -> None:
+        """Watch a started container, and hold what another start needs until :meth:`end`."""
+        self._events = self._held.enter_context(self._host.engine.events(container_id))
+        for need in needs:
+            self._held.enter_context(need)
+
+    def end(self) -> None:
+        self._held.close()
+        self.count.set(None)
+
+    def note(self, state: Mapping[str, Any]) -> None:
+        """Take in the ``State`` of the engine's latest description."""
+        self._state = {key: state.get(key) for key in ("StartedAt", "StoppedByUser")}
+        while self._events is not None and not self._events.empty():
+            self._was_signalled |= self._events.get_nowait().action == "kill"
+
+    @property
+    def may_return(self) -> bool:
+        """Whether the container was stopped through its engine."""
+        return self._was_signalled or bool(self._state.get("StoppedByUser"))  # Podman
+
+    def take_restart(self) -> bool:
+        """Return whether the running container has started again since the last call."""
+        earlier, self._started_at = self._started_at, self._state["StartedAt"] or ""
+        if earlier in {"", self._started_at} or self.count.value is None:
+            return False
+        self._was_signalled = False
+        self.count.set(self.count.value + 1)
+        return True
+
+    async def reconnected(self, container_id: str) -> None:
+        """Wait until the container's endpoints change. Podman's ``wait`` can miss a restart."""
+        networks = self._host.networks
+
+        def endpoint_ids() -> list[str]:
+            return [attachment.endpoint_id for attachment in networks.attachments(container_id)]
+
+        before = endpoint_ids()
+        await networks.changes.until(lambda: endpoint_ids() != before)
