@@ -13,6 +13,8 @@ PREFER: Final = "overswarm.prefer"
 WEIGHT: Final = "overswarm.weight"
 GRACE: Final = "overswarm.grace"
 
+KEYS: Final = (AFFINITY, PREFER, WEIGHT, GRACE)
+
 MAX_WEIGHT: Final = 16
 MAX_GRACE: Final = 3600
 

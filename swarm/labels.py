@@ -48,7 +48,6 @@ class Change(Enum):
     AT_ONCE = "applies at once"
     REPLACES_TASKS = "replaces the tasks that it affects"
     FIRST_REPLACES_TASKS = "applies at once; adding the label replaces the tasks"
-    NEW_TASKS = "applies to new tasks only"
     NEXT_RUN = "applies from the next run"
     FIXED = "needs a new network"
     INTERNAL = "is made by Overswarm"
@@ -91,7 +90,7 @@ def _alone(parse: Callable[[Mapping[str, str]], object]) -> Parser:
 
 def _balancing(key: str, values: str, meaning: str) -> Label:
     parse = _alone(balancing.parse)
-    return Label(key=key, parse=parse, change=Change.NEW_TASKS, values=values, meaning=meaning)
+    return Label(key=key, parse=parse, change=Change.AT_ONCE, values=values, meaning=meaning)
 
 
 def _addressing(key: str, suffix: str, values: str, meaning: str) -> Label:
@@ -281,6 +280,11 @@ LABELS: Final = (
         Place.NETWORK,
     ),
     _internal("overswarm.task", "the task whose addresses it gets", Place.ENDPOINT_OPTION),
+    _internal(
+        contract.DERIVED_MAC_OPTION,
+        "keeps the MAC address after a migration",
+        Place.ENDPOINT_OPTION,
+    ),
 )
 
 SETTINGS: Final = tuple(label for label in LABELS if label.change is not Change.INTERNAL)

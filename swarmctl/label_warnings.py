@@ -9,7 +9,7 @@ from swarm import addressing
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError
-from swarm.labels import PREFIX, Change, Label, Place, find
+from swarm.labels import PREFIX, Label, Place, find
 from swarmctl.label_spelling import meant_setting
 
 
@@ -54,19 +54,6 @@ def unknown_labels(
             reason = _correction(key, value, meant, place) if meant else "there is no such setting"
             is_mistake = meant is not None and meant.is_setting(_respelt(key, meant), value)
             yield IgnoredLabel(key, f"{kind} {shown} has no effect: {reason}", is_mistake)
-
-
-def deferred_changes(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> Iterator[str]:
-    """Yield a warning for each label that an update changes, but not in the running tasks."""
-    if old.task != new.task:
-        return
-    changed = set(old.annotations.labels.items()) ^ set(new.annotations.labels.items())
-    for key in sorted(dict(changed)):
-        if (label := find(key, Place.SERVICE)) and label.change is Change.NEW_TASKS:
-            yield (
-                f"the change of label {key} {label.change.value}: replace the running ones with"
-                f" 'swarm service update --force {new.annotations.name}'"
-            )
 
 
 def _respelt(key: str, meant: Label) -> str:

@@ -20,7 +20,18 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from manager.cluster.runtime_spec import FileReference, files_of
-from swarm.model import Config, Meta, Node, Secret, Task, TaskState, TaskStatus
+from swarm import balancing
+from swarm.model import (
+    Annotations,
+    Config,
+    Meta,
+    Node,
+    Secret,
+    Service,
+    Task,
+    TaskState,
+    TaskStatus,
+)
 
 MILLISECOND: Final = 1_000_000
 ADDRESS_DELAY: Final = 150 * MILLISECOND
@@ -70,12 +81,18 @@ def is_assigned(task: Task | None, node_id: str) -> bool:
     return task is not None and task.node_id == node_id and task.status.state >= TaskState.ASSIGNED
 
 
+def live_labels(service: Annotations) -> dict[str, str]:
+    """Return the labels of a service that its running tasks follow."""
+    return {key: service.labels[key] for key in balancing.KEYS if key in service.labels}
+
+
 class AssignmentFeed:
     """Decides what one node is sent on its two streams, and when.
 
     Args:
         node_id: the node.
         file_of: returns a secret or config; None if it was deleted.
+        service_of: returns a service by its id, likewise.
         address_delay: the time between an address and the tasks that need it.
     """
 
@@ -84,10 +101,12 @@ class AssignmentFeed:
         node_id: str,
         file_of: Callable[[FileReference], Secret | Config | None] = lambda _: None,
         *,
+        service_of: Callable[[str], Service | None] = lambda _: None,
         address_delay: int = ADDRESS_DELAY,
     ) -> None:
         self._node_id = node_id
         self._file_of = file_of
+        self._service_of = service_of
         self._address_delay = address_delay
         self._addresses: dict[str, tuple[str, int]] = {}  # network -> (address, when it was sent)
         self._sequence = 0  # 0: the stream has had no message yet
@@ -154,7 +173,7 @@ class AssignmentFeed:
         if ready > now:
             return ready
         self._changed = {}
-        return self._message(assigned, ())
+        return self._message(map(self._relabelled, assigned), ())
 
     def incremental(
         self, task_of: Callable[[str], Task | None], addresses: Mapping[str, str], now: int
@@ -168,7 +187,7 @@ class AssignmentFeed:
         removals: list[str] = []
         delayed: dict[str, int] = {}  # task -> when it can be sent
         for task_id in self._changed:
-            task = task_of(task_id)
+            task = (stored := task_of(task_id)) and self._relabelled(stored)
             if len(updates) + len(removals) == BATCH_SIZE:
                 delayed[task_id] = now
             elif task is None or not is_assigned(task, self._node_id):
@@ -185,6 +204,20 @@ class AssignmentFeed:
             return min(delayed.values(), default=None)
         self._next_batch = now + BATCH_INTERVAL
         return self._message(updates, removals)
+
+    def _relabelled(self, task: Task) -> Task:
+        """Return a task with its service's current :func:`live_labels`.
+
+        The store keeps those from the task's creation, so that a change is one write for any
+        number of tasks. The tasks of a removed service stop with the labels that they last got.
+        """
+        own, service = task.service_annotations, self._service_of(task.service_id)
+        last = self._sent.get(task.id, task).service_annotations
+        current = live_labels(last if service is None else service.spec.annotations)
+        if current == live_labels(own):
+            return task
+        others = {key: value for key, value in own.labels.items() if key not in balancing.KEYS}
+        return replace(task, service_annotations=replace(own, labels=others | current))
 
     def _ready_at(self, task: Task, addresses: Mapping[str, str], now: int) -> int:
         """Return when a task can be sent: a while after the addresses it needs.

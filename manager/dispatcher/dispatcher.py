@@ -38,6 +38,7 @@ from manager.dispatcher.assignments import (
     AssignmentFeed,
     Assignments,
     is_assigned,
+    live_labels,
     load_balancers,
 )
 from manager.dispatcher.clones import Clones
@@ -63,6 +64,7 @@ from swarm.model import (
     NodeStatus,
     Peer,
     Secret,
+    Service,
     Task,
     TaskStatus,
     WeightedPeer,
@@ -177,7 +179,7 @@ class Dispatcher:
         self._expired = {}
         self._engine_keys = {}  # another leader may have sent newer ones
         self._running = True
-        changes = ChangeFeed(self._store, Cluster, Node, Task)
+        changes = ChangeFeed(self._store, Cluster, Node, Service, Task)
         log.info("dispatcher.started")
         try:
             self._take_over()
@@ -411,7 +413,9 @@ class Dispatcher:
         if node_id in self._streams:
             self._streams[node_id].close(StaleError("the node opened another session"))
         delay = 0 if runs_own_agent(description) else ADDRESS_DELAY
-        feed = AssignmentFeed(node_id, self._file_of, address_delay=delay)
+        feed = AssignmentFeed(
+            node_id, self._file_of, service_of=self._service_of, address_delay=delay
+        )
         streams = self._streams[node_id] = _Streams(
             node_id=node_id, session_id=session_id, feed=feed
         )
@@ -503,9 +507,12 @@ class Dispatcher:
         match change.item:
             case Task():
                 for task in (change.old, change.new):
-                    if isinstance(task, Task) and (streams := self._streams.get(task.node_id)):
-                        streams.feed.task_changed(task.id)
-                        streams.assignments_changed.set()
+                    if isinstance(task, Task):
+                        self._task_changed(task)
+            case Service(id=service_id, spec=spec) if isinstance(change.old, Service):
+                if live_labels(spec.annotations) != live_labels(change.old.spec.annotations):
+                    for task in self._store.view.tasks.by_service(service_id):
+                        self._task_changed(task)
             case Node(id=node_id) if change.new is None:
                 self._apply_heartbeat_period()
                 self._sessions.forget(node_id)
@@ -522,6 +529,14 @@ class Dispatcher:
             case Cluster():
                 self._apply_heartbeat_period()
                 self.managers_changed()
+
+    def _task_changed(self, task: Task) -> None:
+        if streams := self._streams.get(task.node_id):
+            streams.feed.task_changed(task.id)
+            streams.assignments_changed.set()
+
+    def _service_of(self, service_id: str) -> Service | None:
+        return self._store.view.services.get(service_id)
 
     def _apply_heartbeat_period(self) -> None:
         view = self._store.view

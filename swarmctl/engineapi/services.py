@@ -21,7 +21,6 @@ from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
 from swarmctl.engineapi.request import Call, answer, answer_list, labels_of, read_spec
 from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
 from swarmctl.engineapi.sticky import is_deployment, protect_data, unstick_warnings
-from swarmctl.label_warnings import deferred_changes
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
@@ -98,7 +97,6 @@ async def update(call: Call) -> web.Response:
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
     warnings += _job_warnings(spec) + await rule_warnings(call, spec)
-    warnings += deferred_changes(service.spec, spec)
     warnings += await protect_data(call, spec, service.spec)
     if is_deployment(call, spec):
         warnings += _resume_warnings(service.spec, spec)

@@ -136,6 +136,69 @@ def test_a_task_is_one_container_with_its_networks_ports_and_names(swarm: Swarm)
         assert "not manually attachable" in refused.stderr
 
 
+@pytest.mark.distribution
+def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Path) -> None:
+    """First its container is restarted, then its node's daemon, then the container again."""
+    lab, log = swarm.hosts.lab, tmp_path / "log"
+    container = swarm.create(
+        "web", "--network", "front", "--label", "overswarm.outbound=none",
+        "-p", "8095:80", "-p", "mode=host,published=8096,target=80",
+        IMAGE, "sh", "-c", "echo started; exec httpd -f -h /www", host="w1",
+    )  # fmt: skip
+    task = swarm.docker("service", "ps", "-q", "web")
+
+    def restart() -> None:
+        swarm.docker("restart", container, host="w1")
+        pid = int(swarm.docker("inspect", "-f", "{{.State.Pid}}", container, host="w1"))
+        eventually(lambda: swarm.inspect(task)["Status"]["ContainerStatus"]["PID"], pid)
+        for host, port in (("m1", 8095), ("w1", 8096)):
+            url = f"http://{swarm.address(host)}:{port}/"
+            swarm.hosts.until_served("m1", url, "hello from docker\n")
+
+    api = f"unix://{lab.state.run_dir('m1')}/docker.sock"
+    follow = ["docker", "-H", api, "service", "logs", "--raw", "--follow", "--tail", "1", "web"]
+    with log.open("w") as output, subprocess.Popen(follow, stdout=output) as follower:
+        try:
+            eventually(log.read_text, "started\n")
+            restart()
+            eventually(log.read_text, "started\nstarted\n")
+            stop(lab, "w1")
+            swarm.engine("w1", "exec", container, "sh", "-c", "busybox seq 2 >/proc/1/fd/1")
+            lab.start("w1")
+            eventually(log.read_text, "started\nstarted\n1\n2\n")
+            restart()
+            eventually(log.read_text, "started\nstarted\n1\n2\nstarted\n")
+        finally:
+            follower.kill()
+    assert swarm.docker("service", "ps", "-q", "web") == task
+
+
+def test_running_tasks_follow_a_new_balancing_label(swarm: Swarm) -> None:
+    script = "hostname >/www/index.html; exec httpd -f -h /www"
+    client = swarm.create("web", "--network", "front", IMAGE, "sh", "-c", script)
+    swarm.docker("service", "scale", "-d", "web=2")
+
+    def backends() -> set[str]:
+        fetch = "for _ in $(busybox seq 30); do wget -qO- http://web/; done"
+        return set(swarm.docker("exec", client, "sh", "-c", fetch).split())
+
+    both = eventually(backends, lambda seen: len(seen) == 2)
+    swarm.docker("service", "update", "-d", "--label-add", "overswarm.affinity=client", "web")
+    eventually(backends, lambda seen: len(seen) == 1)
+    swarm.docker("service", "update", "-d", "--label-rm", "overswarm.affinity", "web")
+    eventually(backends, both)
+
+
+def test_start_first_keeps_the_old_task_if_the_new_one_never_listens(swarm: Swarm) -> None:
+    """The new one opens another port, and crashes after the time that other tasks get."""
+    script = '[ "$TYPO" ] || exec httpd -f; httpd -p 9090; sleep 4; exit 1'
+    order = ("--update-order", "start-first", "--update-failure-action", "rollback")
+    good = swarm.create("web", "-p", "8097:80", *order, IMAGE, "sh", "-c", script)
+    swarm.docker("service", "update", "-d", "--env-add", "TYPO=1", "web")
+    swarm.eventually("rollback_completed", "service", "inspect", "web")
+    assert swarm.docker("ps", "-q", "-f", "name=^web") == good
+
+
 def test_a_service_without_tasks_keeps_its_name(swarm: Swarm) -> None:
     swarm.docker(
         "service", "create", "-d", "--name", "idle", "--no-resolve-image", "--replicas", "0",
@@ -239,6 +302,10 @@ def test_a_task_gets_the_gpu_of_a_labelled_engine(swarm: Swarm) -> None:
     container = swarm.create("gpu", *wishes, *WEB)
     assert "DOCKER_RESOURCE_GPU=first" in swarm.inspect(container)["Config"]["Env"]
     engine = swarm.inspect("m1")["Description"]["Engine"]
+    release = swarm.engine("m1", "version", "--format", "{{.Server.Version}}").stdout.strip()
+    columns = ("--format", "{{.EngineVersion}} {{.OverswarmVersion}}", "-f", "name=m1")
+    listed = swarm.hosts.lab.run("m1", "swarm", "node", "ls", *columns).stdout
+    assert listed.split() == [release, engine["Labels"]["overswarm.version"]]
     plugins = {(each["Type"], each["Name"]) for each in engine["Plugins"]}
     assert {("Volume", "local"), ("Log", "json-file"), ("Network", "macvlan")} <= plugins
 
@@ -348,8 +415,8 @@ def test_etcd_finds_its_peers_by_hostname(swarm: Swarm) -> None:
 
 
 NAME_SERVER = """
-import socket, dns.message, dns.rrset
-zone = {"ldap.corp.test.": "198.51.100.7", "nas.": "198.51.100.8"}
+import socket, sys, dns.message, dns.rrset
+zone = {"ldap.corp.test.": "198.51.100.7", "nas.": "198.51.100.8", "api.corp.test.": sys.argv[1]}
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 server.bind(("", 53))
 while True:
@@ -363,16 +430,24 @@ while True:
 
 def test_a_name_server_on_the_overlay(swarm: Swarm) -> None:
     create = ("swarm", "service", "create", "-d", "--name", "ns", "--network", "front")
-    swarm.hosts.lab.run("m1", *create, "--", sys.executable, "-c", NAME_SERVER).check_returncode()
+    server = (sys.executable, "-c", NAME_SERVER, swarm.address("m1"))
+    swarm.hosts.lab.run("m1", *create, "--", *server).check_returncode()
     vip = swarm.docker("service", "inspect", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}", "ns")
     dns = ("--dns", vip.partition("/")[0], "--dns-search", "corp.test")
     client = swarm.create("client", "--network", "front", *dns, *WEB, host="w1")
+    rule = ("--label", "overswarm.outbound=all to api.corp.test")
+    limited = swarm.create("limited", "--network", "front", *dns, *rule, *WEB, host="w1")
     for name, answer in (
         ("ldap", r"198\.51\.100\.7"),
         ("nas.", r"198\.51\.100\.8"),
         ("ns.", r"10\.66\."),
     ):
-        swarm.eventually(answer, "exec", client, "nslookup", "-type=a", name, host="w1")
+        for container in (client, limited):
+            swarm.eventually(answer, "exec", container, "nslookup", "-type=a", name, host="w1")
+    ping = ("exec", limited, "ping", "-c1", "-W1", swarm.address("m1"))
+    assert swarm.engine("w1", *ping).returncode
+    swarm.docker("exec", limited, "nslookup", "-type=a", "api.corp.test.", host="w1")
+    swarm.eventually("1 packets received", *ping, host="w1")
 
 
 def test_tasks_use_a_subnet_that_was_added_later(swarm: Swarm) -> None:

@@ -231,7 +231,7 @@ ACCEPTED = (
     (f"{IDLE} --stop-signal '' true", "without an image"),
     ("service create --name web --image a --replicas 0", ""),
     ("service update web", ""),
-    ("service update --label-add overswarm.weight=2 web", "applies to new tasks only"),
+    ("service update --label-add overswarm.weight=2 web", ""),
     ("service update --image '' --env-add A=1 web", ""),
     ("service update --rollback --replicas 5 web", "--replicas has no effect with --rollback"),
     ("network create --opt com.docker.network.enable_ipv6=false n1", "--ipv6 decides"),
