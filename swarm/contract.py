@@ -7,10 +7,7 @@ agree on beyond the protobuf definitions is defined here, once. Short commands i
 from __future__ import annotations
 
 from enum import IntEnum
-
-TYPE_CHECKING = False  # short commands do not import typing
-if TYPE_CHECKING:
-    from typing import Final
+from typing import Final
 
 # Ports
 
