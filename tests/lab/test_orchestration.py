@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -70,11 +71,11 @@ def running_on(hosts: DockerLab, service: str) -> list[str]:
 
 
 def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None:
-    def deploy(labels: dict[str, str]) -> None:
+    def deploy(labels: dict[str, str]) -> str:
         script = f"printf x >>/data/starts; echo starts=$$(cat /data/starts); {IDLE}"
         db = {"command": ["sh", "-c", script], "volumes": ["data:/data"]}
         services = {"db": db | {"deploy": {"labels": labels}}}
-        hosts.docker("m1", *deploy_command(tmp_path, services, volumes={"data": {}}))
+        return swarm(hosts, *deploy_command(tmp_path, services, volumes={"data": {}}))
 
     def has_logged(line: str) -> bool:
         return line in logs(hosts, "app_db").splitlines()
@@ -93,8 +94,18 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
     report = hosts.lab.run("m1", "swarm", "doctor", f"--state-dir={state_dir}", "--format=json")
     assert "service app_db writes to app_data on its node" in report.stdout
 
-    deploy({"overswarm.sticky": "true"})
-    wait_for_the_node()
+    rehearsal = swarm(hosts, "node", "update", "--availability=drain", "--dry-run", "w1")
+    assert "app_db.1 move m1 it leaves app_data behind" in " ".join(rehearsal.split())
+    warning = set_availability(hosts, "w1", "drain")
+    eventually(lambda: running_on(hosts, "app_db"), ["m1"])
+    for command in re.findall("'swarm (.*?)'", warning):  # it must work even this late
+        swarm(hosts, *command.split())
+    assert "app_db stays sticky" in deploy({})
+    hosts.docker("m1", "service", "rm", "app_db")
+    homes = swarm(hosts, "service", "homes", "--format={{.Name}} {{.Node}} {{.Status}}", "app_db")
+    assert homes == "app_db.1 w1 node is drained; the service was removed\n"
+    deploy({})
+    eventually(lambda: "waiting for node w1" in "".join(tasks(hosts, "app_db", "{{.Error}}")), True)
     set_availability(hosts, "w1", "active")
     eventually(lambda: has_logged("starts=xx"), True)
     eventually(lambda: running_on(hosts, "app_db"), ["w1"])
@@ -102,8 +113,8 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
     wait_for_the_node()
     swarm(hosts, "service", "release", "app_db.1", "--to", "m1")
     eventually(lambda: running_on(hosts, "app_db"), ["m1"])
-    swarm(hosts, "service", "update", "--sticky=false", "app_db")
-    swarm(hosts, "service", "update", "--label-rm", "overswarm.sticky", "app_db")
+    hosts.docker("m1", "service", "update", "-d", "--label-rm", "overswarm.sticky", "app_db")
+    assert swarm(hosts, "service", "homes", "-q") == ""
     assert "app_db writes to app_data on its node" in set_availability(hosts, "m1", "drain")
 
 
@@ -214,7 +225,7 @@ def test_a_job_runs_on_its_schedule(hosts: DockerLab, tmp_path: Path) -> None:
         "command": ["echo", "tock"],
         "deploy": {"mode": "replicated-job", "labels": labels, "restart_policy": policy},
     }
-    hosts.docker("m1", *deploy_command(tmp_path, {"tick": tick}))
+    hosts.docker("m1", *deploy_command(tmp_path, {"tick": tick}), "--detach=false")
     assert "-02-28T15:00:00" in status()["NextExecution"]
     assert "LastExecution" not in status()
 
@@ -224,3 +235,13 @@ def test_a_job_runs_on_its_schedule(hosts: DockerLab, tmp_path: Path) -> None:
     eventually(lambda: "tock" in logs(hosts, "app_tick"), True)
     shown = " ".join(swarm(hosts, "service", "inspect", "--pretty", "app_tick").split())
     assert "Last result: completed Next run: 2" in shown
+
+    update = ("service", "update", "--detach=false", "app_tick")
+    assert "schedule is paused" in swarm(hosts, *update, "--schedule-paused")
+    hanging = ("--force", "--schedule-timeout=1s", "--stop-signal=KILL", "--args=sleep 1000")
+    result = hosts.lab.run("m1", "swarm", *update, *hanging)
+    assert result.returncode == 1
+    assert "it exceeded its time limit of 1s" in result.stderr
+    shown = " ".join(swarm(hosts, "service", "inspect", "--pretty", "app_tick").split())
+    assert "Next run: paused Last success: 2" in shown
+    assert "app_tick resumes" in swarm(hosts, *deploy_command(tmp_path, {"tick": tick}))
