@@ -162,6 +162,7 @@ class Driver:
         self._leases: list[_Lease] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
         self._renames: dict[str, _Rename] = {}
+        self._mac_changes: dict[str, asyncio.Event] = {}  # set once dockerd is done with the link
 
     @property
     def calls(self) -> Mapping[str, Call]:
@@ -329,6 +330,8 @@ class Driver:
         else:
             attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
         self._leases = [each for each in self._leases if each is not lease]
+        if lease.derives_mac and attachment.mac != lease.mac:
+            self._mac_changes[endpoint_id] = asyncio.Event()
         self.await_interface(networks, docker_network, attachment, lease.mac)
         names = {"SrcName": interface, "DstPrefix": name_prefix(lease.interface, endpoint_id)}
         if lease.interface:
@@ -342,6 +345,8 @@ class Driver:
     async def _describe_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """From version 28 on, dockerd asks this after it has set the interface up, and before it runs the command."""
         endpoint_id = _text(request, "EndpointID")
+        if may_change := self._mac_changes.get(endpoint_id):
+            may_change.set()
         await self._edit_hosts_file(endpoint_id, unmap_address)
         rename = self._renames.get(endpoint_id)
         if rename is not None and netns_exists(rename.netns):
@@ -436,6 +441,8 @@ class Driver:
                 await networks.refresh_dns(attachment.container_id)
                 await networks.attach_expected(attachment.container_id)
                 name = await await_link(attachment.netns, mac or attachment.mac)
+                if may_change := self._mac_changes.get(attachment.endpoint_id):
+                    await may_change.wait()  # Docker 28 fails if the address changes earlier
             if (rename := self._renames.get(attachment.endpoint_id)) and rename.name != name:
                 name = await _renamed(attachment, name, rename)
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)
@@ -447,6 +454,7 @@ class Driver:
                 "endpoint.unfinished", container=attachment.container_name, reason=str(error)
             )
         finally:
+            self._mac_changes.pop(attachment.endpoint_id, None)
             self._end_rename(attachment.endpoint_id)
 
     def _end_rename(self, endpoint_id: str) -> None:

@@ -110,6 +110,26 @@ async def engine(world: World) -> AsyncIterator[Dockerd]:
             )
 
 
+async def test_a_migrated_container_gets_its_mac_back_once_dockerd_is_done(world, monkeypatch):
+    awaited = []
+
+    async def await_link(_, mac):
+        awaited.append(mac)
+        return "eth0"
+
+    monkeypatch.setattr(module, "await_link", await_link)
+    async with engine(world) as dockerd:
+        address = await dockerd.request_address()
+        await dockerd.create_endpoint(address, **{"overswarm.derived-mac": "true"})
+        await dockerd.join()
+        await until(lambda: awaited == [MAC])
+        assert [attachment.waiting for attachment in dockerd.networks.attachments()] == [True]
+        await dockerd.call("NetworkDriver.EndpointOperInfo", EndpointID=ENDPOINT)
+        await until(lambda: bool(dockerd.started))
+        (settled,) = world.dataplane.endpoints.values()
+        assert (settled.netns, settled.mac) == (SANDBOX, "02:42:0a:00:01:02")
+
+
 async def test_a_container_is_announced_once_it_has_its_interface(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
