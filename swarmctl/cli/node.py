@@ -36,7 +36,7 @@ _nodes_argument = click.argument(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, lazy={"wait": "swarmctl.cli.node_wait:wait"})
 def node() -> None:
     """Manage Swarm nodes."""
 
