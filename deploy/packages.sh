@@ -16,7 +16,7 @@
 #   bench   tools that the benchmarks compare against
 #   monitoring  Prometheus, for the test of the alerting rules
 #   discovery  keepalived and Avahi, for the tests of floating addresses and multicast
-#   hosts   containers that boot systemd, for the tests of reboots
+#   hosts   containers that boot systemd, and Ansible, for the tests of reboots and playbooks
 #   wireguard  WireGuard in user space, for its test
 #   browser a browser for the tests of the web page
 #   kernel  an emulated machine for the tests that need a stock kernel
@@ -100,8 +100,9 @@ for group in "$@"; do
     hosts)
       need systemd-container program systemd-nspawn
       need debootstrap program debootstrap
-      # For the package of an earlier release.
-      need python3-venv /usr/bin/python3 -c 'import venv, ensurepip'
+      need ansible-core program ansible-playbook
+      need ansible-lint program ansible-lint
+      need openssh-client program ssh
       ;;
     wireguard)
       need wireguard-go program wireguard-go

@@ -7,7 +7,7 @@ the other formats beside it.
 from __future__ import annotations
 
 import os
-import re
+import shutil
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -58,21 +58,17 @@ def package(request):
 
 @pytest.fixture(scope="session")
 def last_package(tmp_path_factory):
-    """The .deb of the last release, from its own script. To save time, it has no bytecode and is not stripped."""
-    source = tmp_path_factory.mktemp("release")
-    output_of("git", "archive", f"--output={source}/source.tar", LAST, cwd=PROJECT)
-    output_of("tar", "-xf", "source.tar", cwd=source)
-    script = source / "deploy/package.sh"
-    script.write_text(re.sub(r".*(-m compileall|-exec strip).*\n", "", script.read_text()))
-    # The script would take the newest build tools.
-    locked = re.findall(r"(?m)^\S+==\S+", (source / "deploy/requirements.txt").read_text())
-    (source / "constraints.txt").write_text("\n".join(locked))
-    variables = {
-        "PIP_CONSTRAINT": str(source / "constraints.txt"),
-        "PIP_COMPILE": "false",
-        "DPKG_DEB_COMPRESSOR_LEVEL": "1",
-    }
-    return Path(output_of("bash", script, source, env=os.environ | variables).splitlines()[-1])
+    """The .deb of the last release, from its own script. It is cached outside the checkout."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "overswarm"
+    cached = cache / f"release-{LAST[:8]}.deb"
+    if not cached.exists():
+        source = tmp_path_factory.mktemp("release")
+        output_of("git", "archive", f"--output={source}/source.tar", LAST, cwd=PROJECT)
+        output_of("tar", "-xf", "source.tar", cwd=source)
+        variables = os.environ | {"COMPRESSION": "1"}
+        built = output_of("bash", source / "deploy/package.sh", source, env=variables)
+        Path(shutil.move(built.splitlines()[-1], f"{cached}.{os.getpid()}")).rename(cached)
+    return cached
 
 
 @pytest.fixture(scope="session")
