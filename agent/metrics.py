@@ -27,6 +27,7 @@ from agent.member.running import RunningMember
 from agent.session.events import SessionPhase
 from swarm.errors import HostError, NotFoundError
 from swarm.flows import ALLOWED, AUDITED, REFUSED
+from swarm.job_health import last_success
 from swarm.net.sockets import join_address
 
 SCRAPE_TIMEOUT: Final = 5.0
@@ -141,6 +142,21 @@ def _cluster(status: ClusterStatus) -> Iterator[Metric]:
     wanted = {name: wanted for name, (_, wanted) in status.services.items()}
     yield _gauge("service_tasks_running", "Running tasks of a service.", running, "service")
     yield _gauge("service_tasks_wanted", "Tasks that should run.", wanted, "service")
+    failed = {name: has_failed for name, (_, has_failed) in status.jobs.items()}
+    yield _gauge("job_failed", "Whether a scheduled job's latest run failed.", failed, "service")
+    jobs = {name: job for name, (job, _) in status.jobs.items()}
+    yield _gauge(
+        "job_last_success_timestamp_seconds",
+        "When a scheduled job last succeeded; 0 if never.",
+        {name: (last_success(job) or 0) / 1e9 for name, job in jobs.items()},
+        "service",
+    )
+    yield _gauge(
+        "job_next_run_timestamp_seconds",
+        "When a scheduled job is due.",
+        {name: job.next_execution / 1e9 for name, job in jobs.items() if job.next_execution},
+        "service",
+    )
 
 
 def _session(running: RunningMember) -> Iterator[Metric]:

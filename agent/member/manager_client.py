@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 import grpc.aio
 
 from agent.session.service import manager_error
+from swarm.api import codec
 from swarm.api.docker.swarmkit import (
     ca_pb2,
     ca_pb2_grpc,
@@ -24,7 +25,10 @@ from swarm.api.docker.swarmkit import (
 )
 from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
 from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET
+from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
+from swarm.job_health import failure_of, is_scheduled
+from swarm.model import JobStatus, Service, Task
 from swarm.net import grpc_options
 
 UNLOCK_KEY_TIMEOUT: Final = 75.0
@@ -63,11 +67,13 @@ class ClusterStatus:
         ready: whether each node is ready, by host name.
         managers: whether each manager is reachable.
         services: running and wanted tasks of each service, by name.
+        jobs: the status of each scheduled job, and whether it has failed, by name.
     """
 
     ready: Mapping[str, bool]
     managers: tuple[bool, ...]
     services: Mapping[str, tuple[int, int]]
+    jobs: Mapping[str, tuple[JobStatus, bool]] = field(default_factory=dict)
 
 
 class ManagerClient:
@@ -145,6 +151,16 @@ class ManagerClient:
             tasks = await stub.ListServiceStatuses(
                 control_pb2.ListServiceStatusesRequest(services=names), timeout=STATUS_TIMEOUT
             )
+            jobs = {
+                message.id: codec.decode(Service, message)
+                for message in services.services
+                if message.HasField("job_status")
+            }
+            scheduled = {
+                names[job.id]: (status, bool(failure_of(job, await _tasks_of_run(stub, job))))
+                for job in jobs.values()
+                if (status := job.job_status) and is_scheduled(status)
+            }
         ready: dict[str, bool] = {}
         for (
             node
@@ -155,9 +171,13 @@ class ManagerClient:
             ready=ready,
             managers=tuple(_reachable_managers(nodes).values()),
             services={
-                names[each.service_id]: (each.running_tasks, each.desired_tasks)
+                names[each.service_id]: (
+                    each.running_tasks,
+                    _wanted(each, jobs.get(each.service_id)),
+                )
                 for each in tasks.statuses
             },
+            jobs=scheduled,
         )
 
     async def leave(self, timeout: float) -> None:  # noqa: ASYNC109  # passed on to gRPC
@@ -205,6 +225,28 @@ def merge_settings(
         spec.ca_config.ClearField("node_cert_expiry")
     spec.MergeFrom(given)
     return spec
+
+
+async def _tasks_of_run(stub: Any, job: Service) -> list[Task]:
+    if not (job.job_status and job.job_status.running):
+        return []
+    request = control_pb2.ListTasksRequest()
+    request.filters.service_ids.append(job.id)
+    answer = await stub.ListTasks(request, timeout=STATUS_TIMEOUT)
+    return [codec.decode(Task, task) for task in answer.tasks]
+
+
+def _wanted(
+    counts: control_pb2.ListServiceStatusesResponse.ServiceStatus, job: Service | None
+) -> int:
+    """Return how many tasks should be running now; Docker's count includes an idle job's."""
+    if job and job.job_status and is_scheduled(job.job_status) and not job.job_status.running:
+        return 0
+    if job is None or job.spec.replicated_job is None:
+        return counts.desired_tasks
+    return max(
+        min(counts.desired_tasks, job_size(job.spec).completions - counts.completed_tasks), 0
+    )
 
 
 def _reachable_managers(nodes: Sequence[objects_pb2.Node]) -> dict[str, bool]:

@@ -23,6 +23,20 @@ groups:
         annotations:
           summary: "{{ $labels.service }} lacks {{ $value }} containers"
           description: "'swarm service ps {{ $labels.service }}' says why."
+      - alert: OverswarmJobFailed
+        expr: max by (service) (overswarm_job_failed) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The scheduled job {{ $labels.service }} has failed"
+          description: "'swarm doctor' and 'swarm service logs {{ $labels.service }}' say why."
+      - alert: OverswarmJobOverdue
+        expr: time() - max by (service) (overswarm_job_next_run_timestamp_seconds) > 120
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The scheduled job {{ $labels.service }} is overdue"
+          description: "Its previous run may hang. 'swarm doctor' says why it has not started."
       - alert: OverswarmPathCut
         expr: overswarm_peer_silent == 1
         for: 2m

@@ -78,6 +78,10 @@ def test_rules_and_dashboard_have_data(tmp_path: Path) -> None:
         cluster.serve("m1", "one", "blue")
         cluster.serve("w1", "two", "blue")
         cluster.swarm("m1", "service", "create", "--name", "web", "--", "sleep", "1000")
+        job = ("--mode=replicated-job", "--restart-condition=none", "--schedule=0 0 29 2 *")
+        for name, program in (("good", "true"), ("bad", "false")):
+            cluster.swarm("m1", "service", "create", "-d", "--name", name, *job, program)
+        cluster.swarm("m1", "service", "update", "-d", "--force", "good")
         dashboard = json.loads((MONITORING / "dashboard.json").read_text())
         with _prometheus(lab, tmp_path, ("m1", "w1")):
             wanted = ["overswarm_session_active == 1", "overswarm_service_tasks_running == 1"]
@@ -85,6 +89,14 @@ def test_rules_and_dashboard_have_data(tmp_path: Path) -> None:
             for expression in wanted:
                 _await_result(lab, expression)
             assert _query(lab, 'ALERTS{alertstate="firing"}') == []
+            cluster.swarm("m1", "service", "update", "-d", "--force", "bad")
+            for expression in (
+                'ALERTS{alertname="OverswarmJobFailed",service="bad"}',
+                'overswarm_job_last_success_timestamp_seconds{service="bad"} == 0',
+                'overswarm_job_next_run_timestamp_seconds{service="good"} > time()',
+                'absent(ALERTS{service="good"})',  # an idle job is not incomplete
+            ):
+                _await_result(lab, expression)
             assert cluster.fetch("m1", "blue", "http://one:8080/").returncode != 0
             _await_result(
                 lab, 'ALERTS{alertname="OverswarmConnectionsRefused",network_name="blue"}'
@@ -100,3 +112,24 @@ def _await_result(lab: Lab, expression: str) -> None:
         return False
 
     wait_until(has_result, seconds=60, what=f"a result of {expression}")
+
+
+def test_a_job_is_overdue_when_its_time_stays_in_the_past(tmp_path: Path) -> None:
+    due = 'overswarm_job_next_run_timestamp_seconds{service="%s"}'
+    case = {
+        "interval": "1m",
+        "input_series": [
+            {"series": due % "stuck", "values": "60+0x10"},
+            {"series": due % "punctual", "values": "0+60x10"},
+        ],
+        "promql_expr_test": [
+            {
+                "expr": 'count by (service) (ALERTS{alertstate="firing"})',
+                "eval_time": "8m",
+                "exp_samples": [{"labels": '{service="stuck"}', "value": 1}],
+            }
+        ],
+    }
+    path = tmp_path / "rules.yml"
+    path.write_text(json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": [case]}))
+    subprocess.run(["promtool", "test", "rules", path], check=True)

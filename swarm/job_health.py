@@ -1,0 +1,59 @@
+"""Whether a job does its work, for findings and metrics alike. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from swarm.docker.jobs import job_size
+from swarm.model import JobStatus, Service, Task, TaskState
+
+COMPLETED: Final = "completed"
+
+
+def is_scheduled(status: JobStatus) -> bool:
+    return status.next_execution is not None or status.paused
+
+
+def last_success(status: JobStatus) -> int | None:
+    """Return when a run last succeeded. Release 0.3.0 recorded only the start of the last run."""
+    if status.last_success is None and status.last_result == COMPLETED and not status.running:
+        return status.last_execution
+    return status.last_success
+
+
+def failure_of(service: Service, tasks: Iterable[Task]) -> str:
+    """Return why the latest run of a job has failed or is failing; empty if it is not.
+
+    A failed run counts until a later one succeeds. ``tasks`` are the job's; between the runs of a
+    schedule, they are not needed.
+    """
+    status = service.job_status
+    if status is None:
+        return ""
+    if service.spec.replicated_job is not None and not job_size(service.spec).completions:
+        return ""
+    if (status.running or not is_scheduled(status)) and (error := _task_error(service, tasks)):
+        return error
+    if status.last_result in {"", COMPLETED}:
+        return ""
+    result = status.last_result.removeprefix("failed: ")
+    return f"{result} ({status.last_error})" if status.last_error else result
+
+
+def _task_error(job: Service, tasks: Iterable[Task]) -> str:
+    """Return the last error in a slot of this run that has not completed since."""
+
+    def slot(task: Task) -> int | str:
+        return task.slot if job.spec.global_job is None else task.node_id
+
+    iteration = job.job_status and job.job_status.job_iteration
+    of_run = [task for task in tasks if task.job_iteration == iteration]
+    completed = {slot(task) for task in of_run if task.status.state is TaskState.COMPLETE}
+    errors = [
+        (task.status.timestamp or 0, task.status.err or task.status.state.name.lower())
+        for task in of_run
+        if task.status.state in {TaskState.FAILED, TaskState.REJECTED}
+        and slot(task) not in completed
+    ]
+    return max(errors)[1] if errors else ""
