@@ -5,6 +5,7 @@ Source: SwarmKit ``api/control.proto`` and ``manager/controlapi``.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -54,11 +55,15 @@ from swarm.model import (
     Network,
     NetworkSpec,
     Node,
+    NodeRole,
     NodeSpec,
     Service,
     ServiceSpec,
     Task,
 )
+
+DEMOTION_SECONDS: Final = 10
+"""How long the removal of a node waits for its demotion."""
 
 _PREVIOUS: Final = pb.UpdateServiceRequest.PREVIOUS
 _SPECS: Final[Mapping[str, type[ServiceSpec | NetworkSpec]]] = {
@@ -292,10 +297,20 @@ class Control(FileCalls):
         self, request: pb.RemoveNodeRequest, caller: Caller
     ) -> pb.RemoveNodeResponse:
         node_id = required(request.node_id, "node ID")
+        await self._await_demotion(node_id)
         await self._client.write(
             caller, lambda tx: remove_node(tx, node_id, self._managers(), force=request.force)
         )
         return pb.RemoveNodeResponse()
+
+    async def _await_demotion(self, node_id: str) -> None:
+        """Let a demotion take effect, so that ``node demote && node rm`` works."""
+        for _ in range(DEMOTION_SECONDS * 10):
+            node = self._client.store.view.nodes.get(node_id)
+            is_demoted = node is not None and node.spec.desired_role is NodeRole.WORKER
+            if not is_demoted or node_id not in self._managers():
+                return
+            await asyncio.sleep(0.1)  # Poll: the group of managers is not in the store.
 
     def _with_manager_status(self, node: Node) -> Node:
         status = self._managers().get(node.id)
