@@ -22,7 +22,7 @@ MAX_DEVICES: Final = 64
 MAX_PATH: Final = 255
 
 _PATH: Final = re.compile(r"(/(?!\.\.?(/|\Z))[^/,:\s\x00-\x1f]+)+")
-_PERMISSIONS: Final = re.compile(r"(?!.*(.).*\1)[rwm]{1,3}")
+_PERMISSIONS: Final = re.compile(r"(?=.{1,3}\Z)(?!.*(.).*\1)[rwm]+")
 _ALL: Final = "rwm"
 
 

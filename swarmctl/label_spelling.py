@@ -12,6 +12,7 @@ from swarm.policy import ALLOW, MODE, OUTBOUND
 
 _FAMILY: Final = "overswarm"
 _MAX_KEY: Final = 100  # characters that are compared
+_MAX_PREFIX: Final = 3  # words among which our name may be, as in com.example.overswarm
 _RESTRICTIONS: Final = {
     **dict.fromkeys(("outbound", "egress"), OUTBOUND),
     **dict.fromkeys(("allow", "deny", "block", "inbound", "ingress", "rules"), ALLOW),
@@ -28,7 +29,7 @@ def meant_setting(key: str, value: str) -> Label | None:
     name, _, inline = key[:_MAX_KEY].partition(":")
     words = re.findall("[a-z0-9]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower()))
     is_rule = bool(_RULE_LIKE.search((value or inline).strip()))
-    for position, word in enumerate(words[:-1]):
+    for position, word in enumerate(words[:-1][:_MAX_PREFIX]):
         rest = words[position + 1 :]
         is_short = word == "swarm" and position == 0  # other tools use this prefix too
         if _closest(word, [_FAMILY]) or (is_short and is_rule):

@@ -3,11 +3,22 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
+from typing import Final
+
+MAX_LISTED: Final = 5
 
 
 def printable(text: str) -> str:
     """Replace control characters, with which another node could change the terminal."""
     return "".join(each if each.isprintable() else "?" for each in text)
+
+
+def listed(names: Iterable[str]) -> str:
+    """Join the first few names, and count the others."""
+    ordered = sorted(names, key=natural)
+    more = f" and {len(ordered) - MAX_LISTED} more" if ordered[MAX_LISTED:] else ""
+    return ", ".join(ordered[:MAX_LISTED]) + more
 
 
 def go_time(text: str) -> str:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 
@@ -26,6 +27,11 @@ class Check:
         text: what was found.
         fault: the kind of problem, if there is one.
         fix: what to do about it.
+        command: the part of ``fix`` that cures the problem when it is run on a manager.
+        title: a headline, if the text does not begin with one and a colon.
+        node: the id of the node that it is about.
+        service: likewise.
+        is_note: a warning about something that may be intended.
     """
 
     name: str
@@ -33,6 +39,24 @@ class Check:
     text: str
     fault: str = ""
     fix: str = ""
+    command: str = ""
+    title: str = ""
+    node: str = ""
+    service: str = ""
+    is_note: bool = False
+
+    def about(self, *, node: str = "", service: str = "") -> Check:
+        return replace(self, node=node, service=service)
+
+    def cured_by(self, command: str) -> Check:
+        """Set the command. ``tests/lab/test_advice.py`` must run every kind of them."""
+        return replace(self, command=command)
+
+
+def quoted_command(advice: str) -> str:
+    """Return the command that our own advice says to run. Never pass text from a node or a task."""
+    match = re.search(r"run '(swarm [^']+)'", advice)
+    return match[1] if match else ""
 
 
 def passed(name: str, text: str) -> Check:
@@ -45,6 +69,10 @@ def unknown(name: str, text: str) -> Check:
 
 def warning(name: str, text: str, fix: str, fault: str = "") -> Check:
     return Check(name=name, status=Status.WARNING, text=text, fault=fault, fix=fix)
+
+
+def note(name: str, text: str, fix: str, fault: str = "") -> Check:
+    return replace(warning(name, text, fix, fault), is_note=True)
 
 
 def failed(name: str, text: str, fix: str, fault: str = "") -> Check:

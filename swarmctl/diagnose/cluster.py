@@ -1,19 +1,23 @@
-"""Evaluates a cluster from what its nodes report about themselves and each other. Pure."""
+"""The findings about a cluster, for both ``swarm doctor`` and the web page. Pure."""
 
 from __future__ import annotations
 
 import ipaddress
+import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence, Sized
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Sized
+from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from swarm.contract import CLONE_PREFIX, ENGINE_PROBLEM_LABEL
-from swarm.facts import NodeFacts, ProbeFacts
-from swarm.model import ClientCertificate, Node, NodeState, Reachability
-from swarmctl.diagnose.check import Check, Status, failed, passed, warning
+from swarm.model import NodeState
+from swarmctl.diagnose.check import Check, Status, failed, note, passed, warning
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.confinement import judge_confinement
+from swarmctl.diagnose.members import judge_managers, judge_nodes
 from swarmctl.diagnose.path import judge_probe
+from swarmctl.diagnose.policy_findings import judge_specs
+from swarmctl.diagnose.services import judge_services
 
 SECOND: Final = 1_000_000_000
 DAY: Final = 24 * 3600 * SECOND
@@ -30,52 +34,15 @@ MIN_VALIDITY: Final = 7 * DAY
 """Nodes renew their certificates long before they expire."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Connection:
-    """A port of one node as another one sees it; ``error`` is empty if it is open."""
-
-    source: str
-    target: str
-    port: int
-    error: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClusterFacts:
-    """What is known about the cluster.
-
-    Attributes:
-        nodes: as managers see them, by host name; none on a worker.
-        problems: why nodes cannot work, as they say themselves, by host name; the caller reports these.
-        answers: the nodes' answers, by host name.
-        skews: how much their clocks are ahead of this one, in nanoseconds.
-        errors: why nodes have not answered.
-        connections: between this node and all others.
-        probes: tunnel probes, by source and target; in a large cluster only those of this node.
-        autolock: None if only managers know.
-        has_etcd: whether the swarm's state is in etcd, so that one manager is enough.
-        clients: certificates of schedulers and other programs.
-        now: the time, in nanoseconds since the epoch.
-    """
-
-    nodes: Mapping[str, Node] = field(default_factory=dict)
-    problems: Mapping[str, str] = field(default_factory=dict)
-    answers: Mapping[str, NodeFacts] = field(default_factory=dict)
-    skews: Mapping[str, int] = field(default_factory=dict)
-    errors: Mapping[str, str] = field(default_factory=dict)
-    connections: Sequence[Connection] = ()
-    probes: Mapping[tuple[str, str], ProbeFacts] = field(default_factory=dict)
-    autolock: bool | None = None
-    has_etcd: bool = False
-    clients: Sequence[ClientCertificate] = ()
-    now: int
-
-
 def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     """Yield a check for each subject, or for each problem with it."""
-    if facts.nodes:
-        yield from _or_passed(_judge_nodes(facts), "nodes", f"{_count(facts.nodes)} ready")
-        yield _judge_managers(list(facts.nodes.values()), has_etcd=facts.has_etcd)
+    if facts.outage:
+        fix = "start the other managers, or see docs/operations/managers.md"
+        title = "the state of the cluster cannot be read"
+        yield replace(failed("cluster", facts.outage, fix), title=title)
+    elif facts.nodes:
+        yield from _or_passed(judge_nodes(facts), "nodes", f"{_count(facts.nodes)} ready")
+        yield judge_managers(facts)
     facts = _without_cut_off_nodes(facts)
     count = _count(facts.answers)
     versions = Counter(each.version for each in facts.answers.values())
@@ -103,41 +70,25 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
             yield from _or_passed(problems, name, text if is_tested else "no other node was tested")
     yield from _judge_fast_path(facts)
     yield from _judge_warnings(facts)
+    yield from judge_confinement(facts.answers)
     yield from _judge_clients(facts)
     yield from _judge_exposure(facts)
     if facts.autolock is False:
-        yield warning(
-            "autolock",
-            "anyone with access to a manager's disk or backup can read the swarm's keys",
-            "swarm update --autolock=true",
-        )
-
-
-def judge_problem(check: str, node: str, problem: str) -> Check:
-    """Return the failure of a node that knows why it cannot work; its last sentence or clause is the remedy."""
-    cause, separator, remedy = problem.rpartition(". " if ". " in problem else ": ")
-    if not separator:
-        cause, remedy = problem, "see 'journalctl -u swarm' on that node"
-    return failed(check, f"{node} gets no tasks: {cause}", remedy, "cut-off")
-
-
-def judge_engine(node: str, problem: str) -> Check:
-    """Return the failure of a node whose container engine is down."""
-    cause, _, remedy = problem.partition(". ")
-    return failed("engine", f"{node} runs no images: {cause}", remedy or "start the engine")
-
-
-def _engine_labels(node: Node) -> Mapping[str, str]:
-    return node.description.engine.labels if node.description and node.description.engine else {}
-
-
-def _problem(node: Node) -> str:
-    return node.status.message if node.status.state is NodeState.DISCONNECTED else ""
+        text = "anyone with access to a manager's disk or backup can read the swarm's keys"
+        command = "swarm update --autolock=true"
+        yield note("autolock", text, command).cured_by(command)
+    if facts.services:
+        text = "no service lacks tasks, and no job has failed"
+        yield from _or_passed(judge_services(facts), "services", text)
+    yield from judge_specs(facts)
 
 
 def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:
     """Leave out nodes with a known problem such as NAT, whose effects would look like closed ports."""
-    known = {*facts.problems, *(name for name, node in facts.nodes.items() if _problem(node))}
+    known = {
+        *facts.problems,
+        *(name for name, node in facts.nodes.items() if node.status.state is not NodeState.READY),
+    }
     return replace(
         facts,
         answers={name: each for name, each in facts.answers.items() if name not in known},
@@ -159,42 +110,6 @@ def _or_passed(problems: Iterator[Check], name: str, text: str) -> Iterator[Chec
     yield from found or [passed(name, text)]
 
 
-def _judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
-    for name, node in facts.nodes.items():
-        if problem := _problem(node):
-            yield judge_problem("nodes", name, problem)
-        elif node.status.state is not NodeState.READY:
-            yield failed(
-                "nodes",
-                f"{name} is {node.status.state.name.lower()}: {node.status.message or 'no heartbeat'}",
-                f"on {name}: systemctl start swarm. If it will not return: swarm node rm --force {name}",
-            )
-        elif problem := _engine_labels(node).get(ENGINE_PROBLEM_LABEL, ""):
-            yield judge_engine(name, problem)
-        if node.status.message.startswith(CLONE_PREFIX):
-            cause, _, remedy = node.status.message.partition(". ")
-            yield failed("nodes", f"{name}: {cause}", remedy)
-
-
-def _judge_managers(nodes: Sequence[Node], *, has_etcd: bool) -> Check:
-    managers = [node.manager_status for node in nodes if node.manager_status is not None]
-    reachable = sum(each.reachability is Reachability.REACHABLE for each in managers)
-    spare = reachable - (1 if has_etcd else len(managers) // 2 + 1)
-    if reachable < len(managers):
-        return (warning if spare > 0 else failed)(
-            "managers",
-            f"only {reachable} of {len(managers)} can be reached; the swarm needs {reachable - spare}",
-            "start the daemons of the others, or demote them: 'swarm node ls' shows which",
-        )
-    if len(managers) == 2 and not has_etcd:
-        return warning(
-            "managers",
-            "there are 2, so the swarm cannot be changed while one of them is down",
-            "promote a third node, or demote one: 'swarm node promote NODE'",
-        )
-    return passed("managers", f"{reachable} reachable; {spare or 'none'} may fail")
-
-
 def _judge_errors(facts: ClusterFacts) -> Iterator[Check]:
     for name, error in facts.errors.items():
         yield failed("agents", f"{name}: {error}", f"on {name}: systemctl restart swarm")
@@ -208,7 +123,7 @@ def _judge_errors(facts: ClusterFacts) -> Iterator[Check]:
 def _judge_versions(versions: Counter[str]) -> Iterator[Check]:
     if len(versions) > 1:
         counts = ", ".join(f"{count} have {version}" for version, count in versions.most_common())
-        yield warning("versions", f"agents differ: {counts}", "finish the upgrade of all nodes")
+        yield note("versions", f"agents differ: {counts}", "finish the upgrade of all nodes")
 
 
 def _judge_clocks(facts: ClusterFacts) -> Iterator[Check]:
@@ -241,18 +156,24 @@ def _judge_clients(facts: ClusterFacts) -> Iterator[Check]:
     for each in facts.clients:
         left = (each.expiry or 0) - facts.now
         if 0 < left < MIN_CLIENT_VALIDITY:
+            name = shlex.quote(each.name)
+            rights = " --deploy" * each.deploy + (each.docker and f" --docker {each.docker}")
+            command = (
+                f"swarm client-cert revoke {name} && swarm client-cert create{rights}"
+                f" --out {name}-{(each.expiry or 0) // SECOND} {name}"
+            )
             yield warning(
                 "certificates",
                 f"client certificate {each.name} expires in {left // DAY} days",
-                f"swarm client-cert revoke {each.name}, and create it again",
-            )
+                f"run '{command}', and give the client its new files: the old ones stop working",
+            ).cured_by(command)
 
 
 def _judge_exposure(facts: ClusterFacts) -> Iterator[Check]:
     """Yield the nodes whose ports everybody can reach, unless there is a firewall. Nobody here can see that."""
     public = [name for name, each in facts.answers.items() if _is_public(each.advertise_addr)]
     if public:
-        yield warning(
+        yield note(
             "exposure",
             f"{', '.join(public)}: the swarm uses a public address",
             "configure a firewall to accept TCP 2377, TCP and UDP 7946, and UDP 4789 from your nodes only",
@@ -294,10 +215,11 @@ def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
                 f"open TCP and UDP 7946 between {name} and {', '.join(missing)}",
             )
         elif answer.gossip_health > 2:
-            yield warning(
+            yield note(
                 "gossip",
                 f"{name} is missing many probe replies (health score {answer.gossip_health})",
-                f"{name} is overloaded or losing packets: check its CPU load first",
+                f"unless other nodes are down, {name} is overloaded or losing packets: check its"
+                " CPU load first",
             )
     keys = {name: set(each.gossip_keys) for name, each in facts.answers.items() if each.gossip_keys}
     if keys and not set.intersection(*keys.values()):
@@ -362,7 +284,7 @@ def _judge_fast_path(facts: ClusterFacts) -> Iterator[Check]:
         elif not fix:  # it is turned off, or cannot work with this underlay
             yield passed("fastpath", text)
         else:
-            yield warning("fastpath", text, fix)
+            yield note("fastpath", text, fix)
 
 
 def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:
@@ -373,4 +295,4 @@ def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:
             hosts.setdefault(text, []).append(name)
     for text, names in hosts.items():
         problem, _, fix = text.rpartition(": " if ": " in text else ". ")
-        yield warning("host", f"{', '.join(names)}: {problem}", fix)
+        yield note("host", f"{', '.join(names)}: {problem}", fix)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import ENGINE_PROBLEM_PREFIX, GOSSIP_PORT, MANAGER_PORT
@@ -20,23 +21,18 @@ from swarm.facts import (
     Question,
     Target,
 )
-from swarm.local_data import risk_of
 from swarm.net.sockets import split_target
 from swarmctl.diagnose.check import Check, failed, passed, warning
-from swarmctl.diagnose.cluster import (
-    ClusterFacts,
-    Connection,
-    judge_cluster,
-    judge_engine,
-    judge_problem,
-)
+from swarmctl.diagnose.cluster import judge_cluster
+from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
+from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, with_answers
+from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.host import check_host
+from swarmctl.diagnose.members import judge_engine, judge_problem
 from swarmctl.diagnose.nodes import Nodes
-from swarmctl.diagnose.policy_findings import check_policy
-from swarmctl.text import natural
+from swarmctl.policy.cluster import read_specs
 
-QUICK_TIMEOUT: Final = 4.0
-"""Seconds for questions that need no packets."""
+MAX_POLICY_FINDINGS: Final = 10
 
 MAX_ALL_TUNNELS: Final = 50
 """Nodes up to which each tests its tunnels to all others."""
@@ -75,6 +71,7 @@ def examine(
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         text = f"version {info.version} is running; this host is not part of a swarm"
         yield passed("daemon", text)
+        yield from judge_confinement(_ask_this_host(client))
         return
     if info.problem:
         yield judge_problem("daemon", "this node", info.problem)
@@ -91,64 +88,53 @@ def examine(
     for text in info.error.split("; ") if nodes.limit else ():  # else the managers tell
         if text.startswith(ENGINE_PROBLEM_PREFIX):
             yield judge_engine("this node", text)
-    if nodes.limit and info.manager:
-        yield failed(
-            "cluster", nodes.limit, "start the other managers, or see docs/operations/managers.md"
-        )
-    elif nodes.limit:
+    if nodes.limit and not info.manager:
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
-    yield from judge_cluster(_collect(client, nodes, progress))
-    for service in () if nodes.limit else client.services():
-        if risk := risk_of(service.spec, nodes.all):
-            name = service.spec.annotations.name
-            fix = f"swarm service update --sticky {name}, or --sticky=false if it may move"
-            yield warning("data", risk, fix)
-    if not nodes.limit:
-        yield from check_policy(client)
+    yield from _shortened(judge_cluster(_collect(client, nodes, progress)))
+
+
+def _ask_this_host(client: Client) -> dict[str, NodeFacts]:
+    """Ask a daemon that is not part of a swarm, and may still run containers."""
+    question = codec.encode(Question(node=NodeQuestion()))
+    try:
+        answer = client.local.Diagnose(question, timeout=QUICK_TIMEOUT)
+    except SwarmError:  # an earlier release without a state directory
+        return {}
+    return {answer.node.hostname: codec.decode(NodeFacts, answer.node)}
+
+
+def _shortened(checks: Iterable[Check]) -> Iterator[Check]:
+    count = 0
+    for check in checks:
+        count += check.name == "policy"
+        if check.name != "policy" or count <= MAX_POLICY_FINDINGS:
+            yield check
+    if count > MAX_POLICY_FINDINGS:
+        yield warning(
+            "policy", f"and {count - MAX_POLICY_FINDINGS} more", "run 'swarm policy check'"
+        )
 
 
 def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> ClusterFacts:
-    """Ask all nodes about themselves, then test the paths between this node and the others."""
+    """Read the cluster's state, ask all nodes about themselves, and test the paths between them."""
     progress("Asking the nodes")
-    start = time.time_ns()
-    answers: dict[str, NodeFacts] = {}
-    errors: dict[str, str] = {}
-    skews: dict[str, int] = {}
-    for answer in nodes.ask(Question(node=NodeQuestion()), timeout=QUICK_TIMEOUT):
-        facts = answer.facts.node
-        if facts is not None:
-            answers[answer.node_id] = facts
-            skews[answer.node] = _skew(facts.time or 0, start, time.time_ns())
-        elif not answer.unasked:
-            errors[answer.node] = answer.error
+    facts = read_cluster(client, nodes)
+    if not nodes.limit:
+        facts = replace(
+            facts,
+            services={service.id: service for service in client.services()},
+            tasks=client.tasks(),
+            spec_findings=list(read_specs(client).findings()),
+        )
+    facts = with_answers(facts, nodes)
     progress("Testing the paths to the other nodes")
+    ids = {nodes.name(node_id): node_id for node_id in (nodes.local, *(it.id for it in nodes.all))}
+    answers = {ids.get(name, name): answer for name, answer in facts.answers.items()}
     connections, probes = _test_paths(client, nodes, answers)
-    cluster = None if nodes.limit else client.cluster()
-    info = client.info()
-    return ClusterFacts(
-        problems={nodes.name(nodes.local): info.problem} if info.problem else {},
-        nodes={nodes.name(node.id): node for node in nodes.all},
-        answers={
-            nodes.name(node_id): answers[node_id]
-            for node_id in sorted(answers, key=lambda each: natural(nodes.name(each)))
-        },
-        skews=skews,
-        errors=errors,
-        connections=connections,
-        probes=probes,
-        autolock=cluster.spec.encryption_config.auto_lock_managers if cluster else None,
-        has_etcd=info.log == "etcd",
-        clients=cluster.client_certificates if cluster else (),
-        now=time.time_ns(),
-    )
-
-
-def _skew(there: int, start: int, end: int) -> int:
-    """Return by how much a clock that was read between two times is certainly ahead or behind."""
-    if there > end:
-        return there - end
-    return min(there - start, 0)
+    problem = client.info().problem
+    problems = {nodes.name(nodes.local): problem} if problem else {}
+    return replace(facts, problems=problems, connections=connections, probes=probes)
 
 
 def _test_paths(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -49,7 +48,8 @@ def print_fix(check: Check, indent: int = 0) -> None:
 
 
 def as_json(check: Check) -> dict[str, Any]:
-    return {name.title(): str(value) for name, value in dataclasses.asdict(check).items() if value}
+    fields = ("name", "status", "text", "fault", "fix", "command")
+    return {name.title(): str(value) for name in fields if (value := getattr(check, name))}
 
 
 def print_connectivity(found: Connectivity) -> None:

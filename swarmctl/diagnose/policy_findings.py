@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Final
 
-from swarm.client import Client
-from swarm.errors import SwarmError
-from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
-from swarmctl.policy.cluster import read_specs
-from swarmctl.policy.findings import Finding
-
-MAX_IN_DOCTOR: Final = 10
+from swarmctl.diagnose.check import Check, failed, note, passed, quoted_command, warning
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.policy.findings import SERVICE, Finding
 
 _NAME: Final = "policy"
 
@@ -22,19 +19,19 @@ def as_checks(findings: Iterable[Finding]) -> list[Check]:
         (failed if each.is_problem else warning)(_NAME, each.text, each.fix, each.fault)
         for each in sorted(findings, key=lambda each: not each.is_problem)
     ]
-    return checks or [passed(_NAME, "no problems in policy labels and rules")]
+    return checks or [passed(_NAME, "no problems in labels and policy rules")]
 
 
-def check_policy(client: Client) -> list[Check]:
-    """Return the checks for ``swarm doctor``. They are warnings at most, because the cluster itself works."""
-    try:
-        checks = as_checks(read_specs(client).findings())
-    except SwarmError as error:
-        return [unknown(_NAME, str(error))]
-    shown = [
-        warning(_NAME, each.text, each.fix, each.fault) if each.fault else each
-        for each in checks[:MAX_IN_DOCTOR]
-    ]
-    if more := len(checks) - len(shown):
-        shown.append(warning(_NAME, f"and {more} more", "run 'swarm policy check'"))
-    return shown
+def judge_specs(facts: ClusterFacts) -> Iterator[Check]:
+    """Yield warnings at most, because the cluster itself works."""
+    if facts.spec_findings is not None and not facts.spec_findings:
+        yield from as_checks(())
+    for finding in sorted(facts.spec_findings or (), key=lambda finding: not finding.is_problem):
+        judge = warning if finding.is_problem else note
+        service = facts.services_by_name.get(finding.name) if finding.kind == SERVICE else None
+        verdict = "does not work as written" if finding.is_problem else "may not be intended"
+        yield replace(
+            judge(_NAME, finding.text, finding.fix, finding.fault),
+            title=f"a setting of {finding.name} {verdict}",
+            service=service.id if service else "",
+        ).cured_by(quoted_command(finding.fix))

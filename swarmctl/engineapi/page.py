@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -57,6 +57,10 @@ class RemotePage:
     async def trace(self, source: str, target: str) -> list[Json]:
         """See :meth:`swarmctl.ui.source.Source.trace`."""
         return await self._collected().trace(source, target)
+
+    def follow_logs(self, service_id: str) -> AsyncGenerator[Json]:
+        """See :meth:`swarmctl.ui.source.Source.follow_logs`."""
+        return self._collected().follow_logs(service_id)
 
     def _collected(self) -> Source:
         self._used = time.monotonic()

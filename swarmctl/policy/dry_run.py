@@ -11,6 +11,7 @@ import socketserver
 import subprocess
 import tempfile
 import threading
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
@@ -66,6 +67,11 @@ def read_stack(
         (from_json(ServiceSpec, body) for body in recorder.created["services"]),
         {each.annotations.name: each for each in networks},
         unknown=recorder.external,
+        files={
+            (kind, body["Name"]): body.get("Labels") or {}
+            for kind in ("config", "secret")
+            for body in recorder.created[f"{kind}s"]
+        },
     )
 
 
@@ -81,15 +87,14 @@ class _Recorder(socketserver.UnixStreamServer):
 
     def __init__(self, path: str) -> None:
         super().__init__(path, _Handler)
-        self.created: dict[str, list[Any]] = {"networks": [], "services": []}
+        self.created: dict[str, list[Any]] = defaultdict(list)
         self.external: list[str] = []
 
     def respond(self, method: str, target: str, body: bytes) -> tuple[int, object]:
         url = urlsplit(target)
         kind, _, name = re.sub(r"^/(v[\d.]+/)?", "", unquote(url.path)).partition("/")
         if method == "POST" and name == "create":
-            if kind in self.created:
-                self.created[kind].append(json.loads(body))
+            self.created[kind].append(json.loads(body))
             return 201, {"ID": "dry-run"}
         if kind in {"_ping", "info"}:
             return 200, _MANAGER

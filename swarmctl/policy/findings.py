@@ -15,7 +15,12 @@ from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
 from swarm.labels import Place, invalid_values
 from swarm.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
-from swarmctl.label_warnings import IgnoredLabel, ignored_network_labels, ignored_service_labels
+from swarmctl.label_warnings import (
+    IgnoredLabel,
+    ignored_network_labels,
+    ignored_service_labels,
+    unknown_labels,
+)
 from swarmctl.policy.clients import Clients, Member
 
 MAX_LISTED: Final = 5
@@ -47,8 +52,8 @@ class Finding:
 
     Attributes:
         fault: its kind.
-        kind: :data:`SERVICE` or :data:`NETWORK`.
-        name: of that service or network.
+        kind: :data:`SERVICE`, :data:`NETWORK`, ``config`` or ``secret``.
+        name: of that object.
         text: what was found, without a full stop.
         fix: what to do; empty if the text says so.
         is_problem: otherwise it is a note: the setting may well be intended.
@@ -93,6 +98,7 @@ class Specs:
         services: a later one replaces an earlier one of the same name.
         networks: by id, or by name if they have none yet.
         unknown: the names of networks that services use, but whose settings and other members are not known.
+        files: the labels of a stack file's configs and secrets, by kind and name.
 
     Attributes:
         services: by name.
@@ -104,7 +110,9 @@ class Specs:
         services: Iterable[ServiceSpec] = (),
         networks: Mapping[str, NetworkSpec] | None = None,
         unknown: Iterable[str] = (),
+        files: Mapping[tuple[str, str], Mapping[str, str]] | None = None,
     ) -> None:
+        self._files = dict(files or {})
         self._by_id = dict(networks or {})
         self._unknown = frozenset(unknown)
         self.services = {each.annotations.name: each for each in services}
@@ -145,6 +153,10 @@ class Specs:
             yield from after.rules_of_network(name)
         for name in sorted(stack.services):
             yield from after.of_service(name)
+        for (kind, name), labels in sorted(stack._files.items()):
+            subject = _Subject(kind, name)
+            yield from subject.invalid(error for _, error in invalid_values(labels, Place.FILE))
+            yield from subject.ignored(unknown_labels(labels, Place.FILE))
 
     def of_network(self, name: str) -> Iterator[Finding]:
         yield from _labels_of_network(self.networks[name])

@@ -1,39 +1,84 @@
-"""The findings of ``swarm policy check``, as the page receives them."""
+"""The findings of ``swarm doctor``, as the page receives them."""
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from typing import Final
 
 from swarm.api import codec
 from swarm.scheduler import ClusterState
-from swarmctl.policy.findings import SERVICE, Specs
+from swarmctl.diagnose.check import Check, Status
+from swarmctl.diagnose.cluster import judge_cluster
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.policy.findings import Finding, Specs
 from swarmctl.ui.state import Json
 
 MAX_FINDINGS: Final = 500
 
+_SEVERITIES: Final = ("bad", "warn", "note")
+_RECOVERED: Final = {"down": "is ready again", "incomplete": "has recovered"}
 
-class Findings:
-    """Checks the cluster again only when the spec of a service or network has changed."""
+
+class SpecFindings:
+    """Checks labels and rules again only when the spec of a service or network has changed."""
 
     def __init__(self) -> None:
         self._checked: object = None
-        self._found: list[Json] = []
+        self._findings: list[Finding] = []
 
-    def of(self, cluster: ClusterState) -> list[Json]:
-        """Return the findings, problems first; those about a service have its id."""
-        services = {key: each.spec for key, each in cluster.services.items()}
-        networks = {key: each.spec for key, each in cluster.networks.items()}
+    def of(self, cluster: ClusterState) -> list[Finding]:
+        services = [service.spec for service in cluster.services.values()]
+        networks = {key: network.spec for key, network in cluster.networks.items()}
         if (services, networks) != self._checked:
-            ids = {spec.annotations.name: key for key, spec in services.items()}
-            specs = Specs(
-                map(codec.encode, services.values()),
-                {key: codec.encode(spec) for key, spec in networks.items()},
-            )
-            findings = sorted(specs.findings(), key=lambda each: not each.is_problem)
+            encoded = {key: codec.encode(spec) for key, spec in networks.items()}
+            self._findings = list(Specs(map(codec.encode, services), encoded).findings())
             self._checked = services, networks
-            self._found = [
-                {"name": each.name, "text": each.text, "fix": each.fix, "problem": each.is_problem}
-                | ({"service": ids[each.name]} if each.kind == SERVICE else {})
-                for each in findings[:MAX_FINDINGS]
-            ]
-        return self._found
+        return self._findings
+
+
+def describe_findings(facts: ClusterFacts) -> list[Json]:
+    """Return the findings, most severe first; each keeps its ``id`` while it lasts."""
+    names = {node.id: name for name, node in facts.nodes.items()}
+    names |= {key: service.spec.annotations.name for key, service in facts.services.items()}
+    known = frozenset(names.values())
+    seen: Counter[str] = Counter()
+    findings = []
+    for check in judge_cluster(facts):
+        if check.status is Status.OK:
+            continue
+        finding, subject = _describe(check, known), check.node or check.service
+        key = " ".join((check.name, check.fault, subject or re.sub(r"\b\d+", "", finding["title"])))
+        seen[key] += 1
+        recovered = f"Resolved: {finding['title']}"
+        if check.fault in _RECOVERED:
+            recovered = f"{names[subject]} {_RECOVERED[check.fault]}"
+        findings.append(finding | {"id": f"{key} {seen[key]}", "recovered": recovered})
+    findings.sort(key=lambda finding: _SEVERITIES.index(finding["severity"]))
+    return findings[:MAX_FINDINGS]
+
+
+def _describe(check: Check, names: frozenset[str]) -> Json:
+    def sentence(text: str) -> str:
+        first = text.partition(" ")[0].rstrip(":,")
+        return text[0].upper() + text[1:] if first.isalpha() and first not in names else text
+
+    title, _, effect = check.text.partition(": ")
+    if check.title:
+        title, effect = check.title, check.text
+    elif title.partition(",")[0] in names:
+        title, effect = check.text, ""
+    fix = check.fix
+    if check.command:
+        fix = "" if fix == check.command else fix.replace(f"'{check.command}'", "this command")
+    optional = {
+        "effect": effect and f"{sentence(effect).rstrip('.')}.",
+        "fix": fix and sentence(fix) + ("" if fix.endswith(("?", ".")) else "."),
+        "command": check.command,
+        "service": check.service,
+        "hosts": [check.node] if check.node else [],
+    }
+    severity = "bad" if check.status is Status.FAILED else "note" if check.is_note else "warn"
+    return {"check": check.name, "severity": severity, "title": sentence(title)} | {
+        key: value for key, value in optional.items() if value
+    }

@@ -57,7 +57,7 @@ def _changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
         before = old["services"].get(key)
         if before is None:
             yield _NEUTRAL, f"Service {service['name']} was created"
-        elif before["wanted"] != service["wanted"]:
+        elif before["wanted"] != service["wanted"] and "job" not in service:
             yield (
                 _NEUTRAL,
                 f"{service['name']} was scaled from {before['wanted']} to {service['wanted']}",
@@ -82,13 +82,21 @@ def _problem_changes(old: Json, new: Json, now: float) -> Iterator[tuple[str, st
     for key, problem in after.items():
         if key not in before and problem.get("last", now) > now - RECENT_REFUSAL:
             yield problem["severity"], problem["title"]
+    begun = [problem for key, problem in after.items() if key not in before]
     for key, problem in before.items():
+        if any(_may_hide(other, problem) for other in begun):
+            continue
         # What has been removed has not recovered.
         subjects = [*problem.get("hosts", ()), *filter(None, [problem.get("service")])]
         subjects += (each for each in problem.get("ends", ()) if each not in old["parties"])
         kinds = ("hosts", "services", "containers")
         if key not in after and all(any(each in new[kind] for kind in kinds) for each in subjects):
             yield _GOOD, problem["recovered"]
+
+
+def _may_hide(new: Json, old: Json) -> bool:
+    """Return whether a problem may only have given way to another, as when its host goes down."""
+    return new["severity"] == "bad" or new.get("service", "") == old.get("service")
 
 
 def _host_changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:

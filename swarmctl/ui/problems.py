@@ -1,4 +1,4 @@
-"""Rules that find problems in the cluster's state, most severe first."""
+"""The problems in the page's first line: findings, and what it sees in the nodes' live traffic."""
 
 from __future__ import annotations
 
@@ -21,11 +21,9 @@ _VRRP: Final = frozenset({"vrrp", "112"})
 def find_problems(state: Json, now: float) -> list[Json]:
     """Return the problems; each has an ``id`` that stays the same while the problem lasts."""
     found = [
-        *_lost_hosts(state),
+        *(finding for finding in state.get("findings", ()) if finding["severity"] != "note"),
         *_cut_paths(state),
         *_refusals(state, now),
-        *_incomplete_services(state),
-        *_policy_findings(state),
     ]
     return sorted(found, key=lambda each: each["severity"] != "bad")[:MAX_PROBLEMS]
 
@@ -34,39 +32,6 @@ def with_cause(problem: Json, hop: Json) -> Json:
     """Return a problem with the cause and the repair that a trace has found; ``hop`` is the one that failed, or empty."""
     texts = {"cause": hop.get("text"), "fix": hop.get("fix")}
     return problem | {key: text[0].upper() + text[1:] for key, text in texts.items() if text}
-
-
-def _lost_hosts(state: Json) -> Iterator[Json]:
-    managers = [each for each in state["hosts"].values() if each["role"] != "worker"]
-    lost = sum(each["state"] != "ready" for each in managers)
-    for host_id, host in state["hosts"].items():
-        if host["state"] == "ready":
-            continue
-        name, count = host["name"], _containers(state, host_id)
-        effect = f"It had {count}. Those that belong to services are restarted on other hosts."
-        if host["role"] != "worker":
-            effect += f" Managers that are not responding: {lost} of {len(managers)}."
-            if (len(managers) - 1) // 2 <= lost:
-                effect += " If one more fails, the swarm can no longer be changed."
-        problem = {
-            "id": f"host {host_id}",
-            "severity": "bad",
-            "title": f"{name} is {host['state']}",
-            "recovered": f"{name} is ready again",
-            "effect": effect,
-            "cause": "The managers receive no heartbeats from its agent.",
-            "fix": f"Check that {name} is up and that 'swarm daemon' is running on it. To remove it for good:",
-            "command": f"swarm node rm --force {shlex.quote(name)}",
-            "hosts": [host_id],
-        }
-        if "message" in host:  # the node is alive, and has reported why it cannot work
-            problem |= {
-                "effect": "It gets no new tasks.",
-                "cause": host["message"],
-                "fix": f"For details, run this on {name}:",
-                "command": "swarm doctor",
-            }
-        yield problem
 
 
 def _cut_paths(state: Json) -> Iterator[Json]:
@@ -122,25 +87,6 @@ def _way_to_trace(state: Json, host: str, others: Iterable[str]) -> Json:
     return {}
 
 
-def _incomplete_services(state: Json) -> Iterator[Json]:
-    for service_id, service in state["services"].items():
-        if service["running"] >= service["wanted"]:
-            continue
-        name = service["name"]
-        yield {
-            "id": f"service {service_id}",
-            "severity": "warn",
-            "title": f"{name} has {service['running']} of {service['wanted']} tasks running",
-            "recovered": f"{name} has recovered",
-            "service": service_id,
-            "effect": f"Last error: {service['error']}"
-            if "error" in service
-            else "The remaining tasks are starting.",
-            "fix": "Check the status of its tasks:",
-            "command": f"swarm service ps --no-trunc {name}",
-        }
-
-
 def _refusals(state: Json, now: float) -> Iterator[Json]:
     """Yield a problem for each existing client whose connections to a server are refused, the most frequent first."""
     groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
@@ -182,27 +128,6 @@ def _way_to_allow(state: Json, client: str, server: str, port: str) -> Json:
         words = ["swarm", "service", "update", "--allow-add", rule, services[server]["name"]]
         return {"fix": "If they are wanted, add a rule:", "command": shlex.join(words)}
     return {"fix": "List them:", "command": "swarm flows --filter verdict=refused"}
-
-
-def _policy_findings(state: Json) -> Iterator[Json]:
-    """Yield a problem for each service or network for which ``swarm policy check`` finds any."""
-    groups: dict[tuple[str, str], list[Json]] = defaultdict(list)
-    for finding in state.get("findings", ()):
-        if finding["problem"]:
-            groups[finding.get("service", ""), finding["name"]].append(finding)
-    for (service_id, name), (first, *others) in groups.items():
-        more = f" (and {len(others)} more)" if others else ""
-        yield {
-            "id": f"policy {service_id} {name}",
-            "severity": "warn",
-            "title": f"The policy of {name} does not work as written",
-            "recovered": f"The policy of {name} has no more problems",
-            "effect": f"Found: {first['text']}{more}.",
-            "cause": first["fix"][:1].upper() + first["fix"][1:],
-            "fix": "List all findings:",
-            "command": "swarm policy check",
-            **({"service": service_id} if service_id else {}),
-        }
 
 
 def _containers(state: Json, host_id: str) -> str:

@@ -1,4 +1,4 @@
-"""The web server: the page, its stream of changes, and traces.
+"""The web server: the page, its stream of changes, live logs, and traces.
 
 ``swarm ui`` listens on a loopback address only. Other users of the host can connect to that, too, so a browser needs the secret
 in the address that it prints. The server then gives it a cookie. Docker's API over TLS serves the same page
@@ -11,7 +11,8 @@ import asyncio
 import json
 import mimetypes
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
 from importlib import resources
 from typing import Final, Protocol
 
@@ -23,6 +24,9 @@ from swarmctl.ui.state import Json
 
 MAX_TRACES: Final = 4
 """At the same time; others wait."""
+
+MAX_LOGS: Final = 16
+"""Followed at the same time; each takes one of the managers' log subscriptions."""
 
 MAX_ID: Final = 128
 REFRESH_SECONDS: Final = 2.0
@@ -46,6 +50,8 @@ class Collected(Protocol):
 
     async def trace(self, source: str, target: str) -> list[Json]: ...
 
+    def follow_logs(self, service_id: str) -> AsyncGenerator[Json]: ...
+
 
 class UiServer:
     """Serves the page to browsers that know the secret.
@@ -63,6 +69,7 @@ class UiServer:
             for file in resources.files("swarmctl.ui").joinpath("static").iterdir()
         }
         self._traces = asyncio.Semaphore(MAX_TRACES)
+        self._logs = asyncio.Semaphore(MAX_LOGS)
 
     def application(self) -> web.Application:
         application = web.Application(middlewares=[self._guard])
@@ -71,9 +78,11 @@ class UiServer:
         return application
 
     async def answer(self, request: web.BaseRequest, name: str) -> web.StreamResponse:
-        """Answer a request for a file of the page, its stream or a trace. The caller has checked who asks."""
+        """Answer a request for a file of the page, a stream or a trace. The caller has checked who asks."""
         if name == "state":
             return await self._stream(request)
+        if name == "logs":
+            return await self._follow_logs(request)
         if name == "trace":
             return await self._trace(request)
         name = name or "index.html"
@@ -112,17 +121,32 @@ class UiServer:
 
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
         """Send the state and then its changes as server-sent events."""
-        response = web.StreamResponse(headers=HEADERS | {"Content-Type": "text/event-stream"})
-        await response.prepare(request)
+        response = await _open_events(request)
         sent: Json = {}
         while True:
             try:
                 state = await self._source.next(sent, REFRESH_SECONDS)
                 kind, data = ("change", merge_patch(sent, state)) if sent else ("state", state)
-                await response.write(f"event: {kind}\ndata: {json.dumps(data)}\n\n".encode())
+                await _send(response, kind, data)
             except ConnectionError:  # the browser has closed the page, or has to start over
                 return response
             sent = state
+
+    async def _follow_logs(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Send a service's log as server-sent events. After an error, the browser tries again."""
+        response = await _open_events(request)
+        with suppress(ConnectionError):
+            if self._logs.locked():
+                await _send(response, "problem", f"{MAX_LOGS} logs are open already; close one")
+                return response
+            try:
+                batches = self._source.follow_logs(request.query.get("service", ""))
+                async with self._logs, aclosing(batches):
+                    async for batch in batches:
+                        await _send(response, "lines", batch)
+            except SwarmError as error:
+                await _send(response, "problem", str(error))
+        return response
 
     async def _trace(self, request: web.BaseRequest) -> web.Response:
         ends = [request.query.get(key, "") for key in ("from", "to")]
@@ -134,3 +158,13 @@ class UiServer:
         except SwarmError as error:
             return web.Response(status=409, text=str(error), headers=HEADERS)
         return web.json_response({"hops": hops}, headers=HEADERS)
+
+
+async def _open_events(request: web.BaseRequest) -> web.StreamResponse:
+    response = web.StreamResponse(headers=HEADERS | {"Content-Type": "text/event-stream"})
+    await response.prepare(request)
+    return response
+
+
+async def _send(response: web.StreamResponse, kind: str, data: object) -> None:
+    await response.write(f"event: {kind}\ndata: {json.dumps(data)}\n\n".encode())

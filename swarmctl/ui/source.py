@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -13,14 +14,15 @@ import structlog
 from swarm.client import connect
 from swarm.errors import NotFoundError, SwarmError
 from swarm.facts import Question, StatusFacts, StatusQuestion
-from swarm.model import Node
 from swarm.scheduler import ClusterState, connect_local
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.collect import read_cluster, with_answers
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.output import as_json
 from swarmctl.diagnose.trace import trace
 from swarmctl.flows.collect import Collector, Observed
 from swarmctl.ui import logs
-from swarmctl.ui.findings import Findings
+from swarmctl.ui.findings import SpecFindings, describe_findings
 from swarmctl.ui.graph import describe_flows
 from swarmctl.ui.history import History
 from swarmctl.ui.problems import find_problems, with_cause
@@ -28,6 +30,9 @@ from swarmctl.ui.state import Json, NodeReport, PeerReport, describe
 
 NODES_SECONDS: Final = 5.0
 """Time between two questions to all nodes."""
+
+HEALTH_SECONDS: Final = 15.0
+"""Likewise, about their disks, clocks and certificates."""
 
 ANSWER_SECONDS: Final = 4.0
 STATE_SECONDS: Final = 0.5
@@ -47,8 +52,10 @@ class Source:
         self._path = path
         self._cluster = ClusterState()
         self._history = History()
-        self._findings = Findings()
-        self._nodes: list[Node] = []
+        self._spec_findings = SpecFindings()
+        self._facts = self._health = ClusterFacts(now=0)
+        self._outage = ""
+        """Why the managers could not be asked."""
         self._reports: dict[str, NodeReport] = {}
         self._received: dict[tuple[str, str], tuple[float, int]] = {}
         self._collector = Collector()
@@ -66,8 +73,9 @@ class Source:
         """Collect until cancelled; raise a SwarmError if the managers refuse."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch())
-            group.create_task(self._repeat(self._ask))
-            group.create_task(self._repeat(self._ask_for_flows))
+            group.create_task(self._repeat(self._ask, NODES_SECONDS))
+            group.create_task(self._repeat(self._ask_for_flows, NODES_SECONDS))
+            group.create_task(self._repeat(self._ask_for_health, HEALTH_SECONDS))
             group.create_task(self._find_causes())
             group.create_task(self._read_logs())
             while True:
@@ -99,6 +107,12 @@ class Source:
             ]
 
         return await asyncio.to_thread(follow)
+
+    def follow_logs(self, service_id: str) -> AsyncGenerator[Json]:
+        """Follow the output of a service; see :func:`swarmctl.ui.logs.follow`."""
+        if service_id not in self._cluster.services:
+            raise NotFoundError("The service no longer exists.")
+        return logs.follow(self._path, self._cluster, service_id)
 
     def _reference(self, object_id: str, other_id: str) -> str:
         """Return a name or address by which the nodes know an object, on the network of the other one if they share one."""
@@ -171,27 +185,38 @@ class Source:
                 if self._cluster.version:
                     self._changed.set()
 
-    async def _repeat(self, ask: Callable[[], None]) -> None:
+    async def _repeat(self, ask: Callable[[], None], seconds: float) -> None:
         while True:
             try:
                 await asyncio.to_thread(ask)
                 self._changed.set()
             except SwarmError as error:  # the watch finds out if it is permanent
                 log.warning("ui.nodes.unknown", reason=str(error))
-            await asyncio.sleep(NODES_SECONDS)
+            await asyncio.sleep(seconds)
 
     def _ask(self) -> None:
         """Ask the managers for the nodes, and the nodes for their containers and paths."""
+        try:
+            with connect(f"unix://{self._path}") as client:
+                self._server = client.info().hostname
+                nodes = Nodes(client)
+                if not nodes.limit:
+                    self._facts, self._reports = read_cluster(client, nodes), self._poll(nodes)
+                self._outage = nodes.limit
+        except SwarmError as error:
+            self._outage = str(error)
+
+    def _poll(self, nodes: Nodes) -> dict[str, NodeReport]:
+        return {
+            answer.node_id: NodeReport(error=answer.error)
+            if answer.facts.status is None
+            else self._report(answer.node_id, answer.facts.status)
+            for answer in nodes.ask(Question(status=StatusQuestion()), timeout=ANSWER_SECONDS)
+        }
+
+    def _ask_for_health(self) -> None:
         with connect(f"unix://{self._path}") as client:
-            self._server = client.info().hostname
-            nodes = Nodes(client)
-            reports = {
-                each.node_id: NodeReport(error=each.error)
-                if each.facts.status is None
-                else self._report(each.node_id, each.facts.status)
-                for each in nodes.ask(Question(status=StatusQuestion()), timeout=ANSWER_SECONDS)
-            }
-        self._nodes, self._reports = nodes.all, reports
+            self._health = with_answers(self._health, Nodes(client))
 
     def _ask_for_flows(self) -> None:
         with connect(f"unix://{self._path}") as client:
@@ -208,12 +233,28 @@ class Source:
         return NodeReport(containers=names, peers=tuple(peers))
 
     async def _describe(self) -> None:
-        if not self._cluster.version or not self._nodes:
+        if not self._outage and not (self._cluster.version and self._facts.nodes):
             return
-        state = describe(self._cluster, self._nodes, self._reports)
+        watched = self._cluster.nodes  # they are newer, but do not say who leads
+        facts = replace(
+            self._facts,
+            nodes={
+                name: replace(watched.get(node.id, node), manager_status=node.manager_status)
+                for name, node in self._facts.nodes.items()
+            },
+            outage=self._outage,
+            answers=self._health.answers,
+            errors=self._health.errors,
+            skews=self._health.skews,
+            services=self._cluster.services,
+            tasks=self._cluster.tasks.values(),
+            spec_findings=self._spec_findings.of(self._cluster),
+            now=time.time_ns(),
+        )
+        state = describe(self._cluster, facts, self._reports)
         state["server"], state["version"] = self._server, self._state["version"] + 1
         state |= describe_flows(self._observed, state, self._cluster.services, time.time())
-        state["findings"] = self._findings.of(self._cluster)
+        state["findings"] = describe_findings(facts)
         failing = {key for key, service in state["services"].items() if "failed" in service}
         self._logs = {key: found for key, found in self._logs.items() if key in failing}
         for key, found in self._logs.items():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any, Final, TypeAlias
@@ -23,6 +23,8 @@ from swarm.model import (
 )
 from swarm.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarm.scheduler import ClusterState
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.ui.service_details import details_of, task_name
 
 Json: TypeAlias = dict[str, Any]
 
@@ -66,13 +68,9 @@ class NodeReport:
     peers: tuple[PeerReport, ...] = ()
 
 
-def describe(
-    cluster: ClusterState, nodes: Iterable[Node], reports: Mapping[str, NodeReport]
-) -> Json:
-    """Return hosts, networks, services, containers and paths.
-
-    ``nodes`` are as the managers list them, which includes who leads.
-    """
+def describe(cluster: ClusterState, facts: ClusterFacts, reports: Mapping[str, NodeReport]) -> Json:
+    """Return hosts, networks, services, containers and paths."""
+    nodes = facts.nodes.values()
     ingress = {each.id for each in cluster.networks.values() if each.spec.ingress}
     return {
         "hosts": {each.id: _host(each, reports.get(each.id)) for each in nodes},
@@ -80,7 +78,7 @@ def describe(
             each.id: _network(each) for each in cluster.networks.values() if each.id not in ingress
         },
         "services": {
-            each.id: _service(each, cluster.tasks_of(each.id), ingress)
+            each.id: _service(each, facts, ingress) | details_of(facts, each)
             for each in cluster.services.values()
         },
         "containers": _containers(cluster.tasks.values(), reports.values()),
@@ -121,16 +119,13 @@ def _network(network: Network) -> Json:
     }
 
 
-def _service(service: Service, tasks: Sequence[Task], ingress: Container[str]) -> Json:
-    current = [each for each in tasks if each.desired_state <= TaskState.RUNNING]
-    spec, endpoint = service.spec, service.endpoint
-    if spec.replicated_job is not None or spec.global_job is not None:
-        current = [task for task in current if task.status.state is not TaskState.COMPLETE]
-    wanted = len(current) if spec.replicated is None else spec.replicated.replicas
+def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> Json:
+    spec, endpoint, tasks = service.spec, service.endpoint, facts.tasks_of(service)
+    running, wanted = facts.count_tasks(service)
     found: Json = {
         "name": spec.annotations.name,
         "wanted": wanted,
-        "running": sum(each.status.state is TaskState.RUNNING for each in current),
+        "running": running,
         "ports": [
             f"{port.published_port}/{port.protocol.name.lower()}"
             for port in (endpoint.ports if endpoint else ())
@@ -198,7 +193,7 @@ def _container(task: Task, names: Mapping[str, str]) -> Json:
         container_id = _attached_container(task)
         name = names.get(container_id, container_id[:SHORT_ID])
     else:
-        name = task.service_annotations.name + (f".{task.slot}" if task.slot else "")
+        name = task_name(task)
     found = {
         "name": name or task.id[:SHORT_ID],
         "host": task.node_id,
@@ -226,7 +221,9 @@ def _without_prefix(address: str) -> str:
 
 def _paths(nodes: Iterable[Node], reports: Mapping[str, NodeReport]) -> Json:
     """Return the paths between nodes that share a network. One that fails in one direction does not work."""
-    by_address = {each.status.addr: each.id for each in nodes if each.status.addr}
+    by_address = {
+        each.status.addr: each.id for each in nodes if each.status.state is not NodeState.DOWN
+    }
     seen: dict[tuple[str, str], PeerReport] = {}
     for node_id, report in reports.items():
         for peer in report.peers:

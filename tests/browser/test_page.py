@@ -37,6 +37,17 @@ class Given:
         self.state = state | {"version": 1}
         self.traced: list[tuple[str, str]] = []
         self._changed = asyncio.Condition()
+        self.lines: list[dict[str, Any]] = []
+        self.log_closed = asyncio.Event()
+
+    async def follow_logs(self, _: str) -> AsyncIterator[dict[str, Any]]:
+        try:
+            while True:
+                lines, self.lines = self.lines, []
+                yield {"lines": lines, "skipped": 0}
+                await asyncio.sleep(0.2)
+        finally:
+            self.log_closed.set()
 
     async def change(self, **changes: Any) -> None:
         async with self._changed:
@@ -185,7 +196,7 @@ async def test_a_large_cluster_redraws_quickly(browser: Browser, record_property
 async def test_strangers_get_nothing(browser: Browser) -> None:
     page = await browser.open(Given(sample_state(3, 6)))
     other = await page.context.browser.new_context()  # type: ignore[union-attr]
-    for path in ("", "state", "trace?from=a&to=b", "page.js", "?secret=wrong"):
+    for path in ("", "state", "logs?service=web", "trace?from=a&to=b", "page.js", "?secret=wrong"):
         response = await other.request.get(browser.address + path)
         assert response.status == 403, path
 
@@ -219,7 +230,7 @@ async def test_a_failing_service_shows_its_error_and_log_as_text(browser: Browse
     await page.get_by_role("button", name="Show details").click()
     await expect(page.locator(".failure h3")).to_have_text("Last error 2 minutes ago on h2")
     await expect(page.locator(".failure .error")).to_have_text("task: non-zero exit (1)")
-    assert await page.locator(".log").text_content() == "\n".join(lines)
+    assert await page.locator(".failure .log").text_content() == "\n".join(lines)
     assert await page.evaluate(
         "(side => side.scrollWidth <= side.clientWidth)(document.getElementById('side'))"
     )
@@ -409,11 +420,48 @@ async def test_twelve_services_fit_the_window_with_their_whole_names(browser: Br
 async def test_a_service_shows_its_rules_and_their_problems(browser: Browser) -> None:
     state = with_flows(sample_state(3, 30, failing=False), *TIERS)
     state["services"]["api"] |= {"allow": ["80 from web", "81 from wep"], "outbound": []}
-    state["findings"] = [{"service": "api", "text": "<b>wep", "fix": "web?", "problem": True}]
+    state["findings"] = [{"service": "api", "title": "<b>wep", "fix": "web?", "severity": "warn"}]
     page = await browser.open(Given(state), "#select=api")
     await expect(page.locator(".rules code")).to_have_text(["80 from web", "81 from wep"])
     await expect(page.locator(".rules dd").last).to_have_text("nothing is allowed")
-    await expect(page.locator(".finding")).to_have_text("Problem: <b>wep: web?")
+    await expect(page.locator(".finding > *")).to_have_text(["<b>wep", "web?"])
+
+
+async def test_a_service_shows_its_history_homes_runs_and_live_log(
+    browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarmctl.ui.server.MAX_LOGS", 1)
+    state = sample_state(3, 21)
+    now, task = state["time"], {"name": "api.1", "host": "h2"}
+    state["services"]["api"] |= {
+        "job": {"schedule": "@daily", "last": now - 600, "next": now + 300, "result": "failed"},
+        "homes": [{"slot": 1, "host": "h2", "problem": "is down"}],
+        "tasks": {
+            "old": task | {"state": "complete", "created": 1},
+            "new": task | {"state": "failed", "created": 2, "error": "<img src=x>"},
+        },
+    }
+    source = Given(state)
+    source.lines = [{"time": now - n, "slot": 1, "text": f"<img> {n}"} for n in range(600)]
+    page = await browser.open(source, "#select=api")
+    runs = ["@daily", "10 minutes ago", "none recorded", "in 5 minutes"]
+    await expect(page.locator(".runs dd")).to_contain_text(runs)
+    await expect(page.locator(".homes dd")).to_have_text("h2 is down")
+    await expect(page.locator(".tasks tbody tr")).to_contain_text(["failed", "<img", "complete"])
+    log = page.get_by_role("log")
+    await expect(log.locator("div")).to_have_count(500)
+    await expect(log.locator("div").last).to_contain_text("<img> 0")
+
+    await log.evaluate("log => { log.scrollTop = 90 }")
+    await source.change(time=now + 60)
+    await expect(page.locator(".runs")).to_contain_text("in 4 minutes")
+    assert await log.evaluate("log => log.scrollTop") == 90, "a redraw keeps the reader's place"
+    source.lines = [{"time": now + 1, "slot": 1, "text": "news"}]
+    await expect(log.locator("div").last).to_contain_text("news")
+    second = await page.evaluate("fetch('logs?service=api').then(answer => answer.text())")
+    assert "open already" in second
+    await page.keyboard.press("Escape")
+    await source.log_closed.wait()
 
 
 async def test_a_large_graph_shows_refusals_and_says_what_it_omits(browser: Browser) -> None:

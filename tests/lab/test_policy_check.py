@@ -67,6 +67,8 @@ def test_mistakes_are_found_before_during_and_after_a_deployment():
         faults = ["ignored-label", "audit-mode", "unmatched-client"]
         assert check("-c", "-", "shop", stdin=stack()) == (0, [])
         assert check("-c", "-", "shop", stdin=wrong) == (1, faults)
+        misspelt = stack().replace("/etc/passwd", "/etc/passwd, labels: [overswam.updatable=yes]")
+        assert check("-c", "-", "shop", stdin=misspelt) == (1, ["ignored-label"])
         assert run("swarm", "service", "ls", "-q").stdout == ""
 
         deployed = run("swarm", *DEPLOY, "shop", stdin=wrong)

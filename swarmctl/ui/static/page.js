@@ -73,7 +73,7 @@ function drawVerdict() {
   if (!problem) {
     const silent = model.hosts.filter(each => each.note).length
     put($('verdict'), html`<h1>${icon('good')}All is well</h1>
-      <p class="soft">${silent ? `${plural(silent, 'host')} did not report on paths and containers.` : 'All hosts are responding, no path or service is failing, and no connection is being refused.'}</p>`)
+      <p class="soft">${silent ? `${plural(silent, 'host')} did not report on paths and containers.` : 'All hosts are responding, no path, service or job is failing, and no connection is being refused.'}</p>`)
     return
   }
   const others = problems.map((each, i) => each !== problem && html`<button class="link" data-problem="${i}">${each.title}</button> `)
@@ -88,13 +88,13 @@ function drawVerdict() {
 function drawCounts() {
   const count = (name, have, all, tone, more) => html`<div><dt>${name}</dt> <dd class="${have < all && tone}">${have.toLocaleString('en')}${have < all && ` of ${all.toLocaleString('en')}`}</dd>${more}</div>`
   const ready = model.hosts.filter(each => each.state === 'ready').length, leader = model.hosts.find(each => each.role === 'leader')
-  const managers = model.hosts.filter(each => each.role !== 'worker').length, cut = model.paths.filter(each => each.state === 'cut').length
+  const managers = model.hosts.filter(each => each.role !== 'worker'), cut = model.paths.filter(each => each.state === 'cut').length
   const running = model.containers.filter(each => each.state === 'running').length
-  const complete = model.services.filter(each => each.running >= each.wanted).length
+  const complete = model.services.filter(each => each.running >= each.wanted && !each.job?.failed).length
   const traffic = sum(model.paths.map(each => each.rate ?? 0))
   put($('counts'), [
     count('Hosts', ready, model.hosts.length, 'bad'),
-    count('Managers', managers, managers, '', leader && html`<span class="soft">, leader ${leader.name}</span>`),
+    count('Managers', managers.filter(each => each.state === 'ready').length, managers.length, 'bad', leader && html`<span class="soft">, leader ${leader.name}</span>`),
     model.paths.length > 0 && count('Paths', model.paths.length - cut, model.paths.length, 'bad'),
     count('Services', complete, model.services.length, 'warn'),
     count('Containers', running, model.containers.length, 'warn'),

@@ -1,22 +1,26 @@
 // The side: services and events, or what was selected, or the trace between two selected objects.
 
 import { TONES, VERDICTS } from './graph.js'
+import { withLog } from './log.js'
 import { groupBy, isBroken, severity, shortName } from './model.js'
+import { finding, servicePanel } from './service.js'
 import { clock, command, duration, html, icon, plural, put, rate } from './text.js'
 
 const $ = id => document.getElementById(id)
 const MAX_FLOWS = 50 // in a table
+const FINDINGS = 'findings' // in place of the id of an object
 const MARKS = { ok: 'good', warning: 'warn', failed: 'bad', unknown: 'soft' }
 
 export function drawSide(model, view) {
   const [from, to] = view.picked
   $('side').classList.toggle('open', view.picked.length > 0)
-  put($('side'), to ? traced(model, view) : from ? selected(model, from) : view.graph ? refusals(model, view) : overview(model, view))
+  withLog(model, !to && model.service.has(from) ? from : null, () =>
+    put($('side'), to ? traced(model, view) : from ? selected(model, from) : view.graph ? refusals(model, view) : overview(model, view)))
 }
 
 function overview(model, view) {
   const services = model.services.filter(each => !view.network || each.containers.some(container => container.networks.includes(view.network)))
-  const isComplete = service => service.running >= service.wanted
+  const isComplete = service => service.running >= service.wanted && !service.job?.failed
   services.sort((a, b) => isComplete(a) - isComplete(b))
   // Stacks with a failing service come first, and services without a stack last.
   const stacks = [...groupBy(services, each => each.stack ?? '')].sort(([a, ones], [b, others]) =>
@@ -30,14 +34,16 @@ function overview(model, view) {
     </section>
     <section class="recent"><h2>Recent events ${model.traffic.length > 1 && html`<span class="right">traffic between hosts</span>`}</h2>${traffic(model)}
     ${model.events.length === 0 ? html`<p class="soft">No events yet.</p>`
-      : html`<ol class="events">${model.events.map(each => html`<li><time>${clock(each.time)}</time><span class="${each.kind}">${each.text}</span></li>`)}</ol>`}</section>`
+      : html`<ol class="events">${model.events.map(each => html`<li><time>${clock(each.time)}</time><span class="${each.kind}">${each.text}</span></li>`)}</ol>`}</section>
+    ${model.findings.length > 0 && html`<section><button class="link" data-show="${FINDINGS}">${plural(model.findings.length, 'finding')} of swarm doctor</button></section>`}`
 }
 
 function serviceRow(service, view) {
   return html`<tr>
     <td><button data-id="${service.id}" title="${service.name}">${shortName(service)}</button>${service.ports?.length > 0 && html` <span class="soft">port ${service.ports.join(', ')}</span>`}
     <td class="soft">${service.addresses?.[view.network] ?? Object.values(service.addresses ?? {})[0]}
-    <td>${service.running < service.wanted ? html`<b class="warn">${service.running} of ${service.wanted}</b>` : service.running}</tr>`
+    <td>${service.job?.failed ? html`<b class="warn">failed</b>` : service.job && !service.wanted ? html`<span class="soft">${service.job.paused ? 'paused' : 'idle'}</span>`
+      : service.running < service.wanted ? html`<b class="warn">${service.running} of ${service.wanted}</b>` : service.running}</tr>`
 }
 
 // Beside the graph: what the policy refuses or would refuse, and how to allow it.
@@ -64,32 +70,6 @@ function flowTable(model, flows, heading, ends) {
     flows.length > shown.length && html`<p class="soft">And ${(flows.length - shown.length).toLocaleString('en')} more:</p>${command('swarm flows')}`}`
 }
 
-// A service's rules, and what 'swarm policy check' says about them.
-function rules(model, { id, allow, outbound, addresses, containers }) {
-  const findings = model.findings.filter(each => each.service === id)
-  const networks = [...Object.keys(addresses ?? {}), ...containers.flatMap(each => each.networks)]
-  const hasPolicy = networks.some(each => model.network.get(each)?.policy)
-  if (!allow && !outbound && !hasPolicy && findings.length === 0) return ''
-  const list = (title, lines, none) => html`<dt>${title}</dt><dd>${lines?.length > 0 ? lines.map(each => html`<code>${each}</code>`) : html`<span class="soft">${none}</span>`}</dd>`
-  return html`<div class="rules"><h3>Rules</h3><dl class="facts">${list('Inbound', allow, allow || hasPolicy ? 'no client is allowed' : 'not limited')}${
-    list('Outbound', outbound, outbound ? 'nothing is allowed' : 'not limited')}</dl>${findings.map(each =>
-    html`<p class="finding ${each.problem && 'problem'}"><b>${each.problem ? 'Problem' : 'Note'}:</b> ${each.text}${each.fix && `: ${each.fix}`}</p>`)}</div>`
-}
-
-// A service's last error, and the output of the task that failed.
-function failure(model, { name, error, failed, log, running, wanted }) {
-  if (!error) return ''
-  const host = model.host.get(failed?.host)?.name
-  const output = !host ? '' // the task was never placed
-    : !log ? html`<p class="soft">Reading its log…</p>`
-    : log.error ? html`<p class="soft">Its log is not available: ${log.error}</p>`
-    : log.lines.length === 0 ? html`<p class="soft">The task wrote no output.</p>`
-    : html`<pre class="log" tabindex="0" aria-label="Last log lines" data-log="">${log.lines.join('\n')}</pre>`
-  return html`<div class="failure ${running < wanted && 'current'}">
-    <h3>Last error <span class="soft">${failed && `${duration(model.time - failed.time)} ago`}${host && ` on ${host}`}</span></h3>
-    <p class="error">${error}</p>${output}${host && command(`swarm service logs ${name}`)}</div>`
-}
-
 // The traffic between hosts, as far back as it is known: one sample a minute, for an hour. Red: since the first fault that lasts.
 function traffic(model) {
   const samples = model.traffic
@@ -104,6 +84,7 @@ function traffic(model) {
 }
 
 function selected(model, id) {
+  if (id === FINDINGS) return html`<section><h2>Findings <span class="right"><button class="button" data-clear="">Close</button></span></h2>${model.findings.map(finding)}</section>`
   const object = model.find(id)
   if (!object) return html`<section><h2>It no longer exists <span class="right"><button class="button" data-clear="">Close</button></span></h2></section>`
   const fact = (name, value) => value && html`<dt>${name}</dt><dd>${value}</dd>`
@@ -112,7 +93,7 @@ function selected(model, id) {
     container: () => [
       fact('State', isBroken(object) ? html`<b class="warn">${object.state}${object.error && `: ${object.error}`}</b>` : object.state),
       addresses, fact('Service', model.service.get(object.service)?.name)],
-    service: () => [fact('Stack', object.stack), addresses, fact('Ports', object.ports?.join(', ')), fact('Running', `${object.running} of ${object.wanted}`)],
+    service: () => [fact('Stack', object.stack), addresses, fact('Ports', object.ports?.join(', ')), (!object.job || object.wanted > 0) && fact('Running', `${object.running} of ${object.wanted}`)],
     party: () => [],
     host: () => [
       fact('Address', object.address), fact('Role', object.role), fact('State', object.state !== 'ready' ? html`<b class="bad">${object.state}</b>` : object.state),
@@ -121,10 +102,11 @@ function selected(model, id) {
   const containers = object.containers ?? []
   return html`<section><h2>${object.name} <span class="soft">${model.where(id)}</span><span class="right"><button class="button" data-clear="">Close</button></span></h2>
     ${model.canTrace(id) && html`<p class="hint">Select a second container or service to trace the path to it.</p>`}
-    <dl class="facts">${facts}</dl>${model.kind(id) === 'service' && [failure(model, object), rules(model, object)]}
+    <dl class="facts">${facts}</dl>${model.kind(id) === 'service' && servicePanel(model, object)}
+    ${model.findings.filter(each => each.hosts?.includes(id)).map(finding)}
     ${flowTable(model, model.flows.filter(each => each.server === id), 'Clients', each => html`${party(model, each.client)}${each.address && ` → ${each.address}`}`)}
     ${flowTable(model, model.flows.filter(each => each.client === id), 'Connects to', each => party(model, each.server, each.address))}
-    ${containers.length > 0 && html`<table class="list"><thead><tr><th>${plural(containers.length, 'container')}<th>${object.role ? 'Address' : 'Host'}</tr></thead><tbody>${containers.map(each => html`<tr>
+    ${containers.some(each => !object.tasks?.[each.id]) && html`<table class="list"><thead><tr><th>${plural(containers.length, 'container')}<th>${object.role ? 'Address' : 'Host'}</tr></thead><tbody>${containers.map(each => html`<tr>
       <td><button data-id="${each.id}">${each.name}</button><td class="${isBroken(each) ? 'warn' : 'soft'}">${isBroken(each) ? each.state : object.role ? Object.values(each.addresses ?? {})[0] : model.host.get(each.host)?.name}</tr>`)}</tbody></table>`}</section>`
 }
 

@@ -26,6 +26,9 @@ export function rate(bytes) {
 export const clock = (seconds, options = { hour: '2-digit', minute: '2-digit', second: '2-digit' }) =>
   new Date(seconds * 1000).toLocaleTimeString('en-GB', options)
 
+export const moment = seconds =>
+  new Date(seconds * 1000).toLocaleString('en-GB', { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit' })
+
 export function duration(seconds) {
   const minutes = Math.floor(seconds / 60), hours = Math.floor(minutes / 60)
   if (minutes < 1) return 'less than a minute'

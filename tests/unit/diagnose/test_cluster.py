@@ -20,7 +20,8 @@ from swarm.model import (
     Reachability,
 )
 from swarmctl.diagnose.check import Check, Status
-from swarmctl.diagnose.cluster import DAY, SECOND, ClusterFacts, Connection, judge_cluster
+from swarmctl.diagnose.cluster import DAY, SECOND, judge_cluster
+from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
 
 NOW = 2_000_000_000 * SECOND
 GIB = 1 << 30

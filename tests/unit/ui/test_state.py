@@ -6,10 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.model import (
     Annotations,
     ContainerStatus,
+    JobStatus,
     ManagerStatus,
+    Meta,
     Network,
     NetworkAttachment,
     NetworkAttachmentSpec,
@@ -19,6 +24,7 @@ from swarm.model import (
     NodeRole,
     NodeState,
     NodeStatus,
+    Reachability,
     ReplicatedService,
     Service,
     ServiceSpec,
@@ -26,11 +32,15 @@ from swarm.model import (
     TaskSpec,
     TaskState,
     TaskStatus,
+    Version,
 )
 from swarm.scheduler import ClusterState, WatchChange, WatchUpdate
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.ui.findings import describe_findings
 from swarmctl.ui.history import History
 from swarmctl.ui.logs import LINES, MAX_LINE, last_lines
 from swarmctl.ui.problems import find_problems, with_cause
+from swarmctl.ui.service_details import MAX_TASKS
 from swarmctl.ui.source import Source
 from swarmctl.ui.state import NodeReport, PeerReport, describe
 
@@ -49,7 +59,11 @@ def _node(name: str, number: int, **status: Any) -> Node:
     )
 
 
-M1, W1, W2 = _node("m1", 1, leader=True), _node("w1", 2), _node("w2", 3)
+M1, W1, W2 = (
+    _node("m1", 1, leader=True, reachability=Reachability.REACHABLE),
+    _node("w1", 2),
+    _node("w2", 3),
+)
 WEB = Service(
     id="web",
     spec=ServiceSpec(annotations=Annotations(name="web"), replicated=ReplicatedService(replicas=2)),
@@ -98,8 +112,16 @@ def _cluster(*items: Any) -> ClusterState:
     return cluster
 
 
-def _state(*items: Any, nodes: Any = (M1, W1, W2), reports: Any = None) -> Any:
-    state = describe(_cluster(*items), nodes, reports or {})
+def _state(*items: Any, nodes: Any = (M1, W1, W2), reports: Any = None, **more: Any) -> Any:
+    cluster = _cluster(*items)
+    facts = ClusterFacts(
+        nodes={node.id: node for node in nodes},
+        services=cluster.services,
+        tasks=cluster.tasks.values(),
+        now=3600 * 10**9,
+        **more,
+    )
+    state = describe(cluster, facts, reports or {}) | {"findings": describe_findings(facts)}
     return state | {"problems": find_problems(state, 0)}
 
 
@@ -265,7 +287,9 @@ def test_an_error_stays_while_a_task_restarts_and_goes_with_a_new_spec() -> None
 
 
 def test_a_completed_job_is_no_problem() -> None:
-    job = replace(WEB, spec=replace(WEB.spec, replicated=None, global_job=b""))
+    job = replace(
+        WEB, spec=replace(WEB.spec, replicated=None, global_job=b""), job_status=JobStatus()
+    )
     state = _state(job, _task("t1", W1, 0, TaskState.COMPLETE))
     assert (state["problems"], state["containers"]) == ([], {})
 
@@ -281,7 +305,78 @@ def test_a_disconnected_host_says_why() -> None:
         W2, status=replace(W2.status, state=NodeState.DISCONNECTED, message="its address is gone")
     )
     problem = _state(nodes=(M1, lost))["problems"][0]
-    assert (problem["cause"], problem["command"]) == ("its address is gone", "swarm doctor")
+    assert (problem["title"], problem["effect"]) == ("w2 gets no tasks", "Its address is gone.")
+    assert "command" not in problem
+
+
+LOST = replace(W2, status=NodeStatus(state=NodeState.DOWN))
+
+
+def test_a_lost_host_tells_which_tasks_were_replaced() -> None:
+    old = [replace(_task(f"old{n}", W2, n), desired_state=TaskState.SHUTDOWN) for n in (1, 2)]
+    state = _state(*old, _task("new", W1, 1), nodes=(M1, W1, LOST))
+    problem = state["problems"][0]
+    assert "Not replaced: web.2. Running elsewhere: web.1." in problem["effect"]
+    assert problem["command"] == "swarm node rm w2"
+    assert state["services"]["web"]["tasks"]["old1"]["state"] == "unknown"
+
+
+def test_no_command_pins_a_slot_that_has_left_its_data_behind() -> None:
+    mount = specs_pb2.Mount(type=specs_pb2.MOUNT_TYPE_VOLUME, source="data", target="/data")
+    task = TaskSpec(container=specs_pb2.ContainerSpec(mounts=[mount]).SerializeToString())
+    items = replace(WEB, spec=replace(WEB.spec, task=task)), _task("a", W1, 1), _task("b", W1, 2)
+    assert _state(*items)["problems"][0]["command"] == "swarm service update --sticky web"
+    old = replace(_task("old", W2, 1), desired_state=TaskState.SHUTDOWN)
+    host, data = _state(*items, old, nodes=(M1, W1, LOST))["problems"]
+    assert "without the data on this node: web.1" in host["effect"]
+    assert "its data may be on w2" in data["effect"]
+    assert "command" not in data
+
+
+def test_a_silent_host_that_goes_down_has_not_recovered() -> None:
+    history = History()
+    history.add(_state(errors={"w2": "its agent does not answer"}), 1)
+    history.add(state := _state(nodes=(M1, W1, LOST)), 2)
+    assert [event["text"] for event in state["events"]] == ["w2 is down"]
+
+
+@pytest.mark.parametrize("hostname", ["self", "a; reboot", "-f", "it's"])
+def test_a_command_has_no_odd_host_name(hostname: str) -> None:
+    odd = replace(LOST, description=NodeDescription(hostname=hostname))
+    (finding, *_) = describe_findings(ClusterFacts(nodes={hostname: odd}, now=0))
+    assert finding["command"] == "swarm node rm w2"
+
+
+def test_a_node_that_looks_for_the_new_leader_is_not_to_be_removed() -> None:
+    searching = replace(W2, status=NodeStatus(state=NodeState.UNKNOWN))
+    assert "node rm" not in str(_state(nodes=(M1, searching))["problems"])
+
+
+@pytest.mark.parametrize(
+    ("status", "states", "titles"),
+    [
+        ({"last_result": "completed"}, (), []),
+        ({"last_result": "no task was run"}, (), ["Job web has failed"]),
+        ({"running": True}, ("FAILED", "RUNNING"), ["Job web has failed"]),
+        ({"running": True}, ("FAILED", "COMPLETE"), []),
+        ({"running": True, "job_iteration": Version(index=1)}, ("FAILED",), []),
+        ({"next_execution": None}, ("REJECTED",), ["Job web has failed"]),
+        ({"running": True, "next_execution": 1}, ("RUNNING",), ["Job web is overdue"]),
+        ({"next_execution": 3500 * 10**9}, (), []),
+        ({"next_execution": None, "paused": True}, (), []),
+    ],
+)
+def test_which_jobs_are_a_problem(status: Any, states: Any, titles: list[str]) -> None:
+    spec = replace(WEB.spec, replicated=None, global_job=b"")
+    job = replace(WEB, spec=spec, job_status=JobStatus(**{"next_execution": 10**18} | status))
+    tasks = (_task(state, W1, 0, TaskState[state], job_iteration=Version()) for state in states)
+    assert [problem["title"] for problem in _state(job, *tasks)["problems"]] == titles
+
+
+def test_the_task_history_has_the_latest_tasks() -> None:
+    tasks = (_task(f"t{n}", W1, 1, meta=Meta(created_at=n)) for n in range(MAX_TASKS + 2))
+    service = _state(*tasks)["services"]["web"]
+    assert (next(iter(service["tasks"])), service["olderTasks"]) == ("t2", 2)
 
 
 def test_log_lines_are_few_short_and_plain() -> None:

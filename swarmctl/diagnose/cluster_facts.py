@@ -1,0 +1,118 @@
+"""What is known about a cluster, from which all findings are derived. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from swarm.docker.jobs import job_size
+from swarm.facts import NodeFacts, ProbeFacts
+from swarm.local_data import is_sticky
+from swarm.model import ClientCertificate, Node, NodeState, Service, SlotHome, Task, TaskState
+from swarmctl.policy.findings import Finding
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Connection:
+    """A port of one node as another one sees it; ``error`` is empty if it is open."""
+
+    source: str
+    target: str
+    port: int
+    error: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterFacts:
+    """What is known about the cluster.
+
+    Attributes:
+        nodes: as managers see them, by host name; none on a worker.
+        outage: why a manager cannot read the cluster's state.
+        problems: why nodes cannot work, as they say themselves, by host name; the caller reports these.
+        answers: the nodes' answers, by host name.
+        skews: how much their clocks are ahead of this one, in nanoseconds.
+        errors: why nodes have not answered.
+        connections: between this node and all others.
+        probes: tunnel probes, by source and target; in a large cluster only those of this node.
+        autolock: None if only managers know.
+        has_etcd: whether the swarm's state is in etcd, so that one manager is enough.
+        clients: certificates of schedulers and other programs.
+        services: by id.
+        tasks: of all services and standalone containers.
+        homes: of sticky slots.
+        spec_findings: those of ``swarm policy check``; None if the specs are not known.
+        now: the time, in nanoseconds since the epoch.
+    """
+
+    nodes: Mapping[str, Node] = field(default_factory=dict)
+    outage: str = ""
+    problems: Mapping[str, str] = field(default_factory=dict)
+    answers: Mapping[str, NodeFacts] = field(default_factory=dict)
+    skews: Mapping[str, int] = field(default_factory=dict)
+    errors: Mapping[str, str] = field(default_factory=dict)
+    connections: Sequence[Connection] = ()
+    probes: Mapping[tuple[str, str], ProbeFacts] = field(default_factory=dict)
+    autolock: bool | None = None
+    has_etcd: bool = False
+    clients: Sequence[ClientCertificate] = ()
+    services: Mapping[str, Service] = field(default_factory=dict)
+    tasks: Collection[Task] = ()
+    homes: Sequence[SlotHome] = ()
+    spec_findings: Sequence[Finding] | None = None
+    now: int
+
+    def tasks_of(self, service: Service) -> Sequence[Task]:
+        return self._tasks_by_service.get(service.id, ())
+
+    def homes_of(self, service: Service) -> list[SlotHome]:
+        name = service.spec.annotations.name
+        homes = self.homes if is_sticky(service.spec) else ()
+        own = (home for home in homes if home.service == name and home.node_id)
+        return sorted(own, key=lambda home: home.slot)
+
+    def is_in_use(self, home: SlotHome) -> bool:
+        """Return whether a home's slot exists; homes outlive scaling and their service."""
+        service = self.services_by_name.get(home.service)
+        if service is None:
+            return False
+        if service.job_status is not None:
+            return home.slot < job_size(service.spec).completions  # a job's slots begin at 0
+        return any(
+            task.slot == home.slot and task.desired_state < TaskState.REMOVE
+            for task in self.tasks_of(service)
+        )
+
+    def is_running(self, task: Task) -> bool:
+        """Return whether a task is running, according to a node that still reports."""
+        return task.status.state is TaskState.RUNNING and task.node_id in self._reporting
+
+    def count_tasks(self, service: Service) -> tuple[int, int]:
+        """Return how many tasks of a service are running, and how many should be."""
+        tasks = [task for task in self.tasks_of(service) if task.desired_state < TaskState.SHUTDOWN]
+        if service.job_status is not None:
+            tasks = [task for task in tasks if task.status.state <= TaskState.RUNNING]
+        replicated = service.spec.replicated
+        return sum(map(self.is_running, tasks)), replicated.replicas if replicated else len(tasks)
+
+    @cached_property
+    def services_by_name(self) -> Mapping[str, Service]:
+        return {service.spec.annotations.name: service for service in self.services.values()}
+
+    @cached_property
+    def ready(self) -> Collection[str]:
+        """The ids of the nodes that are ready."""
+        return {node.id for node in self.nodes.values() if node.status.state is NodeState.READY}
+
+    @cached_property
+    def _reporting(self) -> Collection[str]:
+        return {node.id for node in self.nodes.values() if node.status.state is not NodeState.DOWN}
+
+    @cached_property
+    def _tasks_by_service(self) -> Mapping[str, Sequence[Task]]:
+        tasks = defaultdict(list)
+        for task in self.tasks:
+            tasks[task.service_id].append(task)
+        return tasks

@@ -1,0 +1,56 @@
+"""Adds what the managers and the nodes know to :class:`ClusterFacts`. Every function blocks."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import Final
+
+from swarm.client import Client
+from swarm.facts import NodeFacts, NodeQuestion, Question
+from swarm.model import NodeState
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.nodes import Nodes
+from swarmctl.text import natural
+
+QUICK_TIMEOUT: Final = 4.0
+"""Seconds for questions that need no packets."""
+
+
+def read_cluster(client: Client, nodes: Nodes) -> ClusterFacts:
+    """Return the nodes and the cluster's own settings, as far as this node may read them."""
+    cluster = None if nodes.limit else client.cluster()
+    info = client.info()
+    return ClusterFacts(
+        outage=nodes.limit if info.manager else "",
+        nodes={nodes.name(node.id): node for node in nodes.all},
+        autolock=cluster.spec.encryption_config.auto_lock_managers if cluster else None,
+        has_etcd=info.log == "etcd",
+        clients=cluster.client_certificates if cluster else (),
+        homes=cluster.slot_homes if cluster else (),
+        now=time.time_ns(),
+    )
+
+
+def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
+    """Ask all nodes about themselves."""
+    start = time.time_ns()
+    answers: dict[str, NodeFacts] = {}
+    errors: dict[str, str] = {}
+    skews: dict[str, int] = {}
+    absent = {node.id for node in nodes.all if node.status.state is not NodeState.READY}
+    for answer in nodes.ask(Question(node=NodeQuestion()), timeout=QUICK_TIMEOUT):
+        if (own := answer.facts.node) is not None:
+            answers[answer.node] = own
+            skews[answer.node] = _skew(own.time or 0, start, time.time_ns())
+        elif not answer.unasked and answer.node_id not in absent:
+            errors[answer.node] = answer.error
+    answers = {name: answers[name] for name in sorted(answers, key=natural)}
+    return replace(facts, answers=answers, errors=errors, skews=skews)
+
+
+def _skew(there: int, start: int, end: int) -> int:
+    """Return by how much a clock that was read between two times is certainly ahead or behind."""
+    if there > end:
+        return there - end
+    return min(there - start, 0)

@@ -1,0 +1,24 @@
+"""Finds containers that still have the confinement of a release before 0.4.0. Pure."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping
+
+from swarm.facts import NodeFacts
+from swarmctl.diagnose.check import Check, warning
+
+
+def judge_confinement(answers: Mapping[str, NodeFacts]) -> Iterator[Check]:
+    """Yield a warning for each such container; ``answers`` are by host name."""
+    for node, facts in answers.items():
+        for container, service in sorted(facts.unconfined.items()):
+            yield warning(
+                "confinement",
+                f"container {container} on {node} was created before release 0.4.0, "
+                "so root in it can read and write the host's disks",
+                f"swarm service update --force {shlex.quote(service)}"
+                if service
+                else f"on {node}, save its files, run 'swarm rm -f {shlex.quote(container)}', "
+                "and start it again",
+            )

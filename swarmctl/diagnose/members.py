@@ -1,0 +1,142 @@
+"""Findings about the nodes and managers of a cluster, from the managers' state. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from swarm.contract import AGENT_VERSION_LABEL, CLONE_PREFIX, ENGINE_PROBLEM_LABEL, REFUSED_PREFIX
+from swarm.homes import status_of
+from swarm.local_data import unprotected_data
+from swarm.model import Node, NodeState, Reachability, SlotHome, Task, TaskState
+from swarmctl.diagnose.check import Check, failed, note, passed, warning
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.text import listed
+
+_PLAIN_NAME: Final = re.compile(r"(?!self$)\w[\w.-]*", re.ASCII)
+
+
+def judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
+    for name, node in facts.nodes.items():
+        yield from (check.about(node=node.id) for check in _judge_node(facts, name, node))
+
+
+def judge_problem(check: str, node: str, problem: str) -> Check:
+    """Return the failure of a node that knows why it cannot work; the remedy comes last."""
+    cause, separator, remedy = problem.rpartition(". " if ". " in problem else ": ")
+    if not separator:
+        cause, remedy = problem, "see 'journalctl -u swarm' on that node"
+    return failed(check, f"{node} gets no tasks: {cause}", remedy, "cut-off")
+
+
+def judge_engine(node: str, problem: str) -> Check:
+    """Return the failure of a node whose container engine is down."""
+    cause, _, remedy = problem.partition(". ")
+    return failed("engine", f"{node} runs no images: {cause}", remedy or "start the engine")
+
+
+def judge_managers(facts: ClusterFacts) -> Check:
+    managers = {name: node.manager_status for name, node in facts.nodes.items()}
+    total = sum(status is not None for status in managers.values())
+    lost = [
+        name
+        for name, status in managers.items()
+        if status is not None and status.reachability is not Reachability.REACHABLE
+    ]
+    reachable, needed = total - len(lost), 1 if facts.has_etcd else total // 2 + 1
+    if lost:
+        return (warning if reachable > needed else failed)(
+            "managers",
+            f"only {reachable} of {total} managers can be reached: the swarm needs {needed}",
+            f"start the daemon on {listed(lost)}, and check that TCP 2377 is open there",
+        )
+    if total == 2 and not facts.has_etcd:
+        return note(
+            "managers",
+            "there are 2 managers, so the swarm cannot be changed while one of them is down",
+            "promote a third node with 'swarm node promote NODE', or demote one",
+        )
+    return passed("managers", f"{reachable} reachable; {reachable - needed or 'none'} may fail")
+
+
+def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
+    state, message = node.status.state, node.status.message
+    engine = node.description.engine if node.description else None
+    if state is NodeState.DISCONNECTED and message:
+        yield judge_problem("nodes", name, message)
+    elif state is NodeState.DOWN and message.startswith(REFUSED_PREFIX):
+        cause, _, remedy = message.rpartition("; ")
+        yield failed("nodes", f"{name} is {cause}", remedy, "refused")
+    elif state is NodeState.DOWN:
+        yield _judge_lost(facts, name, node)
+    elif state is not NodeState.READY:
+        text = f"{name} is {state.name.lower()}: {message or 'it has not connected yet'}"
+        yield failed("nodes", text, f"if this lasts, run 'swarm doctor' on {name}", "down")
+    elif engine and (problem := engine.labels.get(ENGINE_PROBLEM_LABEL)):
+        yield judge_engine(name, problem)
+    if message.startswith(CLONE_PREFIX):
+        cause, _, remedy = message.partition(". ")
+        yield failed("nodes", f"{name}: {cause}", remedy, "clone")
+
+
+def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
+    """Say what the loss of a node means. Its removal is advised only if no slot depends on it."""
+    status = status_of(SlotHome(node_id=node.id), facts.nodes.values())
+    homes = [home for home in facts.homes if home.node_id == node.id]
+    sentences = [f"{name} is down: {node.status.message or 'no heartbeat'}"]
+    if status.successor:
+        sentences.append(f"A host named {status.hostname} {status.problem}")
+    if homes:
+        sentences.append(f"It has the data of {listed(map(_slot_name, homes))}")
+    text = ". ".join((*sentences, *_fate_of_tasks(facts, node)))
+    engine = node.description.engine if node.description else None
+    unit = "docker" if engine and AGENT_VERSION_LABEL not in engine.labels else "swarm"
+    start = f"check that {status.hostname} is up, and run 'systemctl start {unit}' there"
+    if needed := [home for home in homes if facts.is_in_use(home)]:
+        slots = listed(map(_slot_name, needed))
+        fix = f"{start}. Removing the node would not start {slots}"
+        if status.successor:
+            fix = f"give {slots} a new home before you remove the old node"
+        return failed("nodes", text, fix, "down")
+    # Without --force, the command is refused if the node has returned in the meantime.
+    reference = name if name == status.hostname and _PLAIN_NAME.fullmatch(name) else node.id
+    command = f"swarm node rm {reference}"
+    if node.manager_status is not None:
+        command = f"swarm node demote {reference} && {command}"
+    condition = "if it is the same host" if status.successor else f"{start}. If it will not return"
+    return failed("nodes", text, f"{condition}, run '{command}'", "down").cured_by(command)
+
+
+def _fate_of_tasks(facts: ClusterFacts, node: Node) -> Iterator[str]:
+    """Yield sentences about the tasks that were running when a node last reported."""
+    tasks = [
+        task
+        for task in facts.tasks
+        if task.node_id == node.id and task.status.state in {TaskState.RUNNING, TaskState.ORPHANED}
+    ]
+    fates: dict[str, set[str]] = {}
+    for task in tasks:
+        if fate := _fate(facts, task):
+            name = task.service_annotations.name + (f".{task.slot}" if task.slot else "")
+            fates.setdefault(fate, set()).add(name)
+    if any(task.spec.attachment is not None for task in tasks):
+        fates.setdefault("Not replaced", set()).add("its standalone containers")
+    yield from (f"{fate}: {listed(names)}" for fate, names in sorted(fates.items()))
+    if tasks:
+        yield "If the host itself is up, its containers may still be running"
+
+
+def _fate(facts: ClusterFacts, task: Task) -> str:
+    service = facts.services.get(task.service_id)
+    if service is None or service.job_status or task.desired_state is TaskState.REMOVE:
+        return ""
+    has_data = bool(unprotected_data(service.spec))
+    tasks = facts.tasks_of(service)
+    if task.slot and any(other.slot == task.slot and facts.is_running(other) for other in tasks):
+        return "Running elsewhere" + (", without the data on this node" if has_data else "")
+    return "Not replaced" + (", with data on this node" if has_data else "")
+
+
+def _slot_name(home: SlotHome) -> str:
+    return f"{home.service}.{home.slot}"

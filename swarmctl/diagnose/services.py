@@ -1,0 +1,157 @@
+"""Findings about services, their data and jobs, from the managers' state. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Final
+
+from swarm.contract import PAUSED_LABEL, SCHEDULER_LABEL, STICKY_LABEL, TIMEOUT_LABEL
+from swarm.cron import SECOND
+from swarm.homes import status_of
+from swarm.job_health import failure_of, is_scheduled, last_success
+from swarm.local_data import risk_of
+from swarm.model import JobStatus, Service, TaskState, UpdateState
+from swarm.policy import STACK_LABEL
+from swarm.writers import two_writers
+from swarmctl.diagnose.check import Check, note, quoted_command, warning
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.text import listed
+
+MAX_DELAY: Final = 120 * SECOND
+"""After this, a run that has not started is overdue."""
+
+
+def judge_services(facts: ClusterFacts) -> Iterator[Check]:
+    """Yield warnings at most, because the cluster itself works."""
+    for service in sorted(facts.services.values(), key=lambda it: it.spec.annotations.name):
+        waiting = list(_judge_homes(facts, service))
+        if service.job_status is None:
+            progress = _judge_tasks(facts, service, explained=len(waiting))
+        else:
+            progress = _judge_job(facts, service, service.job_status)
+        for check in (*waiting, *progress, *_judge_data(facts, service)):
+            yield check.about(service=service.id)
+
+
+def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> Iterator[Check]:
+    name, update = service.spec.annotations.name, service.update_status
+    running, wanted = facts.count_tasks(service)
+    if running + explained < wanted:
+        errors = [task.status for task in facts.tasks_of(service) if task.status.err]
+        text = f"{name} has {running} of {wanted} tasks running"
+        if errors:
+            text += f": last error: {max(errors, key=lambda status: status.timestamp or 0).err}"
+        yield _see_tasks("services", text, name, "incomplete")
+    if update and update.state is UpdateState.PAUSED and service.previous_spec:
+        command = f"swarm service rollback {name}"
+        yield warning(
+            "services",
+            f"the update of {name} is paused: {update.message}",
+            f"deploy a version that works, or run '{command}'",
+            "update-paused",
+        ).cured_by(command)
+    elif update and update.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
+        text = f"the rollback of {name} is paused: {update.message}"
+        yield warning("services", text, "deploy a version that works", "update-paused")
+
+
+def _see_tasks(check: str, text: str, name: str, fault: str) -> Check:
+    return warning(check, text, f"'swarm service ps --no-trunc {name}' shows every task", fault)
+
+
+def _judge_homes(facts: ClusterFacts, service: Service) -> Iterator[Check]:
+    homes = [home for home in facts.homes_of(service) if facts.is_in_use(home)]
+    running = {task.slot for task in facts.tasks_of(service) if homes and facts.is_running(task)}
+    for home in homes:
+        status = status_of(home, facts.nodes.values())
+        if not status.problem or home.slot in running:
+            continue
+        slot = f"{home.service}.{home.slot}"
+        text = f"{slot} cannot start: its data is on {status.hostname}, which {status.problem}"
+        check = warning("data", text, status.advice, "home-unavailable")
+        if status.successor:
+            yield check.cured_by(quoted_command(status.advice))
+        elif home.node_id in facts.ready:  # drained or paused
+            command = f"swarm node update --availability active {home.node_id}"
+            fix = f"when {status.hostname} may have tasks again, run '{command}'"
+            yield replace(check, fix=fix).cured_by(command)
+        else:  # giving up the data is no cure
+            yield replace(check, fix=f"bring {status.hostname} back. Otherwise, {status.advice}")
+
+
+def _judge_data(facts: ClusterFacts, service: Service) -> Iterator[Check]:
+    spec, name = service.spec, service.spec.annotations.name
+    if text := risk_of(spec, facts.nodes.values()):
+        command = f"swarm service update --sticky {name}"
+        fix = f"run '{command}', or use --sticky=false if it may move"
+        if STACK_LABEL in spec.annotations.labels:
+            fix = (
+                f"add {STICKY_LABEL}=true to deploy.labels in the stack file, or false if it may"
+                f" move; until the next deployment, run '{command}'"
+            )
+        if former := _former_nodes(facts, service):
+            text += f". It has moved before, so its data may be on {listed(former)}"
+            fix = (
+                f"first make sure that it runs where its data is, as it will stay there. Then {fix}"
+            )
+            command = ""
+        check = warning("data", text, fix, "unprotected-data").cured_by(command)
+        yield replace(check, title=f"{name} can lose its data")
+    for risk in two_writers(spec):
+        fix, command = risk.fix, quoted_command(risk.fix)
+        nodes = [home.node_id for home in facts.homes_of(service) if facts.is_in_use(home)]
+        if len(set(nodes)) < len(nodes):  # the limit alone would leave a slot waiting for ever
+            fix += "; then move the slots that share a node with 'swarm service release'"
+            command = ""
+        check = warning("data", risk.text, fix, "two-writers").cured_by(command)
+        yield replace(check, title=f"the data of {name} can have two writers")
+
+
+def _former_nodes(facts: ClusterFacts, service: Service) -> set[str]:
+    """Return the nodes where, by the task history, a slot ran before it came to another one."""
+    tasks = [task for task in facts.tasks_of(service) if task.node_id]
+    current = {task.slot: task.node_id for task in tasks if task.desired_state < TaskState.SHUTDOWN}
+    former = {
+        task.node_id
+        for task in tasks
+        if task.status.state >= TaskState.RUNNING
+        and task.status.state is not TaskState.REJECTED
+        and current.get(task.slot, task.node_id) != task.node_id
+    }
+    return {name for name, node in facts.nodes.items() if node.id in former}
+
+
+def _judge_job(facts: ClusterFacts, job: Service, status: JobStatus) -> Iterator[Check]:
+    name, tasks = job.spec.annotations.name, facts.tasks_of(job)
+    if failure := failure_of(job, tasks):
+        text = f"job {name} has failed: {failure}"
+        if is_scheduled(status):
+            success = last_success(status)
+            text += f". Last success: {_time(success) if success else 'none recorded'}"
+        command = f"swarm service update --force {name}"
+        fix = f"see 'swarm service logs {name}', remove the cause, and run '{command}'"
+        yield warning("jobs", text, fix, "job-failed").cured_by(command)
+    for task in tasks:
+        is_waiting = task.status.state is TaskState.PENDING and task.status.err
+        if is_waiting and task.desired_state < TaskState.SHUTDOWN:
+            text = f"job {name} has a task that cannot start: {task.status.err}"
+            yield _see_tasks("jobs", text, name, "job-pending")
+            break
+    if status.paused:
+        command = f"swarm service update --label-rm {PAUSED_LABEL} {name}"
+        fix = f"to resume it, run '{command}'"
+        yield note("jobs", f"the schedule of {name} is paused", fix, "job-paused").cured_by(command)
+    due = status.next_execution
+    if due and facts.now > due + MAX_DELAY and SCHEDULER_LABEL not in job.spec.annotations.labels:
+        text = f"job {name} is overdue: the run of {_time(due)} has not started"
+        fix = "check the leader's clock, and that the built-in scheduler is turned on"
+        if status.running:
+            text += f", because that of {_time(status.last_execution or 0)} has not ended"
+            fix = f"limit the duration of a run with the label {TIMEOUT_LABEL}, such as 1h"
+        yield warning("jobs", text, fix, "job-overdue")
+
+
+def _time(nanoseconds: int) -> str:
+    return f"{datetime.fromtimestamp(nanoseconds // SECOND, UTC):%Y-%m-%d %H:%M} UTC"
