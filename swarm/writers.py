@@ -72,7 +72,7 @@ def two_writers(spec: ServiceSpec) -> list[Risk]:
         text = f"replicas of service {name} that share a node all write to {', '.join(shared)}"
         fix = (
             f"run 'swarm service update --replicas-max-per-node 1 {name}' or use"
-            " max_replicas_per_node in the stack file"
+            " max_replicas_per_node in the stack file, and release slots that share a home already"
         )
         return [Risk(text, fix)]
     return []

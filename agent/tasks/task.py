@@ -97,6 +97,7 @@ class ServiceTask:
         self._timing = timing
         self._others = others
         self.is_stray = Watched(task.status.state >= TaskState.COMPLETE)
+        self._is_live = False
         self._changes = Changes()
         self._message = task.status.message
 
@@ -104,6 +105,9 @@ class ServiceTask:
         """Handle the current assignment; None if the manager has removed the task."""
         if task is not self.task or self.removed:
             self.removed, self.task = task is None, task or self.task
+            is_given_up = self.removed or self.task.status.state is TaskState.ORPHANED
+            if is_given_up and self._is_live:  # managers no longer hold back its replacement
+                self.is_stray.set(True)
             self._changes.notify()
 
     @property
@@ -122,6 +126,7 @@ class ServiceTask:
                 await first_of(self._live(), self.container.guard())
         except ContainerLostError as lost:
             await self._give_up(str(lost))
+        self._is_live = False
         if self.is_stray.value:
             await self._stop_stray()
         await self._changes.until(lambda: self.removed)
@@ -130,6 +135,7 @@ class ServiceTask:
     async def _live(self) -> None:
         try:
             if await self._start():
+                self._is_live = True
                 await self._serve()
         except (InvariantError, ContainerLostError):
             raise
@@ -234,8 +240,9 @@ class ServiceTask:
 
     async def _strays_stopped(self) -> None:
         """Wait until no replaced task of the service runs here; it would have the same volumes and host ports."""
+        name = self.task.service_annotations.name  # the service may have been created again
         for other in list(self._others()):
-            while other.task.service_id == self.task.service_id and other.is_stray.value:
+            while other.task.service_annotations.name == name and other.is_stray.value:
                 await other.is_stray.changed()
 
     async def _prepare(self) -> bool:

@@ -19,12 +19,17 @@ async def protect_data(
     """Keep a service sticky whose stack file does not mention the label, and return warnings."""
     name, labels = spec.annotations.name, spec.annotations.labels
     warnings = []
-    is_omitted = STICKY_LABEL not in labels and is_deployment(call, spec)
-    if is_omitted and await _has_data_at_home(call, spec, current):
+    loses_homes = STICKY_LABEL not in labels and await _has_data_at_home(call, spec, current)
+    if loses_homes and is_deployment(call, spec):
         labels[STICKY_LABEL] = current.annotations.labels[STICKY_LABEL] if current else "true"
         warnings.append(
             f"service {name} stays sticky, although its stack file does not say so: add"
             f' {STICKY_LABEL}: "true" to its deploy.labels, or "false" to let it leave its data'
+        )
+    elif loses_homes and current is None:
+        warnings.append(
+            f"service {name} was sticky before it was removed: without --sticky, its tasks can"
+            " start on nodes without their data"
         )
     if is_on(labels, STICKY_LABEL):
         warnings += sticky_warnings(codec.decode(ServiceSpec, spec))

@@ -607,6 +607,38 @@ async def test_a_task_waits_until_a_replaced_one_of_its_service_has_stopped(
         assert world.runtime.get(ID).state is State.EXITED
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_task_waits_for_one_that_was_given_up_while_the_node_was_away(
+    world, monkeypatch, is_deleted
+):
+    may_end, stop = asyncio.Event(), ProcessContainer.stop
+
+    async def stop_slowly(container, grace):
+        await may_end.wait()
+        await stop(container, grace)
+
+    monkeypatch.setattr(ProcessContainer, "stop", stop_slowly)
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+        world.session.log.clear()
+        if is_deleted:
+            world.remove("t1")
+        else:
+            orphaned = TaskStatus(state=TaskState.ORPHANED)
+            world.assign(task(status=orphaned, desired_state=TaskState.SHUTDOWN))
+        world.assign(task(id="t2"))
+        await world.reached("READY")
+        with pytest.raises(TimeoutError):
+            await until(lambda: "STARTING" in world.session.states, seconds=0.05)
+        may_end.set()
+        await until(lambda: "STARTING" in world.session.states)
+        assert [event for event in world.events if event in {"start", "stop"}][:2] == [
+            "start",
+            "stop",
+        ]
+
+
 async def test_workloads_of_unknown_tasks_are_removed(world: World) -> None:
     async with world.start():
         world.assign(task())
