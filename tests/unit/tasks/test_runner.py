@@ -622,6 +622,10 @@ async def test_a_task_waits_for_one_that_was_given_up_while_the_node_was_away(
         world.assign(task())
         await world.reached("RUNNING")
         world.session.log.clear()
+        # Two tasks report from here on, so the states in the log are in no order.
+        monkeypatch.setattr(
+            world.session, "report", lambda _, status: world.session.log.append(status)
+        )
         if is_deleted:
             world.remove("t1")
         else:
@@ -633,10 +637,7 @@ async def test_a_task_waits_for_one_that_was_given_up_while_the_node_was_away(
             await until(lambda: "STARTING" in world.session.states, seconds=0.05)
         may_end.set()
         await until(lambda: "STARTING" in world.session.states)
-        assert [event for event in world.events if event in {"start", "stop"}][:2] == [
-            "start",
-            "stop",
-        ]
+        assert world.session.states.index("SHUTDOWN") < world.session.states.index("STARTING")
 
 
 async def test_workloads_of_unknown_tasks_are_removed(world: World) -> None:
