@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from swarm import addressing, balancing, contract, cron, devices, network_options, policy
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
-from swarm.label_values import parse_boolean, parse_duration
+from swarm.label_values import boolean_of, parse_boolean, parse_duration
 from swarm.routes import ROUTES_LABEL
 
 PREFIX: Final = "overswarm."
@@ -35,6 +35,7 @@ class Place(Enum):
     CLUSTER = "a label of the cluster", "'swarm update'"
     NODE = "a label of a node", "'swarm node update --label-add'"
     ENGINE = "an engine label of a node", ""
+    INDEX = "an index of a service, which Docker's API hides", ""
     ENDPOINT_OPTION = "an option of an endpoint", ""
 
     def __init__(self, noun: str, how: str) -> None:
@@ -63,6 +64,7 @@ class Label:
         meaning: what it does, in Markdown.
         is_setting: whether a key and value are meant for us. Others are accepted with a warning,
             because users could choose them freely before the key had a meaning.
+        modes: those that the service must have, unless the value is false; empty for any.
         needs: the key without which it has no effect.
         for_scheduler: it has no effect on a service with an external scheduler.
     """
@@ -75,6 +77,7 @@ class Label:
     values: str = ""
     meaning: str
     is_setting: Callable[[str, str], bool] = lambda _key, _value: True
+    modes: tuple[str, ...] = ()
     needs: str = ""
     for_scheduler: bool = False
 
@@ -123,6 +126,7 @@ def _internal(key: str, meaning: str, *places: Place) -> Label:
 LABELS: Final = (
     Label(
         key=contract.STICKY_LABEL,
+        modes=("replicated", "replicated-job"),
         parse=parse_boolean,
         change=Change.AT_ONCE,
         values="boolean",
@@ -131,6 +135,7 @@ LABELS: Final = (
     ),
     Label(
         key=contract.SCHEDULE_LABEL,
+        modes=("replicated-job", "global-job"),
         parse=lambda _, value: cron.next_time(value, "UTC", 0),
         change=Change.NEXT_RUN,
         values="a cron expression, or a name such as `@daily`",
@@ -272,7 +277,7 @@ LABELS: Final = (
     _internal(
         "overswarm.connectivity", "part of a connectivity test", Place.SERVICE, Place.NETWORK
     ),
-    _internal("overswarm.job.literal-zero", "a job in which 0 means none", Place.SERVICE),
+    _internal("overswarm.job.literal-zero", "a job in which 0 means none", Place.INDEX),
     _internal(
         "overswarm.network",
         "marks what the agent has created in an engine",
@@ -307,6 +312,14 @@ def invalid_values(labels: Mapping[str, str], place: Place) -> Iterator[tuple[st
                 label.parse(key, value)
             except InvalidArgumentError as error:
                 yield key, str(error)
+
+
+def mode_errors(labels: Mapping[str, str], mode: str) -> Iterator[str]:
+    """Yield an error for each label that a service cannot have in a mode such as ``global_job``."""
+    for label in SETTINGS:
+        is_set = label.key in labels and boolean_of(labels, label.key) is not False
+        if is_set and label.modes and mode.replace("_", "-") not in label.modes:
+            yield f"label {label.key}: only {' and '.join(label.modes)} services can have it"
 
 
 def check_values(

@@ -17,7 +17,6 @@ from swarm.contract import STICKY_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
-from swarm.label_values import is_on
 from swarm.local_data import is_sticky
 from swarm.model import NodeAvailability, NodeState, Service, ServiceSpec, SlotHome, TaskState
 
@@ -26,14 +25,6 @@ MAX_STICKY_SLOTS: Final = 1000
 
 MAX_HOMES: Final = 2000
 """Beyond this, the oldest homes of slots that no longer exist are forgotten."""
-
-
-def check_sticky(spec: ServiceSpec) -> None:
-    """Check the label of a service against the rest of its spec."""
-    if is_on(spec.annotations.labels, STICKY_LABEL) and not is_sticky(spec):
-        raise InvalidArgumentError(
-            f"label {STICKY_LABEL}: only replicated services and replicated jobs can be sticky"
-        )
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:

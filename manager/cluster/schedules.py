@@ -14,6 +14,7 @@ from swarm.contract import PAUSED_LABEL, SCHEDULE_LABEL, TIMEOUT_LABEL, TIMEZONE
 from swarm.cron import SECOND, next_time
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
+from swarm.job_health import COMPLETED, is_scheduled
 from swarm.label_values import is_on, parse_duration
 from swarm.model import JobStatus, ServiceSpec, UpdateState, UpdateStatus, Version
 
@@ -22,17 +23,6 @@ MAX_ERROR: Final = 1024
 
 RETRY_PAUSE: Final = 60 * SECOND
 """After a manager could not evaluate a schedule."""
-
-
-def check_schedule(spec: ServiceSpec) -> None:
-    """Check the labels of a service against the rest of its spec."""
-    labels = spec.annotations.labels
-    if SCHEDULE_LABEL not in labels:
-        return
-    if spec.replicated_job is None and spec.global_job is None:
-        raise InvalidArgumentError(
-            f"label {SCHEDULE_LABEL}: only jobs can have a schedule; use the mode replicated-job or global-job"
-        )
 
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
@@ -46,10 +36,6 @@ def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
         yield Feature.JOB_CONTROLS, f"label {TIMEOUT_LABEL}"
     if is_on(labels, PAUSED_LABEL):
         yield Feature.JOB_CONTROLS, f"label {PAUSED_LABEL}"
-
-
-def is_scheduled(status: JobStatus) -> bool:
-    return status.next_execution is not None or status.paused
 
 
 def time_limit(spec: ServiceSpec) -> int | None:
@@ -125,7 +111,7 @@ def end_run(status: JobStatus, *, completed: int, total: int, error: str, time: 
         return replace(status, last_result=result, last_error=error[:MAX_ERROR])
     if not total:
         return replace(status, last_result="no task was run")
-    return replace(status, last_result="completed", last_success=time)
+    return replace(status, last_result=COMPLETED, last_success=time)
 
 
 def _rescheduled(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:

@@ -11,14 +11,12 @@ from typing import Final
 
 from manager.cluster.annotations import check_labels, check_name
 from manager.cluster.devices import check_devices
-from manager.cluster.homes import check_sticky
 from manager.cluster.runtime_spec import check_generic
-from manager.cluster.schedules import check_schedule
 from manager.cluster.service_addressing import check_addressing
 from manager.cluster.service_container import check_container
 from swarm import specs
 from swarm.errors import InvalidArgumentError, UnimplementedError
-from swarm.labels import Place, check_values
+from swarm.labels import Place, check_values, mode_errors
 from swarm.model import (
     EndpointResolutionMode,
     EndpointSpec,
@@ -77,8 +75,8 @@ def check_own_settings(spec: ServiceSpec) -> None:
     check_values(spec.annotations.labels, Place.SERVICE)
     check_addressing(spec)
     check_devices(spec)
-    check_sticky(spec)
-    check_schedule(spec)
+    for error in mode_errors(spec.annotations.labels, mode_of(spec)):
+        raise InvalidArgumentError(error)
 
 
 def _check_task(service: ServiceSpec) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from manager.cluster.schedules import end_run, is_scheduled, start_run, time_limit
+from manager.cluster.schedules import end_run, start_run, time_limit
 from manager.cluster.tasks import is_active, is_assigned, is_live, status_time
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, is_global
@@ -13,6 +13,7 @@ from manager.store import View, name_of
 from swarm.contract import TIMEOUT_LABEL
 from swarm.cron import SECOND
 from swarm.docker.jobs import job_size
+from swarm.job_health import is_scheduled
 from swarm.model import JobStatus, NodeState, Service, SlotState, Task, TaskState
 from swarm.specs import restart_policy_of
 

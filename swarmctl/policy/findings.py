@@ -13,7 +13,7 @@ from swarm import policy
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
-from swarm.labels import Place, invalid_values
+from swarm.labels import Place, invalid_values, mode_errors
 from swarm.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
 from swarmctl.label_warnings import (
     IgnoredLabel,
@@ -167,6 +167,8 @@ class Specs:
         yield from subject.invalid(
             _errors(policy.check_labels, spec.annotations.labels, Place.SERVICE)
         )
+        if mode := spec.WhichOneof("mode"):
+            yield from subject.invalid(mode_errors(spec.annotations.labels, mode))
         yield from subject.ignored(ignored_service_labels(spec))
         yield from self.rules_of_service(name)
 

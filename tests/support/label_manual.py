@@ -24,6 +24,7 @@ def page():
         lines += ["| Key | Values | Meaning | A change |", "|---|---|---|---|"]
         for label in (label for label in SETTINGS if label.places[0] is place):
             meaning = "; also ".join((label.meaning, *(other.noun for other in label.places[1:])))
+            meaning += f" (modes: {', '.join(label.modes)})" if label.modes else ""
             cells = (f"`{label.key}{label.suffix}`", label.values, meaning, label.change.value)
             lines.append(f"| {' | '.join(cells)} |")
         lines.append("")

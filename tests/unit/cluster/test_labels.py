@@ -1,17 +1,21 @@
 """The table of labels, and what is derived from it."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from support import label_manual
 from support.managers.scheduling.services import labelled, make_spec
 
+from manager.cluster.schedules import after_update
 from manager.cluster.service_spec import check_service_spec
+from manager.cluster.tasks import is_current
 from swarm import devices
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.labels import LABELS, SETTINGS, Place
+from swarm.labels import LABELS, SETTINGS, Change, Place, invalid_values
 from swarm.local_data import is_sticky
+from swarm.model import Endpoint, EndpointSpec, JobStatus, PortConfig, Service, Task
 from swarmctl.label_warnings import unknown_labels
 from swarmctl.policy.findings import Specs
 
@@ -70,3 +74,35 @@ def test_spellings_of_booleans(value):
     check_service_spec(spec)
     is_privileged = devices.parse({devices.PRIVILEGED: value}).privileged
     assert is_sticky(spec) is is_privileged is (value in {"yes", "True", "ON", "1"})
+
+
+def test_policy_check_finds_a_schedule_on_a_service_that_is_no_job():
+    annotations = {"name": "db", "labels": {"overswarm.schedule": "@daily"}}
+    for mode, faults in (("replicated", ["invalid"]), ("global_job", [])):
+        spec = specs_pb2.ServiceSpec(annotations=annotations, **{mode: {}})
+        assert [finding.fault for finding in Specs([spec]).findings()] == faults
+
+
+@pytest.mark.parametrize(
+    "label", [it for it in SETTINGS if Place.SERVICE in it.places], ids=lambda label: label.key
+)
+def test_the_table_says_which_labels_replace_tasks(label):
+    key = label.key + {".SLOT": ".1", ".NAME[/PROTOCOL]": ".http"}.get(label.suffix, "")
+    samples = ("true", "10.0.0.9", "early", "/dev/fuse", "8", "none", "@daily", "UTC", "1h")
+    value = next(
+        value
+        for value in samples
+        if label.is_setting(key, value) and not any(invalid_values({key: value}, Place.SERVICE))
+    )
+    ports = EndpointSpec(ports=(PortConfig(target_port=80, published_port=80),))
+    spec = replace(make_spec("web", "replicated"), endpoint=ports)
+    task = Task(slot=1, spec=spec.task, endpoint=Endpoint(spec=ports))
+    assert is_current(Service(spec=spec), task)
+    replaces = label.change in {Change.REPLACES_TASKS, Change.FIRST_REPLACES_TASKS}
+    assert is_current(Service(spec=labelled(spec, {key: value})), task) is not replaces
+
+
+def test_a_job_whose_stored_schedule_is_unreadable_can_be_updated():
+    spec = labelled(make_spec("web", "job"), {"overswarm.schedule": "nightly"})
+    status = after_update(JobStatus(last_execution=1), spec, spec, 2)
+    assert (status.last_execution, status.next_execution) == (2, None)

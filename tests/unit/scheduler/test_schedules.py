@@ -236,7 +236,7 @@ def test_daylight_saving_time(seconds, expression, after, wanted):
         (job("* * */20 * 1L"), "matches no date"),
         (job(RARELY, "../passwd"), "unknown time zone"),
         (job(RARELY, "Europe"), "unknown time zone"),
-        (job(RARELY, mode="replicated"), "only jobs"),
+        (job(RARELY, mode="replicated"), "only replicated-job and global-job"),
     ],
 )
 def test_invalid_schedules(spec, error):
