@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from netns.dataplane.conftest import Node, World, network_of
 from netns.dataplane.test_scale import endpoints_of, raised_limits
+from support.namespaces import packets, shell, stopwatch
+from support.namespaces.world import Node, World, network_of
 
 from agent.dataplane import WantedState
 from bench.table import Row, progress
@@ -41,29 +42,31 @@ def _measure(world: World, folder: Path) -> list[Row]:
     one, _ = world.pair(net, planes=1)
     directory = str(folder / "containers")
     progress(f"creating {STOPS[-1] + WINDOW} namespaces")
-    paths = one.call("create_namespaces", STOPS[-1] + WINDOW, directory)
+    paths = one.call(shell.create_namespaces, STOPS[-1] + WINDOW, directory)
     rows: list[Row] = []
     try:
         endpoints = endpoints_of(net, paths)
-        floor = statistics.median(one.call("timed_bare_attaches", paths[:WINDOW]))
-        empty = one.call("memory")
+        floor = statistics.median(one.call(stopwatch.timed_bare_attaches, paths[:WINDOW]))
+        empty = one.call(stopwatch.memory)
         rows.append(_memory("memory of the agent without containers", empty, 0))
         took: list[float] = []
         for stop in STOPS:
             upto = stop + (WINDOW if stop == STOPS[-1] else 0)
-            took += one.call("timed", "attach", endpoints[len(took) : upto])
+            took += one.call(stopwatch.timed, "attach", endpoints[len(took) : upto])
             part = took[max(0, stop - WINDOW) :][: 2 * WINDOW]
             rows += _attaches(stop, part, floor)
-            held = one.call("memory")
+            held = one.call(stopwatch.memory)
             rows.append(_memory(f"memory of the agent with {stop} containers", held, empty))
             progress(f"{len(took)} attached, the last ones in {1000 * part[-1]:.1f} ms")
             if stop == 1000:
                 rows += _restart(world, one, net, endpoints[: len(took)])
-        gone = one.call("timed", "detach", [endpoint.id for endpoint in endpoints[-WINDOW:]])
+        gone = one.call(
+            stopwatch.timed, "detach", [endpoint.id for endpoint in endpoints[-WINDOW:]]
+        )
         rows.append(_p("detach at 4000 containers, median", gone, 0.5, "<= 10 ms"))
         rows.append(_p("detach at 4000 containers, p99", gone, 0.99, ""))
         start = time.perf_counter()
-        one.plane("destroy")
+        one.plane.destroy()
         rows.append(
             Row(
                 what="remove everything at 4000 containers",
@@ -72,7 +75,7 @@ def _measure(world: World, folder: Path) -> list[Row]:
             )
         )
     finally:
-        one.call("remove_namespaces", directory)
+        one.call(shell.remove_namespaces, directory)
     return rows
 
 
@@ -96,12 +99,12 @@ def _attaches(stop: int, took: list[float], floor: float) -> list[Row]:
 def _restart(world: World, one: Any, net: Any, endpoints: list[Any]) -> list[Row]:
     """Restart the agent while two of its containers talk."""
     wanted = WantedState(networks=(net,), endpoints=tuple(endpoints))
-    one.call("ping_start", str(endpoints[-1].addresses[0].ip), netns=endpoints[0].netns)
+    one.call(packets.ping_start, str(endpoints[-1].addresses[0].ip), netns=endpoints[0].netns)
     start = time.perf_counter()
     one.restart()
-    report = one.plane("reconcile", wanted)
+    report = one.plane.reconcile(wanted)
     took = time.perf_counter() - start
-    sent, answered = one.call("ping_stop")
+    sent, answered = one.call(packets.ping_stop)
     if len(report.adopted) != len(endpoints) or report.operations:
         raise RuntimeError(f"the restart was no adoption: {report}")
     return [

@@ -14,8 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from netns.balancer.conftest import Nodes, dataplane_world
 from support.ingress import Ingress
+from support.namespaces import service_traffic, shell
+from support.namespaces.balanced import Nodes
+from support.namespaces.world import World, network_of
 
 from bench.table import Row, progress
 from bench.traffic import tcp
@@ -28,9 +30,9 @@ VIP, BACKEND, PORT, IPERF = "10.0.1.200", "10.0.1.12", 8000, 5201
 def run() -> Sequence[Row]:
     """Measure both, alternately with their floors."""
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
-        world = dataplane_world.World(Path(folder))
+        world = World(Path(folder), watching=True)
         try:
-            nodes = Nodes(world, dataplane_world.network_of(1, "10.0.1.0/24", "fd00:1::/64"))
+            nodes = Nodes(world, network_of(1, "10.0.1.0/24", "fd00:1::/64"))
             return [*_virtual(nodes), *_published(Ingress(nodes))]
         finally:
             world.close()
@@ -39,7 +41,7 @@ def run() -> Sequence[Row]:
 def _virtual(nodes: Nodes) -> list[Row]:
     client = nodes.box(nodes.one, "10.0.1.2/24")
     backend = nodes.box(nodes.two, f"{BACKEND}/24")
-    backend.call("answer", BACKEND, "b", PORT)
+    backend.call(service_traffic.answer, BACKEND, "b", PORT)
     nodes.service(VIP, BACKEND)
     floor = "the backend's own address"
     rows = [
@@ -55,7 +57,7 @@ def _published(ingress: Ingress) -> list[Row]:
     ingress.task(ingress.pair.two, address, "b")
     ingress.record(ingress.pair.two, address)
     entry = "198.51.100.1"
-    ingress.pair.one.call("answer", entry, "host", 9000)
+    ingress.pair.one.call(service_traffic.answer, entry, "host", 9000)
     floor = "a program on the node itself"
     return _rates(
         "routing mesh", ingress.client, (entry, 30080), ingress.client, (entry, 9000), floor
@@ -70,7 +72,9 @@ def _rates(
     for turn in range(ROUNDS):
         for which in (0, 1) if turn % 2 else (1, 0):
             box, place = ((one, ours), (other, bare))[which]
-            found[which].append(box.call("connections_per_second", *place, CONNECTIONS))
+            found[which].append(
+                box.call(service_traffic.connections_per_second, *place, CONNECTIONS)
+            )
     mine, theirs = found
     progress(f"{what}: {statistics.median(mine):.0f} connections/s")
     return [
@@ -113,10 +117,10 @@ class _Bound:
     def __init__(self, box: Any, address: str) -> None:
         self._box, self._address = box, address
 
-    def call(self, name: str, *args: Any) -> Any:
+    def call(self, function: Any, *args: Any) -> Any:
         """Call a function of the box."""
-        if name == "start":
+        if function is shell.start:
             words = list(args[0])
             words[words.index("-B") + 1] = self._address
-            return self._box.call(name, words)
-        return self._box.call(name, *args)
+            return self._box.call(function, words)
+        return self._box.call(function, *args)

@@ -16,11 +16,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from support.namespaces import packets, stopwatch
+
 sys.path.insert(0, str(Path(__file__).parents[1]))  # in the guest this is the program
 
 from kernel import machine
-from netns.dataplane.conftest import Child, World
 from support.mixed import engine_lab, engines_in
+from support.namespaces.world import Child, World
 
 from agent.dataplane import IpsecKey
 from bench import traffic
@@ -72,8 +74,8 @@ def _overlay(world: World) -> tuple[Any, Any, str]:
     net = traffic.network_of(1, encrypted=True)
     one, two = world.pair()
     for node in (one, two):
-        node.plane("put_network", net)
-        node.plane("set_keys", KEYS)
+        node.plane.put_network(net)
+        node.plane.set_keys(KEYS)
     first = world.attach(one, net, "10.0.1.2/24")
     second = world.attach(two, net, "10.0.1.3/24")
     world.gossip()
@@ -116,7 +118,7 @@ def _engines(world: World, folder: Path) -> Iterator[tuple[Any, Any, str]]:
             docker("service", "create", *options, "--endpoint-mode=dnsrr", IMAGE, "sleep", "10000")
             _enter_task(first, one)
             address = _enter_task(second, two)
-            if not first.call("ping_until", address, 25.0):
+            if not first.call(packets.ping_until, address, 25.0):
                 raise RuntimeError("the engines' containers do not reach each other")
             yield first, second, address
 
@@ -126,7 +128,7 @@ def _enter_task(child: Child, engine: DockerEngine) -> str:
     running = partial(engine.docker, "ps", "-q")
     processes.wait_until(running, seconds=30, what=lambda: f"no task on {engine.host}", pause=5)
     (shown,) = json.loads(engine.docker("inspect", running().strip()))
-    child.call("enter", str(engine.process_directory(shown["Id"]) / "ns/net"))
+    child.call(stopwatch.enter, str(engine.process_directory(shown["Id"]) / "ns/net"))
     return str(shown["NetworkSettings"]["Networks"]["secret"]["IPAddress"])
 
 

@@ -18,13 +18,14 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from netns.dataplane.child import Pinger
-from netns.dataplane.conftest import World, network_of
 from netns.dataplane.test_scale import endpoints_of, raised_limits
 from support import discovery
 from support.cluster import Cluster
 from support.groups import listeners
 from support.labs import clean_lab
+from support.namespaces import shell, stopwatch
+from support.namespaces.packets import Pinger
+from support.namespaces.world import World, network_of
 
 from bench.table import Row, SkippedError, progress
 from swarm.linux.netns import in_netns
@@ -52,11 +53,11 @@ def _copies(folder: Path) -> Iterator[Row]:
     net, directory = network_of(1, "10.7.0.0/16", options=options), str(folder / "containers")
     with contextlib.closing(World(folder / "world")) as world, raised_limits():
         one, _ = world.pair(net, planes=1)
-        paths = one.call("create_namespaces", RECEIVERS[-1] + 1, directory)
+        paths = one.call(shell.create_namespaces, RECEIVERS[-1] + 1, directory)
         try:
             endpoints = endpoints_of(net, paths)
             for count in RECEIVERS:
-                one.call("timed", "attach", endpoints[: count + 1])
+                one.call(stopwatch.timed, "attach", endpoints[: count + 1])
                 with listeners([paths[count]], GROUP) as (last,):
                     address = last.socket.getsockname()[1]
                     unicast = _send(paths[0], (str(endpoints[count].addresses[0].ip), address))
@@ -69,7 +70,7 @@ def _copies(folder: Path) -> Iterator[Row]:
                     what=what, value=group / count, unit="µs", floor=unicast, floor_name="unicast"
                 )
         finally:
-            one.call("remove_namespaces", directory)
+            one.call(shell.remove_namespaces, directory)
 
 
 def _send(netns: str, target: tuple[str, int]) -> float:

@@ -7,7 +7,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from netns.dataplane.conftest import World, network_of
+from support.namespaces import stopwatch
+from support.namespaces.world import World, network_of
 
 from bench.table import Row
 
@@ -21,7 +22,7 @@ def run() -> Sequence[Row]:
         try:
             net = network_of(1, "10.7.0.0/16")
             one, _ = world.pair(net, planes=1)
-            turns = [one.call("timed_peers", net, PEERS, "192.0.2.2") for _ in range(TURNS)]
+            turns = [one.call(stopwatch.timed_peers, net, PEERS, "192.0.2.2") for _ in range(TURNS)]
         finally:
             world.close()
     return [

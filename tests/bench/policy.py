@@ -16,6 +16,7 @@ from pathlib import Path
 
 from support.cluster import PROGRAM, Cluster
 from support.labs import clean_lab
+from support.namespaces import policing, stopwatch
 from support.policy_routers import Routers, routers_in, task
 
 from agent.endpoints import Member
@@ -74,9 +75,9 @@ def in_routers(routers: Routers) -> Iterator[Row]:
         "two nodes": routers.box(two, task("s2")),
     }
     for server in servers.values():
-        server.process.call("hold_port", server.v4, DISCARD)
+        server.process.call(stopwatch.hold_port, server.v4, DISCARD)
     for node in routers.nodes:
-        node.call("policy_update", members=crowd(0, CONTAINERS))
+        node.call(policing.policy_update, members=crowd(0, CONTAINERS))
     loads: list[float] = []
     for kind in ("no services", "with services"):
         progress(f"packets, {kind}")
@@ -87,7 +88,9 @@ def in_routers(routers: Routers) -> Iterator[Row]:
                 if mode == "enforce":
                     loads.append(routers.describe(mode, services()))
                 for name, server in servers.items():
-                    seconds = client.process.call("timed_datagrams", server.v4, DISCARD, SLICES)
+                    seconds = client.process.call(
+                        stopwatch.timed_datagrams, server.v4, DISCARD, SLICES
+                    )
                     costs[mode, name].append(seconds)
         for name in servers:
             rate, floor = (1 / min(costs[mode, name]) for mode in ("enforce", "open"))
@@ -103,7 +106,7 @@ def in_routers(routers: Routers) -> Iterator[Row]:
     yield of_times(f"a router starts to enforce, {CONTAINERS} containers", loads)
     changes = [routers.describe("enforce", services(81 + n)) for n in range(3)]
     yield of_times(f"a router follows a change of all {SERVICES} services", changes)
-    starts = [one.call("policy_update", members=crowd(CONTAINERS + n, 1)) for n in range(20)]
+    starts = [one.call(policing.policy_update, members=crowd(CONTAINERS + n, 1)) for n in range(20)]
     yield of_times("a router learns one more container", starts)
     routers.describe("open", services())
     tables = one.in_router(routers.net, "nft list tables").count("policy")

@@ -21,7 +21,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from netns.dataplane.conftest import Child
+from support.namespaces import packets
+from support.namespaces.world import Child
 
 from bench import traffic
 from bench.table import Row, progress
@@ -146,7 +147,7 @@ def _attach(client: Any, container: Child) -> Any:
 
 
 def _ping(container: Child, address: str) -> None:
-    if not container.call("ping_until", address, 20.0):
+    if not container.call(packets.ping_until, address, 20.0):
         raise RuntimeError(f"{address} never answers")
 
 

@@ -14,7 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from netns.dataplane.conftest import World, network_of
+from support.namespaces import shell, stopwatch
+from support.namespaces.world import World, network_of
 
 from agent.dataplane.names import SERVICES_TABLE
 from bench.table import Row, SkippedError, progress
@@ -73,7 +74,7 @@ def serve(world: World) -> None:
     """Give the network a service address and address translation, so that connections are tracked."""
     net = network_of(1)
     for node in world.nodes[-2:]:
-        node.plane("change_vips", net.id, (net.subnets[0].cidr[200],), ())
+        node.plane.change_vips(net.id, (net.subnets[0].cidr[200],), ())
         node.in_router(
             net,
             f"nft 'table inet {SERVICES_TABLE} {{ chain prerouting "
@@ -186,23 +187,23 @@ def udp(first: Any, second: Any, address: str) -> float:
 
 def datagram(first: Any, second: Any, address: str) -> float:
     """Return the microseconds of a processor for one datagram; other load does not show in it."""
-    second.call("hold_port", address, DISCARD)
+    second.call(stopwatch.hold_port, address, DISCARD)
     try:
-        return 1e6 * float(first.call("timed_datagrams", address, DISCARD, PINGS // 5))
+        return 1e6 * float(first.call(stopwatch.timed_datagrams, address, DISCARD, PINGS // 5))
     finally:
-        second.call("release_ports")
+        second.call(stopwatch.release_ports)
 
 
 def round_trip(first: Any, _second: Any, address: str) -> float:
     """Return the round trip in microseconds; other load does not show in it."""
-    return 1e6 * float(first.call("timed_pings", address, PINGS))
+    return 1e6 * float(first.call(stopwatch.timed_pings, address, PINGS))
 
 
 def _iperf(first: Any, second: Any, address: str, *words: str) -> dict[str, Any]:
-    pid = second.call("start", ["iperf3", "-s", "-1", "--forceflush", "-B", address])
+    pid = second.call(shell.start, ["iperf3", "-s", "-1", "--forceflush", "-B", address])
     try:
-        text = first.call("run_until_success", ["iperf3", "-J", "-c", address, *words])
+        text = first.call(shell.run_until_success, ["iperf3", "-J", "-c", address, *words])
     finally:
-        second.call("await_end", pid)
+        second.call(shell.await_end, pid)
     found: dict[str, Any] = json.loads(text)
     return found

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 from kernel import machine
-from netns.dataplane import child
-from netns.dataplane.conftest import Child, Node, World, network_of
 from support.labs import ForkingLab
+from support.namespaces import child
+from support.namespaces.world import Child, Node, World, network_of
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 3000
@@ -219,12 +219,10 @@ def watching(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def nodes(world: World, watching: None, monkeypatch: pytest.MonkeyPatch) -> Any:
+def nodes(world: World, watching: None) -> Any:
     """Two nodes with balancers."""
-    from netns.balancer.child import base
-    from netns.balancer.conftest import Nodes
+    from support.namespaces.balanced import Nodes
 
-    monkeypatch.setattr(child, "main", base.main)
     return Nodes(world, network_of(1, "10.0.1.0/24", "fd00:1::/64"))
 
 

@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 from netns.dataplane.test_docker import Engine, introduce
 from support import wire
+from support.namespaces import dataplanes, packets
+from support.namespaces.world import World
 from support.nat import translate
 from support.waiting import eventually
 
@@ -29,7 +31,7 @@ class Site:
 
     def __init__(
         self,
-        world: Any,
+        world: World,
         network: Any,
         *,
         keys: Any = KEYS[:3],
@@ -44,7 +46,7 @@ class Site:
         )
         for node in (self.one, self.two):
             if keys is not None:
-                node.plane("set_keys", keys)
+                node.plane.set_keys(keys)
         self.a = world.attach(self.one, self.secret, "10.0.1.2/24")
         self.b = world.attach(self.two, self.secret, "10.0.1.3/24")
         self.c = world.attach(self.one, self.plain, "10.0.2.2/24")
@@ -52,12 +54,12 @@ class Site:
 
     def capture(self) -> None:
         """Collect the frames between node one and the switch."""
-        self.switch.call("capture_start", "p1")
+        self.switch.call(packets.capture_start, "p1")
 
     def frames(self) -> list[bytes]:
         """Return the collected frames; those of the plain network prove that the capture works."""
         assert self.c.ping("10.0.2.3", count=3, timeout=SLOW) == 3
-        frames: list[bytes] = self.switch.call("finish", "capture")
+        frames: list[bytes] = self.switch.call(packets.finish, "capture")
         assert wire.kinds(frames, self.port)[f"vxlan {PLAIN}"] >= 6
         return frames
 
@@ -67,7 +69,7 @@ class Site:
 
 
 @pytest.mark.parametrize(("v6", "port", "mtu"), [(False, 4789, 1424), (True, 4790, 1404)])
-def test_only_esp_is_on_the_wire(world: Any, network: Any, v6: bool, port: int, mtu: int) -> None:
+def test_only_esp_is_on_the_wire(world: World, network: Any, v6: bool, port: int, mtu: int) -> None:
     """With Docker's SPIs; full-size packets are not fragmented."""
     site = Site(world, network, v6=v6, port=port)
     world.gossip()
@@ -76,8 +78,8 @@ def test_only_esp_is_on_the_wire(world: Any, network: Any, v6: bool, port: int, 
     assert site.a.ping("10.0.1.3", size=mtu, timeout=SLOW) == 1
     assert site.a.ping("10.0.1.3", size=mtu + 1, timeout=0.2) == 0
     assert f"mtu {mtu}" in site.a.sh("ip link show dev eth0")
-    site.b.call("serve", "10.0.1.3")
-    assert site.a.call("fetch", "10.0.1.3", 200_000, timeout=30) == ("10.0.1.2", 200_000)
+    site.b.call(packets.serve, "10.0.1.3")
+    assert site.a.call(packets.fetch, "10.0.1.3", 200_000, timeout=30) == ("10.0.1.2", 200_000)
     frames = site.frames()
     kinds = wire.kinds(frames, port)
     assert kinds["esp"] >= 8
@@ -87,30 +89,30 @@ def test_only_esp_is_on_the_wire(world: Any, network: Any, v6: bool, port: int, 
     assert wire.spis(frames, one) == {spi(one, two, tag)}
     assert wire.spis(frames, two) == {spi(two, one, tag)}
     for node in (site.one, site.two):
-        assert node.plane("check").drift == 0
-        shown = node.call("encryption")
+        assert node.plane.check().drift == 0
+        shown = node.call(dataplanes.encryption)
         assert shown.vnis == {SECRET}
         assert shown.associations == (4 if v6 else 7)
         assert shown.dropped_in == shown.dropped_out == 0
 
 
 def test_keys_rotate_under_traffic_without_loss(
-    world: Any, network: Any, record_property: Any
+    world: World, network: Any, record_property: Any
 ) -> None:
     """Ten rotations, one node after the other; each key encrypts in its turn."""
     site = Site(world, network)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.capture()
-    site.a.call("ping_start", "10.0.1.3", 0.01, 30.0)
-    site.b.call("ping_start", "10.0.1.2", 0.01, 30.0)
+    site.a.call(packets.ping_start, "10.0.1.3", 0.01, 30.0)
+    site.b.call(packets.ping_start, "10.0.1.2", 0.01, 30.0)
     for first in range(1, 11):
         for node in (site.one, site.two):
-            node.plane("set_keys", KEYS[first : first + 3])
+            node.plane.set_keys(KEYS[first : first + 3])
             assert site.c.ping("10.0.2.3", count=20, timeout=SLOW) == 20
             for container in (site.a, site.b):
-                container.call("ping_await", 3, 30.0)
-    results = [site.a.call("ping_stop"), site.b.call("ping_stop")]
+                container.call(packets.ping_await, 3, 30.0)
+    results = [site.a.call(packets.ping_stop), site.b.call(packets.ping_stop)]
     record_property("pings sent and answered", results)
     for sent, answered in results:
         assert sent == answered
@@ -123,12 +125,12 @@ def test_keys_rotate_under_traffic_without_loss(
     for node in (site.one, site.two):
         errors = node.sh("grep -v '\t0$' /proc/net/xfrm_stat || true")
         record_property("IPsec errors", errors)
-    assert site.one.plane("check").drift == 0
+    assert site.one.plane.check().drift == 0
     # Inbound: three live and three withdrawn keys, two forms of the SPI each. Outbound: the current and three former ones.
-    assert site.one.call("encryption").associations == 16
+    assert site.one.call(dataplanes.encryption).associations == 16
 
 
-def test_without_common_keys_nothing_passes(world: Any, network: Any) -> None:
+def test_without_common_keys_nothing_passes(world: World, network: Any) -> None:
     """Nor with other or withdrawn keys, and nothing in clear text; with common keys it works at once."""
     site = Site(world, network, keys=None)
     world.gossip()
@@ -136,18 +138,18 @@ def test_without_common_keys_nothing_passes(world: Any, network: Any) -> None:
     for steps in ((None, None), (KEYS[:3], None), (KEYS[:3], KEYS[6:9]), ((), ())):
         for node, keys in zip((site.one, site.two), steps, strict=True):
             if keys is not None:
-                node.plane("set_keys", keys)
+                node.plane.set_keys(keys)
         assert site.a.ping("10.0.1.3", count=2, timeout=0.2) == 0
         assert site.b.ping("10.0.1.2", count=2, timeout=0.2) == 0
-    site.one.plane("set_keys", KEYS[:3])
-    site.two.plane("set_keys", KEYS[:3])
+    site.one.plane.set_keys(KEYS[:3])
+    site.two.plane.set_keys(KEYS[:3])
     assert site.a.ping("10.0.1.3", count=2, timeout=SLOW) == 2
     kinds = wire.kinds(site.frames())
     assert kinds["esp"] >= 4
     assert kinds[f"vxlan {SECRET}"] == 0
 
 
-def test_a_trace_recognises_different_keys(world: Any, network: Any) -> None:
+def test_a_trace_recognises_different_keys(world: World, network: Any) -> None:
     """By what the kernel of each node has, without the keys themselves."""
     site = Site(world, network)
     world.gossip()
@@ -164,20 +166,20 @@ def test_a_trace_recognises_different_keys(world: Any, network: Any) -> None:
 
     def faults() -> set[str]:
         there, back = (
-            node.plane("examine_path", endpoint.id, other.addresses[0].ip)
+            node.plane.examine_path(endpoint.id, other.addresses[0].ip)
             for (node, endpoint), (_, other) in zip(found, found[::-1], strict=True)
         )
         path = Path(source=ends[0], target=ends[1], there=there, back=back)
         return {hop.fault for hop in judge_path(path) if hop.name.endswith("encryption")}
 
     assert faults() == {""}
-    site.two.plane("set_keys", KEYS[6:9])
+    site.two.plane.set_keys(KEYS[6:9])
     assert faults() == {"", "keys"}, "node two still accepts its former keys"
 
 
 @pytest.mark.parametrize(("v6", "port"), [(False, 4789), (True, 4790)])
 def test_unencrypted_packets_of_a_third_member_are_dropped(
-    world: Any, network: Any, v6: bool, port: int, record_property: Any
+    world: World, network: Any, v6: bool, port: int, record_property: Any
 ) -> None:
     """Before keys, without and with peers; with its own address and the peer's; also in fragments.
 
@@ -187,7 +189,7 @@ def test_unencrypted_packets_of_a_third_member_are_dropped(
     site = Site(world, network, keys=None, v6=v6, port=port, nodes=3)
     (third,) = site.others
     third.ping(str(site.two.vtep), timeout=SLOW)
-    site.two.plane("set_members", [site.one.vtep, third.vtep], complete=True)
+    site.two.plane.set_members([site.one.vtep, third.vtep], complete=True)
     macs = (mac_of(third), mac_of(site.two))
     site.two.sh(
         "nft add table inet admin; nft 'add chain inet admin in "
@@ -208,28 +210,28 @@ def test_unencrypted_packets_of_a_third_member_are_dropped(
                     frames = wire.outer(
                         source, site.two.vtep, macs, port, wire.vxlan(net, inner), cut
                     )
-                    third.call("inject", "eth0", frames * 5)
+                    third.call(packets.inject, "eth0", frames * 5)
                     number += 5 if net == SECRET else 0
         return number
 
     for stage in ("before keys", "alone", "with peers"):
         if stage == "alone":
             for node in (site.one, site.two):
-                node.plane("set_keys", KEYS[:3])
+                node.plane.set_keys(KEYS[:3])
         elif stage == "with peers":
             world.gossip()
             assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
-        before = site.two.plane("counters", site.secret.id).rx_packets
-        site.b.call("udp_count_start", "10.0.1.3")
-        site.d.call("udp_count_start", "10.0.2.3")
+        before = site.two.plane.counters(site.secret.id).rx_packets
+        site.b.call(packets.udp_count_start, "10.0.1.3")
+        site.d.call(packets.udp_count_start, "10.0.2.3")
         count = attack()
         total += count
         wait_for(site.two, total)
-        plain = site.d.call("finish", "count")
+        plain = site.d.call(packets.finish, "count")
         assert len(plain) == count, f"{stage}: a plain network accepts the frames of all members"
-        assert site.b.call("finish", "count") == [], stage
-        assert site.two.plane("counters", site.secret.id).rx_packets == before, stage
-        assert site.two.call("encryption").dropped_in == total, stage
+        assert site.b.call(packets.finish, "count") == [], stage
+        assert site.two.plane.counters(site.secret.id).rx_packets == before, stage
+        assert site.two.call(dataplanes.encryption).dropped_in == total, stage
         record_property(
             f"{stage}: injected, dropped, accepted by the plain network", (count, count, len(plain))
         )
@@ -237,7 +239,7 @@ def test_unencrypted_packets_of_a_third_member_are_dropped(
 
 def wait_for(node: Any, dropped: int) -> None:
     """Wait until a node has dropped this many frames."""
-    eventually(lambda: node.call("encryption").dropped_in, lambda count: count >= dropped)
+    eventually(lambda: node.call(dataplanes.encryption).dropped_in, lambda count: count >= dropped)
 
 
 def mac_of(node: Any) -> str:
@@ -246,10 +248,10 @@ def mac_of(node: Any) -> str:
     return text.strip()
 
 
-def test_packets_in_esp_of_another_program_are_dropped(world: Any, network: Any) -> None:
+def test_packets_in_esp_of_another_program_are_dropped(world: World, network: Any) -> None:
     site = Site(world, network, nodes=3)
     (third,) = site.others
-    site.two.plane("set_members", [site.one.vtep, third.vtep], complete=True)
+    site.two.plane.set_members([site.one.vtep, third.vtep], complete=True)
     world.gossip()
     aead = f"aead 'rfc4106(gcm(aes))' 0x{'42' * 20} 64"
     state = (
@@ -263,11 +265,11 @@ def test_packets_in_esp_of_another_program_are_dropped(world: Any, network: Any)
     )
     pair = ("02:42:0a:00:01:02", "02:42:0a:00:01:03")
     payload = wire.vxlan(SECRET, wire.datagram("10.0.1.2", "10.0.1.3", pair, 7778))
-    site.b.call("udp_count_start", "10.0.1.3")
-    third.call("send_payload", str(site.two.vtep), 4789, payload, 5)
+    site.b.call(packets.udp_count_start, "10.0.1.3")
+    third.call(packets.send_payload, str(site.two.vtep), 4789, payload, 5)
     wait_for(site.two, 5)
-    assert site.b.call("finish", "count") == []
-    assert site.two.plane("check").drift == 0
+    assert site.b.call(packets.finish, "count") == []
+    assert site.two.plane.check().drift == 0
     assert "spi 0x00004242" in site.two.sh("ip xfrm state"), "the other program's association"
 
 
@@ -287,7 +289,7 @@ DAMAGE = {
 
 
 def test_each_layer_protects_without_the_other(
-    world: Any, network: Any, record_property: Any
+    world: World, network: Any, record_property: Any
 ) -> None:
     """While no agent runs; the next one repairs both."""
     site = Site(world, network)
@@ -304,59 +306,59 @@ def test_each_layer_protects_without_the_other(
         assert answers == (5 if passes else 0), what
         assert (kinds["esp"] > 0) is passes, what
         site.one.start()
-        site.one.plane("set_keys", KEYS[:3])
-        assert site.one.plane("reconcile", site.wanted(site.one)).operations > 0, what
-        assert site.one.plane("check").drift == 0, what
+        site.one.plane.set_keys(KEYS[:3])
+        assert site.one.plane.reconcile(site.wanted(site.one)).operations > 0, what
+        assert site.one.plane.check().drift == 0, what
         site.one.stop()
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
 
 
-def test_removed_rules_are_restored_at_once(watching: None, world: Any, network: Any) -> None:
+def test_removed_rules_are_restored_at_once(watching: None, world: World, network: Any) -> None:
     """Without waiting for the next check, which is an hour away."""
     site = Site(world, network)
     world.gossip()
     for command in ("nft flush ruleset", "ip xfrm policy flush", "ip xfrm state flush"):
         site.one.sh(command)
         eventually(
-            lambda: site.one.call("encryption"),
+            lambda: site.one.call(dataplanes.encryption),
             lambda shown: (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 7),
         )
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
-    assert site.one.plane("check").drift == 0
+    assert site.one.plane.check().drift == 0
 
 
 @pytest.mark.parametrize("keys_first", [True, False])
 def test_a_killed_agent_loses_no_packet(
-    world: Any, network: Any, keys_first: bool, record_property: Any
+    world: World, network: Any, keys_first: bool, record_property: Any
 ) -> None:
     """The next one finds nothing to change, and nothing is sent in clear text."""
     site = Site(world, network)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.capture()
-    site.a.call("ping_start", "10.0.1.3", 0.01, 30.0)
+    site.a.call(packets.ping_start, "10.0.1.3", 0.01, 30.0)
     site.one = world.kill(site.one)
     site.one.start()
     if keys_first:
-        site.one.plane("set_keys", KEYS[:3])
-    report = site.one.plane("reconcile", site.wanted(site.one))
-    site.one.plane("set_keys", KEYS[:3])
+        site.one.plane.set_keys(KEYS[:3])
+    report = site.one.plane.reconcile(site.wanted(site.one))
+    site.one.plane.set_keys(KEYS[:3])
     assert report.operations == 0
     assert report.failed == ()
-    assert site.one.plane("check").drift == 0
-    sent, answered = site.a.call("ping_stop")
+    assert site.one.plane.check().drift == 0
+    sent, answered = site.a.call(packets.ping_stop)
     record_property("pings sent and answered", (sent, answered))
     assert sent == answered > 10
     assert wire.kinds(site.frames())[f"vxlan {SECRET}"] == 0
 
 
-def test_a_network_changes_between_plain_and_encrypted(world: Any, network: Any) -> None:
+def test_a_network_changes_between_plain_and_encrypted(world: World, network: Any) -> None:
     site = Site(world, network)
     world.gossip()
     nodes = (site.one, site.two)
     for encrypted in (False, True):
         for node in nodes:
-            node.plane("put_network", network(1, encrypted=encrypted))
+            node.plane.put_network(network(1, encrypted=encrypted))
         site.capture()
         assert site.a.ping("10.0.1.3", count=3, timeout=SLOW) == 3
         kinds = wire.kinds(site.frames())
@@ -366,38 +368,38 @@ def test_a_network_changes_between_plain_and_encrypted(world: Any, network: Any)
             left = node.sh("ip xfrm state; ip xfrm policy; nft list tables")
             left = left.replace(f"table inet {TUNNEL_TABLE}\n", "")  # every node has this one
             assert bool(left) is encrypted, left
-            assert node.plane("check").drift == 0
-    site.one.plane("destroy")
+            assert node.plane.check().drift == 0
+    site.one.plane.destroy()
     assert site.one.sh("ip xfrm state; ip xfrm policy; nft list tables") == ""
 
 
 @pytest.mark.parametrize("short", [False, True])
 def test_a_docker_engine_and_a_node_understand_each_other(
-    world: Any, network: Any, short: bool
+    world: World, network: Any, short: bool
 ) -> None:
     """With both forms of its SPIs."""
     net = network(1, encrypted=True)
     ours, theirs = world.pair(net, planes=1)
-    ours.plane("set_keys", KEYS[:3])
+    ours.plane.set_keys(KEYS[:3])
     engine = Engine(world, theirs, net)
     theirs.sh(docker_ipsec(ours.vtep, theirs.vtep, short=short))
     a = world.attach(ours, net, "10.0.1.2/24")
     c = engine.container("10.0.1.4/24")
     introduce(world, ours, engine)
-    theirs.call("capture_start", "eth0")
+    theirs.call(packets.capture_start, "eth0")
     if short:  # 29.0 to 29.2 accept only their own form, so packets pass in one direction
 
         def senders() -> list[str]:
-            a.call("udp_count_start", "10.0.1.2")
-            c.call("send_udp", "10.0.1.4", "10.0.1.2")
-            return a.call("finish", "count")
+            a.call(packets.udp_count_start, "10.0.1.2")
+            c.call(packets.send_udp, "10.0.1.4", "10.0.1.2")
+            return a.call(packets.finish, "count")
 
         # The first datagram waits for the other node's ARP.
         assert set(eventually(senders, bool)) == {"10.0.1.4"}
     else:
         assert c.ping("10.0.1.2", count=3, timeout=SLOW) == 3
         assert a.ping("10.0.1.4", count=3, size=1424, timeout=SLOW) == 3
-    kinds = wire.kinds(theirs.call("finish", "capture"))
+    kinds = wire.kinds(theirs.call(packets.finish, "capture"))
     assert kinds["esp"] > 0
     assert kinds[f"vxlan {SECRET}"] == 0
 
@@ -434,19 +436,19 @@ def docker_ipsec(ours: Any, theirs: Any, *, short: bool) -> str:
     return "; ".join(lines)
 
 
-def test_nodes_behind_one_to_one_nat(world: Any, network: Any) -> None:
+def test_nodes_behind_one_to_one_nat(world: World, network: Any) -> None:
     """First one of them, then both. NAT cannot correct the checksum of the encrypted UDP header."""
     site = Site(world, network)
-    site.b.call("serve", "10.0.1.3")
+    site.b.call(packets.serve, "10.0.1.3")
     for node, port, public in ((site.one, "p1", "192.0.2.71"), (site.two, "p2", "192.0.2.72")):
         node.stop()
         translate(site.switch, node, port, public=public)
         node.start()
-        node.plane("set_keys", KEYS[:3])
-        assert node.plane("reconcile", site.wanted(node)).failed == ()
+        node.plane.set_keys(KEYS[:3])
+        assert node.plane.reconcile(site.wanted(node)).failed == ()
         world.gossip()
         site.capture()
         assert site.a.ping("10.0.1.3", timeout=SLOW) == site.b.ping("10.0.1.2", timeout=SLOW) == 1
-        assert site.a.call("fetch", "10.0.1.3", 100_000) == ("10.0.1.2", 100_000)
+        assert site.a.call(packets.fetch, "10.0.1.3", 100_000) == ("10.0.1.2", 100_000)
         assert not wire.kinds(site.frames(), site.port)[f"vxlan {SECRET}"]
-        assert node.plane("check").drift == 0
+        assert node.plane.check().drift == 0

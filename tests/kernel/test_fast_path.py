@@ -11,6 +11,8 @@ from netns.balancer import test_fast_path as balancer
 from netns.dataplane import test_fast_path as dataplane
 from support import wire
 from support.conversations import Conversation
+from support.namespaces import dataplanes, shell
+from support.namespaces.world import World
 
 TOO_OLD = tuple(map(int, platform.release().split(".")[:2])) < (5, 14)
 
@@ -21,7 +23,7 @@ def supported() -> None:
         pytest.skip("the fast path needs Linux 5.14")
 
 
-def test_an_encrypted_network_never_takes_it(world: Any, network: Any) -> None:
+def test_an_encrypted_network_never_takes_it(world: World, network: Any) -> None:
     """The plain network beside it does, unless the kernel is too old, which the node then says."""
     site = Site(world, network)
     world.gossip()
@@ -32,24 +34,24 @@ def test_an_encrypted_network_never_takes_it(world: Any, network: Any) -> None:
         assert talk.bypasses([site.one.router(site.plain)], attempts=20) != TOO_OLD
     kinds = wire.kinds(site.frames())
     assert kinds[f"vxlan {SECRET}"] == 0 < min(kinds["esp"], kinds[f"vxlan {PLAIN}"])
-    assert ("Linux 5.14" if TOO_OLD else "on") in site.one.call("plane_fast_path")
+    assert ("Linux 5.14" if TOO_OLD else "on") in site.one.call(dataplanes.plane_fast_path)
 
 
-def test_connections(world: Any, network: Any, supported: None) -> None:
+def test_connections(world: World, network: Any, supported: None) -> None:
     site = dataplane.Site(world, network)
     dataplane.test_packets_look_like_those_of_the_ordinary_path(site)
-    site.a.call("set_checksum_offload", "eth0", on=True)
+    site.a.call(shell.set_checksum_offload, "eth0", on=True)
     dataplane.test_the_counters_include_it_and_survive_a_restart(site)
     dataplane.test_an_entry_admits_nothing_else(site, network)
 
 
-def test_offloads_and_changes(world: Any, network: Any, supported: None) -> None:
+def test_offloads_and_changes(world: World, network: Any, supported: None) -> None:
     site = dataplane.Site(world, network)
     dataplane.test_connections_take_it_with_and_without_offloads(site)
     dataplane.test_every_change_takes_effect_at_once(site)
 
 
-def test_an_engine_as_the_peer(world: Any, network: Any, supported: None) -> None:
+def test_an_engine_as_the_peer(world: World, network: Any, supported: None) -> None:
     dataplane.test_an_engines_bridge_is_a_peer(world, network)
 
 

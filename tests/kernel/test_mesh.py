@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from support.ingress import CLIENT, Ingress
+from support.namespaces import balancers, service_traffic
 
 from agent.dataplane.kernel.features import try_features
 
@@ -25,6 +26,6 @@ def test_published_ports(nodes: Any) -> None:
         (nodes.one, "127.0.0.1", "169.254.6.5"),
         (nodes.one, "::1", "fd6f:7673:7761:726e::5"),
     ):
-        assert client.call("ask", entry, 30080, 20) == ("b", seen)
-        assert client.call("ask_udp", entry, 30080, timeout=20) == f"b {seen}"
-    assert nodes.one.plane("check").drift == nodes.one.call("drift") == 0
+        assert client.call(service_traffic.ask, entry, 30080, 20) == ("b", seen)
+        assert client.call(service_traffic.ask_udp, entry, 30080, timeout=20) == f"b {seen}"
+    assert nodes.one.plane.check().drift == nodes.one.call(balancers.drift) == 0

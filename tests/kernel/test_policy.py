@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
+from support.namespaces import packets
+
 from agent.endpoints import Member
 from agent.gossip.records import Owner
 from agent.nft.table import replace_commands
@@ -34,9 +36,9 @@ def test_rules_allow_and_refuse(nodes, tmp_path):
     file.write_text("\n".join(replace_commands(*host_table)))
     nodes.one.sh(f"nft -f {file}")
     for prefix in ("10.0.1.", "fd00:1::"):
-        api.call("serve", f"{prefix}2")
-        db.call("serve", f"{prefix}3")
-        assert api.call("fetch", f"{prefix}3", timeout=20)[0] == f"{prefix}2"
-        assert db.call("refusal", f"{prefix}2", timeout=20) == "ECONNREFUSED"
+        api.call(packets.serve, f"{prefix}2")
+        db.call(packets.serve, f"{prefix}3")
+        assert api.call(packets.fetch, f"{prefix}3", timeout=20)[0] == f"{prefix}2"
+        assert db.call(packets.refusal, f"{prefix}2", timeout=20) == "ECONNREFUSED"
     recorded = nodes.inside(nodes.two, "nft list set inet overswarm-policy refused4")
     assert "10.0.1.3 . 10.0.1.2 . tcp . 7777" in recorded

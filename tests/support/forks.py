@@ -29,7 +29,7 @@ from swarm import footprint
 
 TESTS = Path(__file__).parents[1]
 PRELOADED = {
-    "child.py": ("agent.dataplane", "agent.balancer", "agent.policy"),
+    "child.py": ("agent.dataplane", "agent.balancer", "agent.policy", "support.namespaces"),
     "daemon_command.py": ("agent",),
     "swarm_command.py": ("swarmctl.cli", "swarmctl.diagnose"),
 }

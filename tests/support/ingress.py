@@ -8,6 +8,7 @@ from typing import Any
 from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
 from agent.gossip.records import EndpointRecord
+from support.namespaces import balancers, service_traffic
 from swarm.balancing import Balancing
 from swarm.model import PortConfig, PortProtocol
 
@@ -33,8 +34,10 @@ class Ingress:
         self.nodes = {"10.0.1.3": nodes.one, "10.0.1.4": nodes.two}
         vni = self.net.subnets[0].vni
         for text, node in self.nodes.items():
-            node.call("mesh_start", node.settings.run_dir, node.vtep, egress_hook=egress_hook)
-            node.call("mesh_enter", self.net, f"{text}/24", f"fd00:1::{text[-1]}/64")
+            node.call(
+                balancers.mesh_start, node.settings.run_dir, node.vtep, egress_hook=egress_hook
+            )
+            node.call(balancers.mesh_enter, self.net, f"{text}/24", f"fd00:1::{text[-1]}/64")
         for text, node in self.nodes.items():
             peer = RemoteEndpoint(
                 network_id=self.net.id,
@@ -43,7 +46,7 @@ class Ingress:
                 mac=vxlan_mac(node.vtep, vni),
                 vtep=node.vtep,
             )
-            self.other(node).call("mesh_peer", peer)
+            self.other(node).call(balancers.mesh_peer, peer)
         # The client has a separate link to each node.
         self.client = self.world.container()
         pid = self.client.process.pid
@@ -66,11 +69,11 @@ class Ingress:
         box = self.world.attach(
             node, self.net, f"{address}/24", f"{six(address)}/64", out=True, mesh=("tcp", "udp")
         )
-        box.call("answer", "0.0.0.0", word, port)
-        box.call("answer", "::", word, port)
+        box.call(service_traffic.answer, "0.0.0.0", word, port)
+        box.call(service_traffic.answer, "::", word, port)
         _, endpoint = list(self.world.endpoints.values())[-1]
         for peer in self.world.peers_of(node, endpoint):
-            self.other(node).call("mesh_peer", peer)
+            self.other(node).call(balancers.mesh_peer, peer)
         return box
 
     def record(
@@ -93,4 +96,4 @@ class Ingress:
                 balancing=balancing,
             )
             for other in self.nodes.values() if only is None else (only,):
-                other.call("endpoints", "put", each, record, local=other is node)
+                other.ingress.put(each, record, local=other is node)

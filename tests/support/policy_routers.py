@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import ipaddress
 import json
-import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,40 +14,29 @@ from agent.balancer import Backend
 from agent.endpoints import Member
 from agent.gossip.records import Owner
 from manager.rpc.policies import describe
+from support.namespaces import balancers, policing, policy_traffic
+from support.namespaces.world import Child, Node, World, network_of
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.model import Annotations, Network, NetworkSpec, TaskSpec
 from swarm.policy import MODE
 
-NETNS = Path(__file__).parents[1] / "netns"
 PORTS = (80, 81, 5432)
 """Every container echoes on these, by TCP and UDP."""
-
-
-def _load_world() -> Any:
-    spec = importlib.util.spec_from_file_location("policy_world", NETNS / "dataplane/conftest.py")
-    module = sys.modules["policy_world"] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    module.CHILD = NETNS / "policy" / "child.py"
-    module.Node.repair_delay = 0.02
-    return module
-
-
-worlds = _load_world()
 
 
 @dataclass
 class Box:
     """A container."""
 
-    node: Any
-    process: Any
+    node: Node
+    process: Child
     v4: str
     v6: str
     endpoint_id: str
 
     def connect(self, targets: Any, expected: Any = (), **more: Any) -> tuple[set, set]:
         """Return the targets that answer, and those that are refused with a reset."""
-        return self.process.call("connect", list(targets), set(expected), **more)
+        return self.process.call(policy_traffic.connect, list(targets), set(expected), **more)
 
     def reaches(self, address: str, port: int = 80, **more: Any) -> bool:
         """Return whether a TCP connection works; if it does not, it must be reset."""
@@ -61,29 +48,29 @@ class Box:
 class Routers:
     """Two nodes on one dual-stack network."""
 
-    def __init__(self, world: Any) -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
-        self.net = worlds.network_of(1, "10.0.0.0/16", "fd00:1::/64")
+        self.net = network_of(1, "10.0.0.0/16", "fd00:1::/64")
         self.nodes = self.one, self.two = world.pair(self.net)
         self.members: dict[Any, dict[Any, Member | None]] = {node: {} for node in self.nodes}
         self._count = 1
         for node in self.nodes:
-            node.call("balancer_start")
-            node.call("balance", "add_network", self.net.id)
+            node.call(balancers.balancer_start)
+            node.balancer.add_network(self.net.id)
             self.start(node)
 
-    def start(self, node: Any) -> None:
+    def start(self, node: Node) -> None:
         """Start the policies of a node, from its file if it has one."""
         path = node.settings.run_dir / "policies"
-        node.call("policy_start", path, self.net.id, self.members[node])
+        node.call(policing.policy_start, path, self.net.id, self.members[node])
 
-    def box(self, node: Any, owner: Owner | None = None, **more: Any) -> Box:
+    def box(self, node: Node, owner: Owner | None = None, **more: Any) -> Box:
         """Return a new container that echoes on :data:`PORTS`."""
         self._count += 1
         v4, v6 = f"10.0.0.{self._count}", f"fd00:1::{self._count}"
         process = self.world.attach(node, self.net, f"{v4}/16", f"{v6}/64", **more)
         self.world.gossip()
-        process.call("echo", PORTS)
+        process.call(policy_traffic.echo, PORTS)
         box = Box(node, process, v4, v6, list(self.world.endpoints)[-1])
         if owner is not None:
             self.own((box, owner))
@@ -98,7 +85,7 @@ class Routers:
                 for address in (box.v4, box.v6)
             }
             self.members[node] |= members
-            node.call("policy_update", members=members)
+            node.call(policing.policy_update, members=members)
 
     def describe(
         self,
@@ -119,7 +106,7 @@ class Routers:
         )
         message = pb.WatchPoliciesResponse(network_ids=[network.id], networks=[policy])
         data = message.SerializeToString()
-        return max(node.call("policy_update", data) for node in nodes or self.nodes)
+        return max(node.call(policing.policy_update, data) for node in nodes or self.nodes)
 
     def virtual(self, vip: str, box: Box) -> None:
         """Give a container a virtual address."""
@@ -127,7 +114,7 @@ class Routers:
         for node in self.nodes:
             gateway = self.net.subnet_of(target).gateway if node is box.node else None
             backend = Backend(frontend=ipaddress.ip_address(vip), target=target, gateway=gateway)
-            node.call("balance", "put_backend", self.net.id, vip, backend)
+            node.balancer.put_backend(self.net.id, vip, backend)
 
     def recorded(self, name: str) -> dict[tuple[Any, ...], int]:
         """Return the connections in a set of both routers."""
@@ -142,7 +129,7 @@ class Routers:
 
 @contextlib.contextmanager
 def routers_in(directory: Path) -> Iterator[Routers]:
-    with contextlib.closing(worlds.World(directory / "w")) as world:
+    with contextlib.closing(World(directory / "w", watching=True)) as world:
         yield Routers(world)
 
 

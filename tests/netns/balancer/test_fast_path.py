@@ -6,11 +6,11 @@ import socket
 import struct
 from dataclasses import replace
 from ipaddress import ip_address
-from typing import Any
 
 import pytest
 from support import wire
 from support.conversations import Conversation, forwarded, set_offloads, statistics
+from support.namespaces.balanced import Nodes
 from support.waiting import wait_until
 
 from agent.linux import conntrack
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.long]
 VIP, VIP6, BACKEND, BACKEND6 = "10.0.1.100", "fd00:1::100", "10.0.1.3", "fd00:1::3"
 
 
-def _service(nodes: Any) -> tuple[str, str, list[str]]:
+def _service(nodes: Nodes) -> tuple[str, str, list[str]]:
     """Return the namespaces of a client, of a service's backend on the other node, and of both routers."""
     client = nodes.box(nodes.one, "10.0.1.2/24", "fd00:1::2/64")
     server = nodes.box(nodes.two, f"{BACKEND}/24", f"{BACKEND6}/64")
@@ -32,7 +32,7 @@ def _service(nodes: Any) -> tuple[str, str, list[str]]:
     return client.netns, server.netns, [nodes.router(nodes.one), nodes.router(nodes.two)]
 
 
-def test_virtual_addresses_are_translated_until_the_backend_is_removed(nodes: Any) -> None:
+def test_virtual_addresses_are_translated_until_the_backend_is_removed(nodes: Nodes) -> None:
     client, server, routers = _service(nodes)
     for offloads in (True, False):  # without them, the receivers verify every checksum
         for netns in (nodes.one.netns, nodes.two.netns):
@@ -58,14 +58,14 @@ def _timeouts(router: str) -> list[int]:
     return [int.from_bytes(attributes(each, 4)[7], "big") for each in bodies if conntrack.parse(each).open]  # fmt: skip
 
 
-def test_connection_tracking_copes_with_the_packets_that_it_misses(nodes: Any) -> None:
+def test_connection_tracking_copes_with_the_packets_that_it_misses(nodes: Nodes) -> None:
     """It keeps an idle connection, sees its end, and translates a reset whose sequence number it does not expect."""
     client, server, routers = _service(nodes)
     with Conversation(client, server, VIP) as talk:
         assert talk.bypasses(routers, 30_000)
         before = forwarded(routers[0])
         talk.exchange(1)
-        nodes.one.plane("check")  # empties the cache
+        nodes.one.plane.check()  # empties the cache
         assert talk.arrives(seconds=20)
         talk.exchange(1)
         assert forwarded(routers[0]) > before
@@ -86,7 +86,7 @@ def _reset(sender: socket.socket, receiver: socket.socket) -> None:
         receiver.recv(1)
 
 
-def test_only_a_reset_that_ends_a_connection_expires_its_entry(nodes: Any) -> None:
+def test_only_a_reset_that_ends_a_connection_expires_its_entry(nodes: Nodes) -> None:
     """Not one that another container forges, nor one after which the connection continues."""
     client, server, routers = _service(nodes)
     neighbour = nodes.box(nodes.one, "10.0.1.9/24")
@@ -101,11 +101,11 @@ def test_only_a_reset_that_ends_a_connection_expires_its_entry(nodes: Any) -> No
             assert neighbour.ping("10.0.1.1", timeout=20) == 1  # behind the reset
             if continues:
                 talk.exchange()
-            nodes.one.plane("check")
+            nodes.one.plane.check()
             assert min(_timeouts(routers[0])) > 4 * 24 * 3600
 
 
-def test_a_reset_arrives_after_the_sequence_numbers_have_wrapped(nodes: Any) -> None:
+def test_a_reset_arrives_after_the_sequence_numbers_have_wrapped(nodes: Nodes) -> None:
     """To connection tracking, which has missed 2 GiB, it seems to be from the past."""
     client, server, routers = _service(nodes)
     with Conversation(client, server, VIP) as talk:
@@ -119,13 +119,15 @@ def test_a_reset_arrives_after_the_sequence_numbers_have_wrapped(nodes: Any) -> 
         _reset(talk.server, talk.client)
 
 
-def test_unanswered_data_shortens_an_entrys_life_as_it_would_without_the_cache(nodes: Any) -> None:
+def test_unanswered_data_shortens_an_entrys_life_as_it_would_without_the_cache(
+    nodes: Nodes,
+) -> None:
     """On both nodes, and only until the peer is back."""
     client, server, routers = _service(nodes)
 
     def lifetimes() -> list[int]:
         for node in (nodes.one, nodes.two):
-            node.plane("check")
+            node.plane.check()
         return [each for router in routers for each in _timeouts(router)]
 
     with Conversation(client, server, VIP) as talk:
@@ -142,7 +144,7 @@ def test_unanswered_data_shortens_an_entrys_life_as_it_would_without_the_cache(n
         assert min(lifetimes()) > 4 * 24 * 3600
 
 
-def test_the_kernels_timeouts_return_when_it_is_turned_off(nodes: Any) -> None:
+def test_the_kernels_timeouts_return_when_it_is_turned_off(nodes: Nodes) -> None:
     """An open connection must not suffer from the acknowledgements that connection tracking has missed."""
     client, server, routers = _service(nodes)
     one = nodes.one

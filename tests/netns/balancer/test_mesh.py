@@ -6,11 +6,12 @@ import ipaddress
 import socket
 from collections import Counter
 from dataclasses import replace
-from typing import Any
 
 import pytest
-from netns.dataplane.conftest import network_of
 from support.ingress import CLIENT, Ingress
+from support.namespaces import balancers, service_traffic, shell
+from support.namespaces.balanced import Nodes
+from support.namespaces.world import network_of
 
 from agent.dataplane import RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.netns
 
 
 @pytest.fixture
-def ingress(nodes: Any, request: pytest.FixtureRequest) -> Ingress:
+def ingress(nodes: Nodes, request: pytest.FixtureRequest) -> Ingress:
     return Ingress(nodes, egress_hook=getattr(request, "param", True))
 
 
@@ -43,13 +44,20 @@ def test_every_node_accepts_connections_and_keeps_the_clients_address(ingress: I
         ingress.task(node, address, word)
         ingress.record(node, address)
     for entry, source in (("198.51.100.1", CLIENT), ("203.0.113.1", "203.0.113.9")):
-        answers = [ingress.client.call("ask", entry, 30080) for _ in range(24)]
+        answers = [ingress.client.call(service_traffic.ask, entry, 30080) for _ in range(24)]
         assert {word for word, _ in answers} == {"a", "b"}, entry
         assert {seen for _, seen in answers} == {source}
-        datagrams = Counter(ingress.client.call("ask_udp", entry, 30080) for _ in range(16))
+        datagrams = Counter(
+            ingress.client.call(service_traffic.ask_udp, entry, 30080) for _ in range(16)
+        )
         assert set(datagrams) == {f"a {source}", f"b {source}"}
-    assert {ingress.pair.one.call("ask", "192.0.2.1", 30080)[1] for _ in range(8)} == {"192.0.2.1"}
-    assert ingress.client.call("refused", "198.51.100.1", 30081)[0] == "ConnectionRefusedError"
+    assert {
+        ingress.pair.one.call(service_traffic.ask, "192.0.2.1", 30080)[1] for _ in range(8)
+    } == {"192.0.2.1"}
+    assert (
+        ingress.client.call(service_traffic.refused, "198.51.100.1", 30081)[0]
+        == "ConnectionRefusedError"
+    )
 
 
 @pytest.mark.long
@@ -64,12 +72,17 @@ def test_every_node_accepts_connections_by_ipv6(ingress: Ingress) -> None:
         ingress.record(node, address)
     for number in (1, 2):
         entry, source = f"2001:db8:{number}::1", f"2001:db8:{number}::9"
-        answers = [ingress.client.call("ask", entry, 30080) for _ in range(24)]
+        answers = [ingress.client.call(service_traffic.ask, entry, 30080) for _ in range(24)]
         assert {word for word, _ in answers} == {"a", "b"}, entry
         assert {seen for _, seen in answers} == {source}
-        datagrams = Counter(ingress.client.call("ask_udp", entry, 30080) for _ in range(16))
+        datagrams = Counter(
+            ingress.client.call(service_traffic.ask_udp, entry, 30080) for _ in range(16)
+        )
         assert set(datagrams) == {f"a {source}", f"b {source}"}
-    assert ingress.client.call("refused", "2001:db8:1::1", 30081)[0] == "ConnectionRefusedError"
+    assert (
+        ingress.client.call(service_traffic.refused, "2001:db8:1::1", 30081)[0]
+        == "ConnectionRefusedError"
+    )
 
 
 @pytest.mark.long
@@ -80,9 +93,9 @@ def test_a_published_sctp_port_leads_to_the_target_port(ingress: Ingress) -> Non
     elements = ingress.pair.one.sh("nft list map inet overswarm-ports vips4")
     assert "sctp . 30868" in elements
     assert "tcp . 30080" in elements
-    box.call("sctp_open")
-    ingress.client.call("sctp_knock", "198.51.100.1", 30868)
-    assert box.call("sctp_heard") == (CLIENT, 3868)
+    box.call(service_traffic.sctp_open)
+    ingress.client.call(service_traffic.sctp_knock, "198.51.100.1", 30868)
+    assert box.call(service_traffic.sctp_heard) == (CLIENT, 3868)
 
 
 @pytest.mark.long
@@ -92,11 +105,11 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
     one, two = ingress.pair.one, ingress.pair.two
     grown = network_of(1, "10.0.1.0/24", "fd00:1::/64", "10.0.9.0/24")
     for node in (one, two):
-        node.plane("put_network", grown)
-        node.call("endpoints", "set_network", grown)
+        node.plane.put_network(grown)
+        node.ingress.set_network(grown)
     ingress.net = grown
-    two.call("mesh_enter", grown, "10.0.9.4/24", "fd00:1::4/64")
-    one.call("mesh_forget", "10.0.1.4")
+    two.call(balancers.mesh_enter, grown, "10.0.9.4/24", "fd00:1::4/64")
+    one.call(balancers.mesh_forget, "10.0.1.4")
     vni = grown.subnets[-1].vni
     assert vni is not None
     peer = RemoteEndpoint(
@@ -106,13 +119,13 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
         mac=vxlan_mac(two.vtep, vni),
         vtep=two.vtep,
     )
-    one.call("mesh_peer", peer)
+    one.call(balancers.mesh_peer, peer)
     places = ((one, "10.0.1.11", "a"), (two, "10.0.9.12", "b"), (two, "10.0.1.13", "c"))
     for node, address, word in places:
         ingress.task(node, address, word)
         ingress.record(node, address)
     for entry, source in (("198.51.100.1", CLIENT), ("203.0.113.1", "203.0.113.9")):
-        answers = [ingress.client.call("ask", entry, 30080) for _ in range(36)]
+        answers = [ingress.client.call(service_traffic.ask, entry, 30080) for _ in range(36)]
         assert {word for word, _ in answers} == {"a", "b", "c"}, entry
         assert {seen for _, seen in answers} == {source}
 
@@ -121,12 +134,12 @@ def test_nodes_in_different_subnets_reach_each_others_tasks(ingress: Ingress) ->
 def test_connections_through_a_node_that_is_gone_are_forgotten(ingress: Ingress) -> None:
     ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
-    assert ingress.client.call("hold", "198.51.100.1", 30080) == "b"
-    assert ingress.client.call("ask", "203.0.113.1", 30080)[0] == "b"
+    assert ingress.client.call(service_traffic.hold, "198.51.100.1", 30080) == "b"
+    assert ingress.client.call(service_traffic.ask, "203.0.113.1", 30080)[0] == "b"
     two, backend = ingress.pair.two, [ipaddress.ip_address("10.0.1.12")]
     ingress.pair.await_connections(two, "10.0.1.12", 1)
-    two.call("mesh_forget", "10.0.1.3")
-    assert ingress.pair.balance(two, "count_connections", ingress.net.id, backend) == 0
+    two.call(balancers.mesh_forget, "10.0.1.3")
+    assert two.balancer.count_connections(ingress.net.id, backend) == 0
 
 
 @pytest.mark.long
@@ -137,14 +150,17 @@ def test_leaving_and_joining_the_ingress_network(
     ingress.task(ingress.pair.one, "10.0.1.11", "a")
     ingress.record(ingress.pair.one, "10.0.1.11")
     one = ingress.pair.one
-    assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "a"
-    one.call("mesh", "leave")
-    assert ingress.client.call("refused", "198.51.100.1", 30080)[0] == "ConnectionRefusedError"
+    assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080)[0] == "a"
+    one.mesh.leave()
+    assert (
+        ingress.client.call(service_traffic.refused, "198.51.100.1", 30080)[0]
+        == "ConnectionRefusedError"
+    )
     assert "ovmesh0" not in one.sh("ip -o link")
     assert "fwmark" not in one.sh("ip rule; ip -6 rule")
-    one.call("mesh_enter", ingress.net, "10.0.1.3/24", "fd00:1::3/64")
+    one.call(balancers.mesh_enter, ingress.net, "10.0.1.3/24", "fd00:1::3/64")
     ingress.record(one, "10.0.1.11", only=one)
-    assert ingress.client.call("ask", "198.51.100.1", 30080) == ("a", CLIENT)
+    assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080) == ("a", CLIENT)
 
 
 @pytest.mark.long
@@ -155,7 +171,10 @@ def test_a_client_can_use_one_source_port_through_two_nodes(ingress: Ingress) ->
     for node, gateway in ((ingress.pair.one, "198.51.100.9"), (ingress.pair.two, "203.0.113.9")):
         node.sh(f"ip route add 198.18.0.7 via {gateway}")
     for entry in ("198.51.100.1", "203.0.113.1"):
-        assert ingress.client.call("ask_from", "198.18.0.7", 4444, entry, 30080) == "b 198.18.0.7"
+        assert (
+            ingress.client.call(service_traffic.ask_from, "198.18.0.7", 4444, entry, 30080)
+            == "b 198.18.0.7"
+        )
 
 
 @pytest.mark.long
@@ -173,7 +192,7 @@ def test_a_sticky_client_keeps_its_backend_through_every_node(ingress: Ingress) 
         one.sh(f"ip route add {source} via 198.51.100.9")
         two.sh(f"ip route add {source} via 203.0.113.9")
         answers = {
-            ingress.client.call("ask_from", source, port, entry, 30080).split()[0]
+            ingress.client.call(service_traffic.ask_from, source, port, entry, 30080).split()[0]
             for port in (4444, 4445, 4446)
             for entry in ("198.51.100.1", "203.0.113.1")
         }
@@ -183,7 +202,7 @@ def test_a_sticky_client_keeps_its_backend_through_every_node(ingress: Ingress) 
     for node, address, _ in places:
         ingress.record(node, address, balancing=Balancing(prefer_local=True))
     for entry, word in (("198.51.100.1", "a"), ("203.0.113.1", "b")):
-        assert set(ingress.client.call("ask_many", entry, 12, 30080)) == {word}
+        assert set(ingress.client.call(service_traffic.ask_many, entry, 12, 30080)) == {word}
 
 
 @pytest.mark.long
@@ -192,11 +211,14 @@ def test_a_port_refuses_connections_while_its_last_backend_is_draining(
 ) -> None:
     ingress.task(ingress.pair.one, "10.0.1.11", "a")
     ingress.record(ingress.pair.one, "10.0.1.11")
-    assert ingress.client.call("hold", "203.0.113.1", 30080) == "a"
+    assert ingress.client.call(service_traffic.hold, "203.0.113.1", 30080) == "a"
     ingress.record(ingress.pair.one, "10.0.1.11", disabled=True)
     for entry in ("198.51.100.1", "203.0.113.1"):
-        assert ingress.client.call("refused", entry, 30080) == ("ConnectionRefusedError", 0)
-    assert ingress.client.call("held")
+        assert ingress.client.call(service_traffic.refused, entry, 30080) == (
+            "ConnectionRefusedError",
+            0,
+        )
+    assert ingress.client.call(service_traffic.held)
 
 
 @pytest.mark.long
@@ -204,13 +226,13 @@ def test_engines_get_connections_from_the_nodes_address_at_the_published_port(
     ingress: Ingress,
 ) -> None:
     """Node two stands in for the engine."""
-    ingress.pair.one.call("mesh_forget", "10.0.1.4")
+    ingress.pair.one.call(balancers.mesh_forget, "10.0.1.4")
     ingress.task(ingress.pair.two, "10.0.1.12", "engine", port=30080)
     ingress.record(ingress.pair.two, "10.0.1.12", only=ingress.pair.one)
     port = PortConfig(protocol=PortProtocol.TCP, target_port=30080, published_port=30080)
     record = EndpointRecord(name="engine", endpoint_ip="10.0.1.12", ingress_ports=(port,))
-    ingress.pair.two.call("endpoints", "put", "engine", record, local=True)
-    assert ingress.client.call("ask", "198.51.100.1", 30080) == ("engine", "10.0.1.3")
+    ingress.pair.two.ingress.put("engine", record, local=True)
+    assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080) == ("engine", "10.0.1.3")
 
 
 def test_connections_from_engines_to_our_tasks_reach_the_target_port(ingress: Ingress) -> None:
@@ -218,7 +240,7 @@ def test_connections_from_engines_to_our_tasks_reach_the_target_port(ingress: In
     ingress.record(ingress.pair.one, "10.0.1.11")
     engine = ingress.world.attach(ingress.pair.two, ingress.net, "10.0.1.60/24")
     ingress.world.gossip()
-    assert engine.call("ask", "10.0.1.11", 30080) == ("a", "10.0.1.60")
+    assert engine.call(service_traffic.ask, "10.0.1.11", 30080) == ("a", "10.0.1.60")
 
 
 @pytest.mark.long
@@ -226,21 +248,21 @@ def test_only_published_ports_of_tasks_can_be_reached(ingress: Ingress) -> None:
     """Not the others, neither through the overlay nor from outside, and not the host."""
     one, two = ingress.pair.one, ingress.pair.two
     box = ingress.task(one, "10.0.1.11", "a")
-    box.call("answer", "10.0.1.11", "private", 8001)
+    box.call(service_traffic.answer, "10.0.1.11", "private", 8001)
     ingress.record(one, "10.0.1.11")
-    one.call("answer", "192.0.2.1", "host", 8002)
+    one.call(service_traffic.answer, "192.0.2.1", "host", 8002)
     member = ingress.world.attach(two, ingress.net, "10.0.1.60/24")
     ingress.world.gossip()
-    assert member.call("ask", "10.0.1.11", 8000)[0] == "a"
-    assert member.call("refused", "10.0.1.11", 8001)[0] == "TimeoutError"
+    assert member.call(service_traffic.ask, "10.0.1.11", 8000)[0] == "a"
+    assert member.call(service_traffic.refused, "10.0.1.11", 8001)[0] == "TimeoutError"
     member.sh("ip route add 192.0.2.1 via 10.0.1.1")
-    assert member.call("refused", "192.0.2.1", 8002)[0] == "TimeoutError"
+    assert member.call(service_traffic.refused, "192.0.2.1", 8002)[0] == "TimeoutError"
     ingress.client.sh("ip route add 10.0.1.0/24 via 198.51.100.1")
-    assert ingress.client.call("refused", "10.0.1.11", 8000)[0] == "OSError", (
+    assert ingress.client.call(service_traffic.refused, "10.0.1.11", 8000)[0] == "OSError", (
         "the host has no route"
     )
     one.sh("ip route add 10.0.1.11 via 169.254.6.6")
-    assert ingress.client.call("refused", "10.0.1.11", 8000)[0] == "TimeoutError"
+    assert ingress.client.call(service_traffic.refused, "10.0.1.11", 8000)[0] == "TimeoutError"
 
 
 @pytest.mark.long
@@ -249,14 +271,14 @@ def test_rules_of_the_user_apply_to_published_ports(ingress: Ingress) -> None:
     ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
     one = ingress.pair.one
-    assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "b"
+    assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080)[0] == "b"
     one.sh(f"nft add rule inet overswarm-ports user ip saddr {CLIENT} tcp dport 30080 drop")
-    assert ingress.client.call("ask_udp", "198.51.100.1", 30080) == f"b {CLIENT}"
-    one.call("balance", "add_network", HOST)
-    error, _ = ingress.client.call("refused", "198.51.100.1", 30080)
+    assert ingress.client.call(service_traffic.ask_udp, "198.51.100.1", 30080) == f"b {CLIENT}"
+    one.balancer.add_network(HOST)
+    error, _ = ingress.client.call(service_traffic.refused, "198.51.100.1", 30080)
     assert error == "TimeoutError"
-    assert one.call("drift") == 0, "rules of the user are not drift"
-    assert ingress.client.call("ask", "203.0.113.1", 30080)[0] == "b"
+    assert one.call(balancers.drift) == 0, "rules of the user are not drift"
+    assert ingress.client.call(service_traffic.ask, "203.0.113.1", 30080)[0] == "b"
 
 
 EDITS = (
@@ -271,15 +293,17 @@ def test_changes_by_others_are_reverted(ingress: Ingress) -> None:
     ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
     one, two = ingress.pair.one, ingress.pair.two
-    assert ingress.client.call("ask", "198.51.100.1", 30080) == ("b", CLIENT)
+    assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080) == ("b", CLIENT)
     for count, edit in enumerate(EDITS, 1):
         ingress.pair.inside(two, edit)
         ingress.pair.await_drift(two, count)
-        two.call("mesh_refresh")
-        assert ingress.client.call("ask", "198.51.100.1", 30080) == ("b", CLIENT), edit
+        two.call(balancers.mesh_refresh)
+        assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080) == ("b", CLIENT), (
+            edit
+        )
     one.sh("nft flush chain inet overswarm-ports prerouting")
     ingress.pair.await_drift(one)
-    assert ingress.client.call("ask", "198.51.100.1", 30080) == ("b", CLIENT)
+    assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080) == ("b", CLIENT)
 
 
 @pytest.mark.long
@@ -289,9 +313,9 @@ def test_a_host_that_did_not_forward_packets_forwards_only_ours(ingress: Ingress
     ingress.client.sh("ip route add 192.0.2.2 via 198.51.100.1")
     ingress.pair.two.sh("ip route add 198.51.100.0/24 via 192.0.2.1")
     assert ingress.client.ping("192.0.2.2", timeout=0.3) == 0
-    assert one.call("read", "/proc/sys/net/ipv4/ip_forward") == "1"
-    one.call("mesh", "destroy")
-    assert one.call("read", "/proc/sys/net/ipv4/ip_forward") == "0"
+    assert one.call(shell.read, "/proc/sys/net/ipv4/ip_forward") == "1"
+    one.mesh.destroy()
+    assert one.call(shell.read, "/proc/sys/net/ipv4/ip_forward") == "0"
     assert not {"overswarm-ports", "overswarm-mesh"} & set(one.sh("nft list tables").split())
     assert "ovmesh0" not in one.sh("ip -o link")
 
@@ -299,7 +323,7 @@ def test_a_host_that_did_not_forward_packets_forwards_only_ours(ingress: Ingress
 @pytest.mark.long
 def test_a_client_learns_that_the_backends_node_has_a_smaller_mtu(ingress: Ingress) -> None:
     two = ingress.pair.two
-    two.plane("put_network", replace(ingress.net, mtu=1300))
+    two.plane.put_network(replace(ingress.net, mtu=1300))
     ingress.task(two, "10.0.1.12", "b")
     ingress.record(two, "10.0.1.12")
     for family, entry in ((socket.AF_INET, "198.51.100.1"), (socket.AF_INET6, "2001:db8:1::1")):

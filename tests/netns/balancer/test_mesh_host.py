@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
-from typing import Any
 
 import pytest
 from support.ingress import CLIENT, PORTS, Ingress
+from support.namespaces import balancers, service_traffic
+from support.namespaces.balanced import Nodes
 from support.waiting import eventually
 
 from agent.gossip.records import EndpointRecord
@@ -19,7 +20,7 @@ CLOSE_WAIT = 5
 
 
 @pytest.fixture
-def ingress(nodes: Any) -> Ingress:
+def ingress(nodes: Nodes) -> Ingress:
     made = Ingress(nodes)
     for node in (nodes.one, nodes.two):
         node.sh("ip link set lo up; sysctl -qw net.ipv4.conf.all.rp_filter=1")
@@ -32,18 +33,24 @@ def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress
     one, site = ingress.pair.one, ingress.client
     ingress.task(ingress.pair.two, TASK, "task")
     ingress.record(ingress.pair.two, TASK)
-    assert site.call("ask", "198.51.100.1", 30080) == ("task", CLIENT), "without a default route"
+    assert site.call(service_traffic.ask, "198.51.100.1", 30080) == ("task", CLIENT), (
+        "without a default route"
+    )
     site.sh(f"ip addr add {TASK}/32 dev lo")
     one.sh(f"ip route add default via {CLIENT}")
-    site.call("answer", TASK, "site")
-    assert one.call("hold", TASK) == "site"
-    assert one.call("ask", "192.0.2.1", 30080) == ("task", "192.0.2.1")
-    assert site.call("ask_from", TASK, 4444, "198.51.100.1", 30080) == "task 169.254.6.5"
+    site.call(service_traffic.answer, TASK, "site")
+    assert one.call(service_traffic.hold, TASK) == "site"
+    assert one.call(service_traffic.ask, "192.0.2.1", 30080) == ("task", "192.0.2.1")
+    assert (
+        site.call(service_traffic.ask_from, TASK, 4444, "198.51.100.1", 30080) == "task 169.254.6.5"
+    )
     one.sh(
         "nft 'table inet fw { chain in { type filter hook input priority 0; tcp sport 8000 ct state new drop; }; }'"
     )
-    one.call("endpoints", "remove", TASK)
-    assert one.call("held"), "the end of the task is not that of the host's connection"
+    one.ingress.remove(TASK)
+    assert one.call(service_traffic.held), (
+        "the end of the task is not that of the host's connection"
+    )
 
 
 @pytest.mark.long
@@ -52,10 +59,10 @@ def test_the_route_of_an_earlier_release_is_replaced_under_a_connection(ingress:
     ingress.task(ingress.pair.two, TASK, "task")
     ingress.record(ingress.pair.two, TASK)
     one.sh("ip route add 10.0.1.0/24 via 169.254.6.6 dev ovmesh0 proto 84")
-    assert ingress.client.call("hold", "198.51.100.1", 30080) == "task"
-    one.call("endpoints", "set_network", ingress.net)  # connects again, as a new agent does
+    assert ingress.client.call(service_traffic.hold, "198.51.100.1", 30080) == "task"
+    one.ingress.set_network(ingress.net)  # connects again, as a new agent does
     assert "10.0.1.0" not in one.sh("ip route")
-    assert ingress.client.call("held")
+    assert ingress.client.call(service_traffic.held)
 
 
 def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingress) -> None:
@@ -64,12 +71,12 @@ def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingres
     ingress.record(two, TASK)
     for node in (one, two):
         for address, seen in (("127.0.0.1", "169.254.6.5"), ("::1", "fd6f:7673:7761:726e::5")):
-            assert node.call("ask", address, 30080) == ("task", seen)
-            assert node.call("ask_udp", address, 30080) == f"task {seen}"
-    one.call("answer", "127.0.0.1", "host", 30080)
-    one.call("mesh_refresh")
-    assert one.call("ask", "127.0.0.1", 30080)[0] == "host"
-    assert ingress.client.call("ask", "198.51.100.1", 30080)[0] == "task"
+            assert node.call(service_traffic.ask, address, 30080) == ("task", seen)
+            assert node.call(service_traffic.ask_udp, address, 30080) == f"task {seen}"
+    one.call(service_traffic.answer, "127.0.0.1", "host", 30080)
+    one.call(balancers.mesh_refresh)
+    assert one.call(service_traffic.ask, "127.0.0.1", 30080)[0] == "host"
+    assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080)[0] == "task"
 
 
 @pytest.mark.long
@@ -77,14 +84,19 @@ def test_ipv6_clients_on_loopback_reach_a_task_without_ipv6(ingress: Ingress) ->
     one = ingress.pair.one
     ingress.task(one, TASK, "task")
     record = EndpointRecord(name="t", endpoint_ip=TASK, ingress_ports=PORTS)
-    one.call("endpoints", "put", TASK, record, local=True)
-    one.call("mesh_refresh")  # the relay's own sockets are not taken for a program of the host
-    assert one.call("hold", "::1", 30080) == "task"
-    assert one.call("held")
-    assert one.call("ask_udp", "::1", 30080) == "task 169.254.6.5"
-    assert ingress.client.call("refused", "2001:db8:1::1", 30080)[0] == "ConnectionRefusedError"
-    one.call("endpoints", "remove", TASK, local=True)
-    assert one.call("refused", "::1", 30080)[0] == "ConnectionRefusedError"
+    one.ingress.put(TASK, record, local=True)
+    one.call(
+        balancers.mesh_refresh
+    )  # the relay's own sockets are not taken for a program of the host
+    assert one.call(service_traffic.hold, "::1", 30080) == "task"
+    assert one.call(service_traffic.held)
+    assert one.call(service_traffic.ask_udp, "::1", 30080) == "task 169.254.6.5"
+    assert (
+        ingress.client.call(service_traffic.refused, "2001:db8:1::1", 30080)[0]
+        == "ConnectionRefusedError"
+    )
+    one.ingress.remove(TASK, local=True)
+    assert one.call(service_traffic.refused, "::1", 30080)[0] == "ConnectionRefusedError"
 
 
 @pytest.mark.long
@@ -95,40 +107,40 @@ def test_a_udp_flow_that_began_before_the_port_reaches_it_with_replies_of_any_si
     box = ingress.task(two, TASK, "task")
     entries = {"198.51.100.1": CLIENT, "2001:db8:1::1": "2001:db8:1::9"}
     for entry in entries:
-        assert client.call("ask_udp", entry, 30080, 5555) == "ConnectionRefusedError"
+        assert client.call(service_traffic.ask_udp, entry, 30080, 5555) == "ConnectionRefusedError"
     ingress.record(two, TASK)
     for entry, source in entries.items():
-        assert client.call("ask_udp", entry, 30080, 5555) == f"task {source}"
+        assert client.call(service_traffic.ask_udp, entry, 30080, 5555) == f"task {source}"
         for size in (1440, 4000):  # the first attempts may only discover the path's MTU
-            answers = (client.call("ask_udp", entry, 30080, timeout=3, size=size) for _ in range(4))
+            answers = (
+                client.call(service_traffic.ask_udp, entry, 30080, timeout=3, size=size)
+                for _ in range(4)
+            )
             assert f"task {source}" in answers, size
-    client.call("answer", "203.0.113.9", "outside", 53)
-    assert box.call("ask_udp", "203.0.113.9", 53) == "outside 203.0.113.1", (
+    client.call(service_traffic.answer, "203.0.113.9", "outside", 53)
+    assert box.call(service_traffic.ask_udp, "203.0.113.9", 53) == "outside 203.0.113.1", (
         "other UDP leaves as before"
     )
 
 
 @pytest.mark.long
-def test_a_half_closed_connection_is_tracked_for_an_hour(nodes: Any) -> None:
+def test_a_half_closed_connection_is_tracked_for_an_hour(nodes: Nodes) -> None:
     client, server = nodes.box(nodes.one, "10.0.1.2/24"), nodes.box(nodes.two, f"{TASK}/24")
-    server.call("accept_silently", 8000)
+    server.call(service_traffic.accept_silently, 8000)
     nodes.service("10.0.1.200", TASK)
-    assert client.call("hold", "10.0.1.200") == "silent"
-    client.call("half_close")
+    assert client.call(service_traffic.hold, "10.0.1.200") == "silent"
+    client.call(service_traffic.half_close)
 
     def timeouts() -> list[int]:
-        return nodes.one.call("tracked_in", nodes.router(nodes.one), CLOSE_WAIT)
+        return nodes.one.call(service_traffic.tracked_in, nodes.router(nodes.one), CLOSE_WAIT)
 
     wait_until(timeouts, seconds=10, what="the server does not acknowledge the end")
     assert timeouts()[0] > 3000
-    assert (
-        nodes.balance(nodes.one, "count_connections", nodes.net.id, [ipaddress.ip_address(TASK)])
-        == 1
-    )
+    assert nodes.one.balancer.count_connections(nodes.net.id, [ipaddress.ip_address(TASK)]) == 1
 
 
 @pytest.mark.long
 def test_a_host_without_tasks_or_agent_answers_on_the_ingress_network(ingress: Ingress) -> None:
     one, two = ingress.pair.one, ingress.pair.two
     two.stop()
-    eventually(lambda: one.plane("answering", {two.vtep}), {two.vtep})
+    eventually(lambda: one.plane.answering({two.vtep}), {two.vtep})

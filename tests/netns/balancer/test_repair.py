@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 from support.ingress import CLIENT, Ingress
+from support.namespaces import balancers, dataplanes, packets, service_traffic
+from support.namespaces.balanced import Nodes
 
 from swarm.errors import DeadlineError
 from swarmctl.lab.processes import wait_until
@@ -152,14 +154,16 @@ def restores(read: Any, run: Any, damage: str, listings: str | None = None) -> N
     wait_until(lambda: not difference(), seconds=20, what=lambda: f"{damage}:\n{difference()}")
 
 
-def test_each_kind_of_object_returns(nodes: Any) -> None:
+def test_each_kind_of_object_returns(nodes: Nodes) -> None:
     ingress, one = Ingress(nodes), nodes.one
     tasks = []
     for node, address, word in ((one, "10.0.1.11", "a"), (nodes.two, "10.0.1.12", "b")):
         tasks.append(ingress.task(node, address, word))
         ingress.record(node, address)
     nodes.service("10.0.1.200", "10.0.1.12")
-    assert one.plane("stats").drift + one.call("drift") == 0, "our own changes need no repair"
+    assert one.plane.stats().drift + one.call(balancers.drift) == 0, (
+        "our own changes need no repair"
+    )
     one.sh("nft delete table inet overswarm-ports")  # it has unused chains, which do not return
     wait_until(lambda: "pick4-2" in one.sh("nft list ruleset"), seconds=20, what="no table")
 
@@ -182,56 +186,58 @@ def test_each_kind_of_object_returns(nodes: Any) -> None:
                 assert len(lasting) < 5, "\n".join(lasting)
     assert not lasting, "\n".join(lasting)
     for entry, source in (("198.51.100.1", CLIENT), ("2001:db8:2::1", "2001:db8:2::9")):
-        answers = {ingress.client.call("ask_udp", entry, 30080) for _ in range(24)}
+        answers = {ingress.client.call(service_traffic.ask_udp, entry, 30080) for _ in range(24)}
         assert answers == {f"a {source}", f"b {source}"}
 
 
-def test_a_routers_file_returns_and_no_packet_is_lost(nodes: Any) -> None:
+def test_a_routers_file_returns_and_no_packet_is_lost(nodes: Nodes) -> None:
     one, path = nodes.one, nodes.router(nodes.one)
     box = nodes.box(one, "10.0.1.2/24")
     nodes.box(nodes.two, "10.0.1.3/24")
-    box.call("ping_start", "10.0.1.3")
+    box.call(packets.ping_start, "10.0.1.3")
     for damage in (
         f"umount {path}",
         f"umount {path}; rm {path}",
         f"umount -l $(dirname {path}); rm -r $(dirname {path}) || true",
     ):
         restores(lambda: one.sh(f"stat -c '%d %i' {path} || true"), one.sh, damage)
-    sent, answered = box.call("ping_stop")
+    sent, answered = box.call(packets.ping_stop)
     assert answered == sent > 0
 
 
-def test_a_restarted_agent_watches_what_it_has_adopted(nodes: Any) -> None:
+def test_a_restarted_agent_watches_what_it_has_adopted(nodes: Nodes) -> None:
     one = nodes.one
     box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
     one.restart()
-    assert one.plane("reconcile", nodes.world.wanted(one, nodes.net)).operations == 0
+    assert one.plane.reconcile(nodes.world.wanted(one, nodes.net)).operations == 0
     for damage in ("ip route del default", "ip addr flush dev eth0"):
         restores(lambda: box.sh("ip route"), box.sh, damage)
     name = f"net.ipv4.conf.{GW}.send_redirects"
     restores(lambda: one.sh(f"sysctl {name}"), one.sh, f"sysctl -w {name}=1")
 
 
-def test_watching_does_not_keep_an_ended_container(nodes: Any) -> None:
+def test_watching_does_not_keep_an_ended_container(nodes: Nodes) -> None:
     one = nodes.one
     box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
     restores(lambda: box.sh("ip route"), box.sh, "ip route del default")
     box.kill()
-    wait_until(lambda: one.call("plane_gone"), seconds=20, what="its namespace is still there")
+    wait_until(
+        lambda: one.call(dataplanes.plane_gone), seconds=20, what="its namespace is still there"
+    )
 
 
-def test_a_limit_may_be_raised_but_not_lowered(nodes: Any) -> None:
+def test_a_limit_may_be_raised_but_not_lowered(nodes: Nodes) -> None:
     one, path = nodes.one, "net/netfilter/nf_conntrack_tcp_timeout_close_wait"
     other = "net/netfilter/nf_conntrack_tcp_timeout_fin_wait"
     one.sh(f"sysctl -w {path}=3600 {other}=120")
-    one.plane("keep_sysctls", {path: "3600", other: "120"}, are_minimums=True)
+    one.plane.keep_sysctls({path: "3600", other: "120"}, are_minimums=True)
     one.sh(f"sysctl -w {other}=500")
     restores(lambda: one.sh(f"sysctl {path}"), one.sh, f"sysctl -w {path}=60")
     assert one.sh(f"sysctl -n {other}").strip() == "500"
 
 
 @pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])
-def test_rules_in_iptables_return(nodes: Any, program: str) -> None:
+def test_rules_in_iptables_return(nodes: Nodes, program: str) -> None:
     """They also appear when the host begins to use iptables."""
     one = nodes.one
     if not shutil.which(program) or "ok" not in one.sh(
@@ -260,7 +266,7 @@ def test_rules_in_iptables_return(nodes: Any, program: str) -> None:
         assert box.ping("192.0.2.2", timeout=5) == 1
 
 
-def test_the_hosts_own_configuration_is_followed(nodes: Any) -> None:
+def test_the_hosts_own_configuration_is_followed(nodes: Nodes) -> None:
     one = nodes.one
     box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)
 
@@ -281,7 +287,8 @@ def test_the_hosts_own_configuration_is_followed(nodes: Any) -> None:
         one.sh(change)
         wait_until(
             lambda problem=problem: (
-                problem in (now := one.call("plane_problem")) and bool(now) == bool(problem)
+                problem in (now := one.call(dataplanes.plane_problem))
+                and bool(now) == bool(problem)
             ),
             seconds=20,
             what=change,

@@ -6,6 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.namespaces import dataplanes
+from support.namespaces.world import World
 
 from agent.dataplane import WantedState
 
@@ -18,7 +20,7 @@ MAX_STEPS = 80
 class Site:
     """A node with a network and one container; another container is attached by the tests."""
 
-    def __init__(self, world: Any, network: Any) -> None:
+    def __init__(self, world: World, network: Any) -> None:
         self.net = network(1, "10.0.1.0/24", "fd00:1::/64")
         self.node, _ = world.pair(planes=0)
         self.container = world.container()
@@ -31,12 +33,16 @@ class Site:
 
     def crash(self, before: WantedState, step: int, name: str, argument: Any) -> bool:
         """Let an agent reconcile and kill it in a call; return whether that had so many steps."""
-        killed: bool = self.node.call("crash", self.node.settings, before, step, name, argument)
+        killed: bool = self.node.call(
+            dataplanes.crash, self.node.settings, before, step, name, argument
+        )
         return killed
 
     def reconcile(self, wanted: WantedState) -> None:
         """Let a new agent reconcile; repeating it changes nothing."""
-        first, second, check = self.node.call("reconcile_and_stop", self.node.settings, wanted)
+        first, second, check = self.node.call(
+            dataplanes.reconcile_and_stop, self.node.settings, wanted
+        )
         assert first.failed == second.failed == check.failures == ()
         assert (second.operations, check.drift) == (0, 0)
         assert set(first.adopted + first.attached) == {each.id for each in wanted.endpoints}
@@ -49,7 +55,7 @@ class Site:
 
 
 @pytest.fixture
-def site(world: Any, network: Any) -> Site:
+def site(world: World, network: Any) -> Site:
     return Site(world, network)
 
 

@@ -8,6 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from support.namespaces import packets
+from support.namespaces.world import World
+from support.peers import put_peer, remove_peer
 
 pytestmark = pytest.mark.netns
 
@@ -15,7 +18,7 @@ pytestmark = pytest.mark.netns
 class Engine:
     """One network on a node like Docker's."""
 
-    def __init__(self, world: Any, node: Any, net: Any) -> None:
+    def __init__(self, world: World, node: Any, net: Any) -> None:
         self.world, self.node, self.net = world, node, net
         self.router = world.container()
         pid = self.router.process.pid
@@ -64,23 +67,23 @@ class Engine:
         )
 
 
-def with_engine(world: Any, net: Any) -> tuple[Any, Engine]:
+def with_engine(world: World, net: Any) -> tuple[Any, Engine]:
     """Return our node, and the network on another node like Docker's."""
     ours, theirs = world.pair(net, planes=1)
     return ours, Engine(world, theirs, net)
 
 
-def introduce(world: Any, ours: Any, engine: Engine) -> None:
+def introduce(world: World, ours: Any, engine: Engine) -> None:
     """Tell both nodes about each other's endpoints."""
     for owner, endpoint in world.endpoints.values():
         for peer in world.peers_of(owner, endpoint):
             if owner is ours:
                 engine.add_peer(peer)
             else:
-                ours.plane("put_peer", peer)
+                ours.in_worker(put_peer, peer)
 
 
-def test_packets_pass_in_both_directions_and_during_a_restart(world: Any, network: Any) -> None:
+def test_packets_pass_in_both_directions_and_during_a_restart(world: World, network: Any) -> None:
     net = network(1)
     ours, engine = with_engine(world, net)
     a = world.attach(ours, net, "10.0.1.2/24")
@@ -90,18 +93,18 @@ def test_packets_pass_in_both_directions_and_during_a_restart(world: Any, networ
     assert a.ping("10.0.1.4", size=1450) == 1
     assert c.ping("10.0.1.2", size=1450) == 1
     assert c.ping("10.0.1.3", count=50) == 50
-    c.call("serve", "10.0.1.4")
-    b.call("serve", "10.0.1.3")
-    assert a.call("fetch", "10.0.1.4", 2_000_000) == ("10.0.1.2", 2_000_000)
-    assert c.call("fetch", "10.0.1.3", 2_000_000) == ("10.0.1.4", 2_000_000)
-    c.call("ping_start", "10.0.1.2")
+    c.call(packets.serve, "10.0.1.4")
+    b.call(packets.serve, "10.0.1.3")
+    assert a.call(packets.fetch, "10.0.1.4", 2_000_000) == ("10.0.1.2", 2_000_000)
+    assert c.call(packets.fetch, "10.0.1.3", 2_000_000) == ("10.0.1.4", 2_000_000)
+    c.call(packets.ping_start, "10.0.1.2")
     ours.restart()
-    assert ours.plane("reconcile", world.wanted(ours, net)).operations == 0
-    sent, answered = c.call("ping_stop")
+    assert ours.plane.reconcile(world.wanted(ours, net)).operations == 0
+    sent, answered = c.call(packets.ping_stop)
     assert sent == answered > 5
 
 
-def test_docker_routes_between_subnets_at_the_sender(world: Any, network: Any) -> None:
+def test_docker_routes_between_subnets_at_the_sender(world: World, network: Any) -> None:
     """So a packet from one subnet arrives with the other's VNI; a strict reverse path filter would drop it."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     ours, engine = with_engine(world, net)
@@ -112,17 +115,17 @@ def test_docker_routes_between_subnets_at_the_sender(world: Any, network: Any) -
     assert a.ping("10.0.2.4", count=5) == 5
 
 
-def test_a_remote_endpoint_is_removed_and_added_many_times(world: Any, network: Any) -> None:
+def test_a_remote_endpoint_is_removed_and_added_many_times(world: World, network: Any) -> None:
     net = network(1)
     ours, engine = with_engine(world, net)
     a = world.attach(ours, net, "10.0.1.2/24")
     c = engine.container("10.0.1.4/24")
     introduce(world, ours, engine)
     (peer,) = world.wanted(ours, net).peers
-    c.call("ping_start", "10.0.1.2")
+    c.call(packets.ping_start, "10.0.1.2")
     for _ in range(100):
-        ours.plane("remove_peer", net.id, peer.ip)
-        ours.plane("put_peer", peer)
-    c.call("ping_stop")
-    assert ours.plane("check").drift == 0
+        ours.in_worker(remove_peer, net.id, peer.ip)
+        ours.in_worker(put_peer, peer)
+    c.call(packets.ping_stop)
+    assert ours.plane.check().drift == 0
     assert a.ping("10.0.1.4", count=10) == 10

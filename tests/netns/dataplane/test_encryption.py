@@ -6,6 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.namespaces import dataplanes, packets
+from support.namespaces.world import World
 
 from agent.dataplane.model import IpsecKey
 from agent.dataplane.plan import firewall
@@ -29,26 +31,26 @@ def protection(node: Any, port: int = 4789) -> list[KernelObject]:
     ]
 
 
-def test_a_kernel_without_esp_is_refused_with_a_reason(world: Any, network: Any) -> None:
+def test_a_kernel_without_esp_is_refused_with_a_reason(world: World, network: Any) -> None:
     """The text names the modules; nothing is left, and plain networks still work."""
     one, _ = world.pair(planes=1)
-    one.plane("set_keys", [IpsecKey(lamport=1, key=bytes(16))])
-    if not any("encrypted networks are refused" in each for each in one.plane("preflight")):
+    one.plane.set_keys([IpsecKey(lamport=1, key=bytes(16))])
+    if not any("encrypted networks are refused" in each for each in one.plane.preflight()):
         pytest.skip("this kernel has ESP")
     for _ in range(2):
         with pytest.raises(HostError, match=r"net1 is encrypted: .*ESP.*modprobe .*esp4"):
-            one.plane("put_network", network(1, encrypted=True))
+            one.plane.put_network(network(1, encrypted=True))
     assert one.sh("nft list tables; ip xfrm policy") == ""
     assert list((one.settings.run_dir / "netns").glob("*")) == []
-    one.plane("put_network", network(1))
+    one.plane.put_network(network(1))
     with pytest.raises(HostError):
-        one.plane("put_network", network(1, encrypted=True))
-    assert one.plane("check").drift == 0
-    assert one.plane("stats").networks == 1
+        one.plane.put_network(network(1, encrypted=True))
+    assert one.plane.check().drift == 0
+    assert one.plane.stats().networks == 1
 
 
 @pytest.mark.parametrize("v6", [False, True])
-def test_the_kernel_shows_what_was_put(world: Any, v6: bool) -> None:
+def test_the_kernel_shows_what_was_put(world: World, v6: bool) -> None:
     """A second plan is empty; a policy is replaced in place; other programs' policies stay."""
     one, two = world.pair(v6=v6, planes=0)
     version = one.vtep.version
@@ -58,7 +60,7 @@ def test_the_kernel_shows_what_was_put(world: Any, v6: bool) -> None:
     operations = plan(wanted, {}, create_first=True)
     kinds = [type(operation.object).__name__ for operation in operations]
     assert kinds == ["Table"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"] * 2
-    state, _ = one.call("ipsec", one.settings, operations, wanted)
+    state, _ = one.call(dataplanes.ipsec, one.settings, operations, wanted)
     assert state == wanted
     assert plan(wanted, state, create_first=True) == ()
     shown = one.sh("ip xfrm policy")
@@ -70,16 +72,16 @@ def test_the_kernel_shows_what_was_put(world: Any, v6: bool) -> None:
         "mark 0xd0c4e3 mask 0xffffffff priority 7; nft add table inet admin"
     )
     other = replace(allow, spi=0x9999)
-    state, _ = one.call("ipsec", one.settings, [Put(other)], wanted)
+    state, _ = one.call(dataplanes.ipsec, one.settings, [Put(other)], wanted)
     assert state == wanted | {other.key: other}
     # An agent that had another port before finds and removes what is left of that.
     outdated = [Put(replace(allow, port=4790)), *map(Put, firewall.encrypted_vni(7))]
-    state, _ = one.call("ipsec", one.settings, outdated)
-    state, _ = one.call("ipsec", one.settings, plan({}, state, create_first=True))
+    state, _ = one.call(dataplanes.ipsec, one.settings, outdated)
+    state, _ = one.call(dataplanes.ipsec, one.settings, plan({}, state, create_first=True))
     assert state == {}
     assert "priority 7" in one.sh("ip xfrm policy")
     assert one.sh("nft list tables") == "table inet admin\n"
-    state, _ = one.call("ipsec", one.settings, [Delete(allow)])
+    state, _ = one.call(dataplanes.ipsec, one.settings, [Delete(allow)])
     assert state == {}, "deleting what does not exist is no error"
 
 
@@ -95,23 +97,23 @@ DAMAGE = (
 )
 
 
-def test_damaged_rules_are_repaired(world: Any) -> None:
+def test_damaged_rules_are_repaired(world: World) -> None:
     one, _ = world.pair(planes=0)
     wanted = keyed(protection(one))
-    state, _ = one.call("ipsec", one.settings, plan(wanted, {}, create_first=True), wanted)
+    state, _ = one.call(dataplanes.ipsec, one.settings, plan(wanted, {}, create_first=True), wanted)
     assert state == wanted
     for damage in DAMAGE:
         one.sh(damage)
         wanted = keyed(protection(one))
-        state, _ = one.call("ipsec", one.settings, (), wanted)
+        state, _ = one.call(dataplanes.ipsec, one.settings, (), wanted)
         operations = plan(wanted, state, create_first=True)
         assert operations, damage
-        state, _ = one.call("ipsec", one.settings, operations, wanted)
+        state, _ = one.call(dataplanes.ipsec, one.settings, operations, wanted)
         assert state == wanted, damage
 
 
 @pytest.mark.parametrize("port", [4789, pytest.param(4790, marks=pytest.mark.long)])
-def test_the_rules_drop_packets_in_both_directions(world: Any, network: Any, port: int) -> None:
+def test_the_rules_drop_packets_in_both_directions(world: World, network: Any, port: int) -> None:
     """Those of one VNI, and count them. A plain network stands for an encrypted one without associations."""
     _, (one, two) = world.switched(network(1), network(2), port=port)
     a = world.attach(one, network(1), "10.0.1.2/24")
@@ -121,25 +123,25 @@ def test_the_rules_drop_packets_in_both_directions(world: Any, network: Any, por
     world.gossip()
     assert a.ping("10.0.1.3") == c.ping("10.0.2.3") == 1
     two.stop()  # its agent would remove the rules, because it has no encrypted network
-    two.call("ipsec", two.settings, [Put(item) for item in protection(two, port)])
+    two.call(dataplanes.ipsec, two.settings, [Put(item) for item in protection(two, port)])
     assert a.ping("10.0.1.3", count=3, timeout=0.1) == 0
-    _, status = two.call("ipsec", two.settings)
+    _, status = two.call(dataplanes.ipsec, two.settings)
     assert (status.dropped_in, status.dropped_out) == (3, 0)
     assert b.ping("10.0.1.2", count=3, timeout=0.1) == 0
-    _, status = two.call("ipsec", two.settings)
+    _, status = two.call(dataplanes.ipsec, two.settings)
     assert (status.dropped_in, status.dropped_out) == (3, 3)
     # Without the first table, the second one still drops them.
     two.sh("nft delete table inet overswarm-ipsec")
-    one.call("udp_count_start", str(one.vtep), 9999)
+    one.call(packets.udp_count_start, str(one.vtep), 9999)
     assert b.ping("10.0.1.2", count=3, timeout=0.1) == 0
-    assert two.call("ipsec", two.settings)[1].dropped_out == 3
+    assert two.call(dataplanes.ipsec, two.settings)[1].dropped_out == 3
     two.sh("nft delete table netdev overswarm-ipsec")
     assert b.ping("10.0.1.2") == 1, "so it was the rules"
     assert c.ping("10.0.2.3") == 1
-    one.call("finish", "count")
+    one.call(packets.finish, "count")
 
 
-def test_a_container_cannot_use_the_tunnel_address(world: Any) -> None:
+def test_a_container_cannot_use_the_tunnel_address(world: World) -> None:
     """The host forwards VXLAN packets with an encrypted network's VNI only without the rules."""
     one, two = world.pair(planes=0)
     container = world.container()
@@ -155,14 +157,14 @@ def test_a_container_cannot_use_the_tunnel_address(world: Any) -> None:
     )
     payload = bytes(4) + VNI.to_bytes(3, "big") + b"\0"
     for expected, operations in ((3, []), (0, [Put(item) for item in protection(one)])):
-        one.call("ipsec", one.settings, operations)
-        two.call("udp_count_start", str(two.vtep), 4789)
-        container.call("send_payload", str(two.vtep), 4789, payload, 3)
-        assert two.call("finish", "count") == [str(one.vtep)] * expected
-    assert one.call("ipsec", one.settings)[1].dropped_out == 3
+        one.call(dataplanes.ipsec, one.settings, operations)
+        two.call(packets.udp_count_start, str(two.vtep), 4789)
+        container.call(packets.send_payload, str(two.vtep), 4789, payload, 3)
+        assert two.call(packets.finish, "count") == [str(one.vtep)] * expected
+    assert one.call(dataplanes.ipsec, one.settings)[1].dropped_out == 3
 
 
-def test_the_policy_needs_no_nftables(world: Any) -> None:
+def test_the_policy_needs_no_nftables(world: World) -> None:
     """It drops everything from the source ports of encrypted networks, and nothing else."""
     one, two = world.pair(planes=0)
     one.sh(
@@ -174,12 +176,12 @@ def test_the_policy_needs_no_nftables(world: Any) -> None:
         "ip neigh add 10.5.0.2 lladdr 02:00:00:00:00:01 dev secret; "
         "ip neigh add 10.6.0.2 lladdr 02:00:00:00:00:01 dev plain"
     )
-    one.call("ipsec", one.settings, [Put(block_policy(4789, 4))])
-    two.call("capture_start", "eth0")
+    one.call(dataplanes.ipsec, one.settings, [Put(block_policy(4789, 4))])
+    two.call(packets.capture_start, "eth0")
     for last in range(40):  # each destination port gives another source port
         for net in (5, 6):
-            one.call("send_payload", f"10.{net}.0.2", 7000 + last, b"x")
-    frames = [frame for frame in two.call("finish", "capture") if frame[23:24] == b"\x11"]
+            one.call(packets.send_payload, f"10.{net}.0.2", 7000 + last, b"x")
+    frames = [frame for frame in two.call(packets.finish, "capture") if frame[23:24] == b"\x11"]
     vnis = [int.from_bytes(frame[46:49], "big") for frame in frames]
     assert vnis.count(99) == 40
     assert VNI not in vnis

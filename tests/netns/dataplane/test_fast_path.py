@@ -21,6 +21,9 @@ from netns.dataplane.test_docker import introduce, with_engine
 from netns.dataplane.test_gateways import Site as GatewaySite
 from support import wire
 from support.conversations import Conversation, forwarded, set_offloads, statistics
+from support.namespaces import dataplanes, packets, shell
+from support.namespaces.world import World
+from support.peers import remove_peer
 from support.waiting import eventually
 
 from agent.dataplane.names import router_mac
@@ -40,7 +43,7 @@ ERRORS = ("TcpInErrs", "UdpInErrors", "Udp6InErrors", "IpInHdrErrors", "Ip6InHdr
 class Site:
     """Container a on node one, and b on node two."""
 
-    def __init__(self, world: Any, network: Any, **more: Any) -> None:
+    def __init__(self, world: World, network: Any, **more: Any) -> None:
         self.world, self.net = world, network(1, "10.0.1.0/24", "fd00:1::/64")
         self.one, self.two = world.pair(self.net, **more)
         self.a = world.attach(self.one, self.net, f"{A}/24", "fd00:1::2/64")
@@ -55,28 +58,28 @@ class Site:
     def cached(self, address: str = B, *, udp: bool = True) -> Any:
         """Yield a connection that has just taken the fast path on both nodes."""
         with self.talk(address, udp=udp) as talk:
-            assert talk.bypasses(self.routers), self.one.call("plane_fast_path")
+            assert talk.bypasses(self.routers), self.one.call(dataplanes.plane_fast_path)
             yield talk
 
     def restart(self, node: Any, **settings: Any) -> None:
         node.settings = replace(node.settings, **settings)
         node.restart()
-        node.plane("reconcile", self.world.wanted(node, self.net))
+        node.plane.reconcile(self.world.wanted(node, self.net))
 
 
 @pytest.fixture
-def site(world: Any, network: Any) -> Site:
+def site(world: World, network: Any) -> Site:
     return Site(world, network)
 
 
 @pytest.fixture
-def without_tcx(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def without_tcx(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes that are created afterwards use a ``clsact`` qdisc, as before Linux 6.6."""
     create = world._node
 
     def node(*args: Any, **kwargs: Any) -> Any:
         created = create(*args, **kwargs)
-        created.call("forget_tcx")
+        created.call(dataplanes.forget_tcx)
         return created
 
     monkeypatch.setattr(world, "_node", node)
@@ -103,8 +106,8 @@ def test_connections_take_it_with_and_without_offloads(site: Site) -> None:
                 talk.exchange(4000, 3)  # in fragments
     for container in (site.a, site.b):
         assert [statistics(container.netns)[name] for name in ERRORS] == [0] * len(ERRORS)
-    assert site.one.call("plane_fast_path") == "on"
-    assert site.one.plane("check").drift == 0
+    assert site.one.call(dataplanes.plane_fast_path) == "on"
+    assert site.one.plane.check().drift == 0
 
 
 def test_every_change_takes_effect_at_once(site: Site) -> None:
@@ -115,20 +118,20 @@ def test_every_change_takes_effect_at_once(site: Site) -> None:
         assert not any(talk.arrives(reply=reply, seconds=0.02) for reply in directions)
 
     with site.cached() as talk:
-        one.plane("remove_peer", net.id, ipaddress.ip_address(B))
+        one.in_worker(remove_peer, net.id, ipaddress.ip_address(B))
         refused(talk, False)
     site.world.gossip()
     for scope, hook in ((net.id, "forward"), (HOST, "input")):
         with site.cached() as talk:
             chain = f"chain c {{ type filter hook {hook} priority 0; policy drop; }}"
-            one.call("plane_nft", scope, f"table inet t {{ {chain}; }}")
+            one.call(dataplanes.plane_nft, scope, f"table inet t {{ {chain}; }}")
             refused(talk, True)
-        one.call("plane_nft", scope, "delete table inet t")
-    one.plane("remove_peer", net.id, ipaddress.ip_address(B6))
+        one.call(dataplanes.plane_nft, scope, "delete table inet t")
+    one.in_worker(remove_peer, net.id, ipaddress.ip_address(B6))
     with site.cached() as talk:  # node two is no member any more
-        one.plane("remove_peer", net.id, ipaddress.ip_address(B))
-        one.plane("set_members", [], complete=True)
-        one.plane("check")
+        one.in_worker(remove_peer, net.id, ipaddress.ip_address(B))
+        one.plane.set_members([], complete=True)
+        one.plane.check()
         refused(talk, True)
 
 
@@ -165,13 +168,13 @@ def test_one_direction_is_not_enough(site: Site) -> None:
 
 def _frames(site: Site, talk: Conversation, sender: Any) -> list[bytes]:
     """Return the datagrams of a connection that a node sends until it is cached, as they cross the underlay."""
-    site.one.call("capture_start", "eth0")
-    site.one.plane("peers")  # empties the cache
+    site.one.call(packets.capture_start, "eth0")
+    site.one.plane.peers()  # empties the cache
     assert talk.bypasses(site.routers)
     ports = {struct.pack("!H", end.getsockname()[1]) for end in (talk.client, talk.server)}
     return [
         each
-        for each in site.one.call("finish", "capture")
+        for each in site.one.call(packets.finish, "capture")
         if each[26:30] == sender.vtep.packed and {each[84:86], each[86:88]} == ports
     ]
 
@@ -193,9 +196,11 @@ def _changed(frame: bytes, offset: int, value: bytes) -> bytes:
 def test_an_entry_admits_nothing_else(site: Site, network: Any) -> None:
     """Packets that differ from a cached connection's only in who sends them, or through which network."""
     for container in (site.a, site.b):
-        container.call("set_checksum_offload", "eth0", on=False)  # so captured frames are complete
+        container.call(
+            shell.set_checksum_offload, "eth0", on=False
+        )  # so captured frames are complete
     other = network(2, "10.0.1.0/24")
-    site.one.plane("put_network", other)
+    site.one.plane.put_network(other)
     neighbour = site.world.attach(site.one, site.net, "10.0.1.9/24")
     twin = site.world.attach(site.one, other, f"{A}/24")
     with site.cached() as talk:
@@ -232,7 +237,7 @@ def test_an_entry_admits_nothing_else(site: Site, network: Any) -> None:
 @long
 def test_packets_look_like_those_of_the_ordinary_path(site: Site) -> None:
     """Only the outer IP id and the outer checksums may differ. The TTL is lowered, and ECN is copied."""
-    site.a.call("set_checksum_offload", "eth0", on=False)
+    site.a.call(shell.set_checksum_offload, "eth0", on=False)
     with site.talk(udp=True) as talk:
         talk.client.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, 0xB9)
         first, *_, last = _frames(site, talk, site.one)
@@ -247,12 +252,12 @@ def test_packets_look_like_those_of_the_ordinary_path(site: Site) -> None:
 def test_a_packet_that_is_too_large_for_the_path_is_fragmented(site: Site) -> None:
     site.one.sh("ip route replace 192.0.2.2 dev eth0 mtu 1300")
     site.two.sh("ip route replace 192.0.2.1 dev eth0 mtu 1300")
-    site.one.call("capture_start", "eth0")
+    site.one.call(packets.capture_start, "eth0")
     with site.cached() as talk:
         talk.client.setsockopt(socket.IPPROTO_IP, 10, 0)  # IP_PMTUDISC_DONT
         talk.server.setsockopt(socket.IPPROTO_IP, 10, 0)
         talk.exchange(1400, 10)
-    assert max(map(len, site.one.call("finish", "capture"))) <= 1314
+    assert max(map(len, site.one.call(packets.finish, "capture"))) <= 1314
 
 
 @long
@@ -271,7 +276,7 @@ def test_what_a_container_forwards_is_not_cached(site: Site) -> None:
 
 
 @long
-def test_subnets_with_different_vnis(world: Any, network: Any) -> None:
+def test_subnets_with_different_vnis(world: World, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     one, two = world.pair(net)
     a, b = world.attach(one, net, f"{A}/24"), world.attach(two, net, "10.0.2.2/24")
@@ -283,7 +288,7 @@ def test_subnets_with_different_vnis(world: Any, network: Any) -> None:
 @long
 def test_the_counters_include_it_and_survive_a_restart(site: Site) -> None:
     def counted() -> tuple[int, ...]:
-        traffic, (peer,) = site.one.plane("counters", site.net.id), site.one.plane("peers")
+        traffic, (peer,) = site.one.plane.counters(site.net.id), site.one.plane.peers()
         (link,) = json.loads(site.a.sh("ip -j -s link show eth0"))
         return (*astuple(traffic)[:4], peer.received_bytes, link["stats64"]["rx"]["packets"])
 
@@ -321,7 +326,7 @@ def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
         try:
             site.restart(site.one)
             site.restart(site.one, fast_path=False)
-            assert site.one.call("plane_fast_path") == f"off: {FAST_PATH_DISABLED}"
+            assert site.one.call(dataplanes.plane_fast_path) == f"off: {FAST_PATH_DISABLED}"
             assert "overswarm" not in site.one.sh("tc filter show dev eth0 ingress")
             assert UPLINK not in site.one.in_router(site.net, "ip link")
             site.restart(site.one, fast_path=True)
@@ -329,7 +334,7 @@ def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
             stop.set()
         assert rounds.result() > 0
         assert talk.bypasses(site.routers)
-    site.one.plane("destroy")
+    site.one.plane.destroy()
     assert not (site.one.settings.run_dir / "fast-path").exists()
     assert "u32" in site.one.sh("tc filter show dev eth0 ingress")
     assert "bpf" not in site.one.sh("for way in ingress egress; do tc filter show dev eth0 $way; done")  # fmt: skip
@@ -337,7 +342,7 @@ def test_no_datagram_is_lost_across_restarts(site: Site) -> None:
 
 @long
 @pytest.mark.usefixtures("watching", "without_tcx")
-def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any) -> None:
+def test_nothing_is_left_and_damage_is_repaired(world: World, network: Any) -> None:
     site = Site(world, network)
     one, far = site.one, uplink_name(site.net.id[:12])
     for command in (f"ip link del {far}", f"ip link set {far} down"):
@@ -345,7 +350,7 @@ def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any) -> Non
         wait_until(
             lambda: f"{far}@" in one.sh("ip link show up"), seconds=20, what="nobody notices"
         )
-        one.plane("default_mtu")  # behind the repair
+        one.plane.default_mtu()  # behind the repair
         with site.cached():
             pass
     in_router, port = partial(one.in_router, site.net), "ep000000000001"
@@ -361,42 +366,42 @@ def test_nothing_is_left_and_damage_is_repaired(world: Any, network: Any) -> Non
             seconds=20,
             what=f"nobody notices 'tc {damage}'",
         )
-        one.plane("default_mtu")
+        one.plane.default_mtu()
         with site.cached():
             pass
-    one.plane("destroy")
+    one.plane.destroy()
     assert "clsact" not in one.sh("tc qdisc")
     assert far not in one.sh("ip link")
 
 
 @long
 @pytest.mark.usefixtures("without_tcx")
-def test_a_node_says_why_it_uses_the_ordinary_path(world: Any, network: Any) -> None:
+def test_a_node_says_why_it_uses_the_ordinary_path(world: World, network: Any) -> None:
     def reason(site: Site) -> str:
         with site.talk() as talk:
             assert not talk.bypasses(site.routers[:1], attempts=5)
-        return site.one.call("plane_fast_path")
+        return site.one.call(dataplanes.plane_fast_path)
 
     assert "IPv6" in reason(Site(world, network, v6=True))
     world.endpoints.clear()
     for node in world.nodes:
-        node.plane("destroy")
+        node.plane.destroy()
         node.stop()
     site = Site(world, network)
     site.one.sh("tc qdisc del dev eth0 clsact; tc qdisc add dev eth0 ingress")
-    site.one.plane("check")
+    site.one.plane.check()
     assert "eth0 has an 'ingress' qdisc" in reason(site)
     site.one.sh("tc qdisc del dev eth0 ingress")
-    site.one.plane("check")
+    site.one.plane.check()
     with site.cached():
-        assert site.one.call("plane_fast_path") == "on"
-    site.one.call("forget_programs")
+        assert site.one.call(dataplanes.plane_fast_path) == "on"
+    site.one.call(dataplanes.forget_programs)
     site.restart(site.one)
     assert "built without it; install clang" in reason(site)
 
 
 @long
-def test_a_floating_address_leaves_its_holder_at_once(world: Any, network: Any) -> None:
+def test_a_floating_address_leaves_its_holder_at_once(world: World, network: Any) -> None:
     """Whichever node hears of the move first, the former holder neither receives nor sends."""
     site = GatewaySite(world, network)
     client, holder = site.clients[1], site.gateways[0]
@@ -407,13 +412,13 @@ def test_a_floating_address_leaves_its_holder_at_once(world: Any, network: Any) 
         site.route(4, "10.0.1.100")
         with Conversation(client.netns, holder.netns, "10.0.1.100") as talk:
             assert talk.bypasses(routers)
-            node.plane("set_routes", site.net.id, moved)
+            node.plane.set_routes(site.net.id, moved)
             assert not talk.arrives(seconds=0.05)
             assert not talk.arrives(reply=True, seconds=0.05)
 
 
 @long
-def test_an_engines_bridge_is_a_peer(world: Any, network: Any) -> None:
+def test_an_engines_bridge_is_a_peer(world: World, network: Any) -> None:
     net = network(1)
     ours, engine = with_engine(world, net)
     a, b = world.attach(ours, net, f"{A}/24"), engine.container(f"{B}/24")
@@ -430,14 +435,14 @@ def test_it_outlives_the_last_outbound_interface(site: Site) -> None:
     """The host's interfaces are then deleted as a group."""
     site.world.attach(site.one, site.net, "10.0.1.9/24", out=True)
     with site.cached() as talk:
-        site.one.plane("detach", list(site.world.endpoints)[-1])
+        site.one.plane.detach(list(site.world.endpoints)[-1])
         assert talk.bypasses(site.routers)
 
 
 @long
 @pytest.mark.skipif(not underlay.has_tcx(), reason="needs Linux 6.6")
 @pytest.mark.usefixtures("watching")
-def test_the_administrator_can_shape_incoming_traffic(world: Any, network: Any) -> None:
+def test_the_administrator_can_shape_incoming_traffic(world: World, network: Any) -> None:
     """The place of the qdisc is free, and its filters see cached packets, too."""
     site = Site(world, network)
     one, both = site.one, {"from_underlay", "to_underlay"}
@@ -452,8 +457,8 @@ def test_the_administrator_can_shape_incoming_traffic(world: Any, network: Any) 
         one.sh(f"tc qdisc del dev eth0 {qdisc}")
         eventually(lambda: _attached(one), both)
     with site.cached():
-        assert one.call("plane_fast_path") == "on"
-    one.plane("destroy")
+        assert one.call(dataplanes.plane_fast_path) == "on"
+    one.plane.destroy()
     assert not _attached(one)
     assert "clsact" not in one.sh("tc qdisc")
 
@@ -478,7 +483,7 @@ def test_packets_from_a_bridge_are_scrubbed(site: Site) -> None:
         return sent() - before < 200
 
     for release, skips in (("6.14.0", False), ("6.15.0", True)):
-        one.call("pretend_release", release)
+        one.call(dataplanes.pretend_release, release)
         site.restart(one)
         with site.cached() as talk:
             assert skips_the_port(talk) == skips

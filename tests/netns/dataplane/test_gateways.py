@@ -7,6 +7,8 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 from support.groups import listeners, send
+from support.namespaces import packets
+from support.peers import remove_peer
 
 from swarm.network_options import parse_options
 from swarmctl.lab.processes import wait_until
@@ -30,7 +32,7 @@ class Site:
             node, box = self.nodes[number % 2], world.container()
             endpoint = world.endpoint(self.net, box, f"10.0.1.{number}/24", f"fd00:1::{number}/64")
             endpoint = replace(endpoint, names=frozenset({name}))
-            node.plane("attach", endpoint)
+            node.plane.attach(endpoint)
             world.endpoints[endpoint.id] = node, endpoint
             boxes.append(box)
         world.gossip()
@@ -42,7 +44,7 @@ class Site:
         holders = {4: ip_address(f"10.0.1.{number}"), 6: ip_address(f"fd00:1::{number}")}
         self.routes = {each: holders[each.version] for each in map(ip_network, prefixes)}
         for node in self.nodes:
-            node.plane("set_routes", self.net.id, self.routes)
+            node.plane.set_routes(self.net.id, self.routes)
 
     def arriving(self, sender, *sources):
         """Return the source addresses with which a container's packets reach both clients."""
@@ -66,14 +68,17 @@ def test_a_floating_address_reaches_its_holder_only(world, network):
         box.sh("ip addr add 10.0.1.100/24 dev eth0; ip addr add fd00:1::100/64 dev eth0 nodad")
     for number, holder, other in ((4, *site.gateways), (5, *site.gateways[::-1])):
         site.route(number, "10.0.1.100", "fd00:1::100")
-        holder.call("serve", "10.0.1.100", 7000 + number)
-        holder.call("serve", "fd00:1::100", 7000 + number)
+        holder.call(packets.serve, "10.0.1.100", 7000 + number)
+        holder.call(packets.serve, "fd00:1::100", 7000 + number)
         for n, client in enumerate(site.clients, 2):
-            assert client.call("ping_until", "10.0.1.100", 10)
-            assert client.call("fetch", "10.0.1.100", 9, 7000 + number) == (f"10.0.1.{n}", 9)
-            assert client.call("fetch", "fd00:1::100", 9, 7000 + number) == (f"fd00:1::{n}", 9)
+            assert client.call(packets.ping_until, "10.0.1.100", 10)
+            assert client.call(packets.fetch, "10.0.1.100", 9, 7000 + number) == (f"10.0.1.{n}", 9)
+            assert client.call(packets.fetch, "fd00:1::100", 9, 7000 + number) == (
+                f"fd00:1::{n}",
+                9,
+            )
         assert site.arriving(other, "10.0.1.100") == []
-    assert [node.plane("check").drift for node in site.nodes] == [0, 0]
+    assert [node.plane.check().drift for node in site.nodes] == [0, 0]
 
 
 def test_only_the_gateway_sends_from_its_prefix_and_never_from_the_subnets(world, network):
@@ -82,11 +87,11 @@ def test_only_the_gateway_sends_from_its_prefix_and_never_from_the_subnets(world
     active, standby = site.gateways
     assert "10.0.0.0/8" not in active.sh("ip route show table all")
     active.sh("ip addr add 10.9.0.1/32 dev lo; ip addr add 2001:db8:9::1/128 dev lo")
-    assert site.clients[1].call("refusal", "10.9.0.1") == "EHOSTUNREACH"
+    assert site.clients[1].call(packets.refusal, "10.9.0.1") == "EHOSTUNREACH"
     site.route(4, "10.0.0.0/8", "::/0")
     for client in site.clients:
-        assert client.call("ping_until", "10.9.0.1", 10)
-        assert client.call("ping_until", "2001:db8:9::1", 10)
+        assert client.call(packets.ping_until, "10.9.0.1", 10)
+        assert client.call(packets.ping_until, "2001:db8:9::1", 10)
     for outside, *forged in (
         ("10.9.0.7", "10.0.1.5", "10.0.1.77", "10.0.1.100", "192.168.0.1"),
         ("2001:db8:9::7", "fd00:1::5", "fd00:1::77", "fd00:1::100"),
@@ -113,14 +118,14 @@ def test_routes_are_repaired_survive_a_restart_and_end_with_their_holder(world, 
             )
         node.restart()
         wanted = replace(world.wanted(node, site.net), routes=routes)
-        assert node.plane("reconcile", wanted).operations == 0
-    assert site.clients[1].call("ping_until", "10.9.0.1", 10)
-    site.nodes[0].plane("detach", list(world.endpoints)[2])
+        assert node.plane.reconcile(wanted).operations == 0
+    assert site.clients[1].call(packets.ping_until, "10.9.0.1", 10)
+    site.nodes[0].plane.detach(list(world.endpoints)[2])
     for address in ("10.0.1.4", "fd00:1::4"):
-        site.nodes[1].plane("remove_peer", site.net.id, ip_address(address))
+        site.nodes[1].in_worker(remove_peer, site.net.id, ip_address(address))
     for node, client in zip(site.nodes, site.clients, strict=True):
-        assert client.call("refusal", "10.9.0.1") == "EHOSTUNREACH"
-        assert node.plane("check").drift == 0
+        assert client.call(packets.refusal, "10.9.0.1") == "EHOSTUNREACH"
+        assert node.plane.check().drift == 0
 
 
 def test_routes_through_gateways_leave_the_main_table_to_the_container(world, network):
@@ -138,13 +143,13 @@ def test_routes_through_gateways_leave_the_main_table_to_the_container(world, ne
 
     addresses = ("10.9.0.1", "2001:db8:9::1", "10.7.0.1", "11.0.0.1", "192.168.0.1")
     assert list(map(device, addresses)) == ["eth0", "eth0", "own", "own", "own"]
-    assert node.plane("check").drift == 0
+    assert node.plane.check().drift == 0
     for damage in (
         "ip rule del lookup 6484",
         "ip route flush table 6484; ip route add 10.0.0.0/8 via 10.0.1.1 proto 85",  # as release 0.2.0
     ):
         client.sh(damage)
-        assert node.plane("check").drift > 0
+        assert node.plane.check().drift > 0
         assert (device("10.9.0.1"), client.sh("ip route show 10.0.0.0/8")) == ("eth0", "")
     client.sh("ip route add 10.0.0.0/8 dev own")
     assert device("10.9.0.1") == "own"

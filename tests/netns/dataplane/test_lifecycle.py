@@ -9,6 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.namespaces import dataplanes, packets, shell
+from support.namespaces.world import World
+from support.peers import set_peers
 from support.waiting import eventually
 
 from agent.dataplane import RemoteEndpoint, WantedState
@@ -26,34 +29,34 @@ pytestmark = pytest.mark.netns
 
 @pytest.mark.parametrize("killed", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_new_agent_continues_without_losing_a_packet(
-    world: Any, network: Any, killed: bool
+    world: World, network: Any, killed: bool
 ) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
     b = world.attach(two, net, "10.0.1.3/24", "fd00:1::3/64")
     world.gossip()
-    b.call("serve", "10.0.1.3")
+    b.call(packets.serve, "10.0.1.3")
     before = one.inventory()
-    a.call("ping_start", "10.0.1.3")
-    a.call("stream_start", "10.0.1.3")
+    a.call(packets.ping_start, "10.0.1.3")
+    a.call(packets.stream_start, "10.0.1.3")
     if killed:
         one = world.kill(one)
         one.start()
     else:
         one.restart()
     wanted = world.wanted(one, net)
-    report = one.plane("reconcile", wanted)
+    report = one.plane.reconcile(wanted)
     assert report.adopted == tuple(endpoint.id for endpoint in wanted.endpoints)
     assert report.operations == 0
     assert report.failed == ()
-    assert one.plane("reconcile", wanted).operations == 0
-    assert one.plane("check").drift == 0
-    sent, answered = a.call("ping_stop")
+    assert one.plane.reconcile(wanted).operations == 0
+    assert one.plane.check().drift == 0
+    sent, answered = a.call(packets.ping_stop)
     assert sent == answered > 10
-    assert a.call("finish", "stream") > 0, "the connection still carries data"
+    assert a.call(packets.finish, "stream") > 0, "the connection still carries data"
     assert one.inventory() == before
-    one.plane("detach", wanted.endpoints[0].id)
+    one.plane.detach(wanted.endpoints[0].id)
     assert a.ping("10.0.1.3", timeout=0.1) == 0
 
 
@@ -62,7 +65,7 @@ def _links(router: Path) -> list[str]:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
 
 
-def test_reconcile_removes_and_attaches(world: Any, network: Any) -> None:
+def test_reconcile_removes_and_attaches(world: World, network: Any) -> None:
     """One of two networks is no longer wanted; one endpoint is new and one has ended."""
     red, blue = network(1), network(2)
     one, _ = world.pair(red, blue, planes=1)
@@ -77,7 +80,7 @@ def test_reconcile_removes_and_attaches(world: Any, network: Any) -> None:
     ended.kill()
     eventually(lambda: len(_links(router)) < links, True)  # the kernel destroys its namespace later
     one.start()
-    report = one.plane("reconcile", WantedState(networks=(red,), endpoints=(old, gone, new)))
+    report = one.plane.reconcile(WantedState(networks=(red,), endpoints=(old, gone, new)))
     assert report.adopted == (old.id,)
     assert report.gone == (gone.id,)
     assert report.attached == (new.id,)
@@ -86,15 +89,15 @@ def test_reconcile_removes_and_attaches(world: Any, network: Any) -> None:
     assert a.ping("10.0.1.4") == 1
     assert [path.name for path in (one.settings.run_dir / "netns").iterdir()] == [red.id[:12]]
     wanted = WantedState(networks=(red,), endpoints=(old, new))
-    assert one.plane("reconcile", wanted).operations == 0
+    assert one.plane.reconcile(wanted).operations == 0
 
 
-def test_a_failed_attach_leaves_nothing(world: Any, network: Any) -> None:
+def test_a_failed_attach_leaves_nothing(world: World, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(planes=1)
     with pytest.raises(NotFoundError):
         world.attach(one, net, "10.0.1.2/24")
-    one.plane("put_network", net)
+    one.plane.put_network(net)
     world.attach(one, net, "10.0.1.2/24")
     before = one.inventory()
     with_eth0 = world.container()
@@ -111,32 +114,32 @@ def test_a_failed_attach_leaves_nothing(world: Any, network: Any) -> None:
             world.attach(one, net, address, container=container)
     endpoint = world.endpoint(net, world.container(), "10.0.1.4/24")
     with pytest.raises(InvalidArgumentError):
-        one.plane("attach", replace(endpoint, netns="/etc/passwd"))
+        one.plane.attach(replace(endpoint, netns="/etc/passwd"))
     with pytest.raises(NotFoundError):
-        one.plane("attach", replace(endpoint, netns="/proc/0/ns/net"))
+        one.plane.attach(replace(endpoint, netns="/proc/0/ns/net"))
     assert one.inventory() == before
     assert "eth0" in with_eth0.sh("ip -o link show dev eth0"), "the container's own interface"
-    one.plane("attach", endpoint)
-    one.plane("attach", endpoint)
+    one.plane.attach(endpoint)
+    one.plane.attach(endpoint)
     with pytest.raises(ConflictError):
-        one.plane("attach", replace(endpoint, ifname="eth9"))
+        one.plane.attach(replace(endpoint, ifname="eth9"))
 
 
-def test_a_refused_network_leaves_nothing(world: Any, network: Any) -> None:
+def test_a_refused_network_leaves_nothing(world: World, network: Any) -> None:
     one, _ = world.pair(planes=1)
     with pytest.raises(HostError, match="encrypted"):
-        one.plane("put_network", network(1, encrypted=True))
+        one.plane.put_network(network(1, encrypted=True))
     with pytest.raises(UnimplementedError):
-        one.plane("put_network", network(1, l2=True))
+        one.plane.put_network(network(1, l2=True))
     one.sh("ip link add dockers type vxlan id 4112 dstport 4789")
     with pytest.raises(ConflictError, match="4112"):
-        one.plane("put_network", network(1))
+        one.plane.put_network(network(1))
     assert not list((one.settings.run_dir / "netns").iterdir())
     one.sh("ip link del dockers")
-    one.plane("put_network", network(1))
+    one.plane.put_network(network(1))
     world.attach(one, network(1), "10.0.1.2/24")
     with pytest.raises(PreconditionError):
-        one.plane("remove_network", network(1).id)
+        one.plane.remove_network(network(1).id)
 
 
 DAMAGE = {
@@ -154,59 +157,59 @@ DAMAGE = {
 }
 
 
-def test_a_check_repairs_a_router(world: Any, network: Any) -> None:
+def test_a_check_repairs_a_router(world: World, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
     world.attach(two, net, "10.0.1.3/24", "fd00:1::3/64")
     world.gossip()
-    assert one.plane("check").drift == 0
-    assert one.call("plane_intact_networks") == {net.id}
+    assert one.plane.check().drift == 0
+    assert one.call(dataplanes.plane_intact_networks) == {net.id}
     for what, damage in DAMAGE.items():
-        before = one.plane("stats").drift
+        before = one.plane.stats().drift
         one.in_router(net, damage)
-        found = one.plane("check")
+        found = one.plane.check()
         assert found.drift > 0, what
         assert found.failures == (), what
-        assert one.plane("stats").drift == before + found.drift, what
-        assert one.plane("check").drift == 0, what
+        assert one.plane.stats().drift == before + found.drift, what
+        assert one.plane.check().drift == 0, what
         for address in ("10.0.1.3", "fd00:1::3", "10.0.1.1"):
             assert a.ping(address, count=2) == 2, (what, address)
 
 
 @pytest.mark.long
-def test_checks_are_periodic(world: Any, network: Any) -> None:
+def test_checks_are_periodic(world: World, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(planes=0)
     one.settings = replace(one.settings, check_interval=0.02)
     one.start()
-    one.plane("put_network", net)
+    one.plane.put_network(net)
     a = world.attach(one, net, "10.0.1.2/24")
     one.in_router(net, "nft flush ruleset")
-    checks = one.plane("stats").checks
-    while (stats := one.plane("stats")).checks < checks + 2:
+    checks = one.plane.stats().checks
+    while (stats := one.plane.stats()).checks < checks + 2:
         pass  # each turn waits for the other process
     assert stats.drift > 0
     assert a.ping("10.0.1.1") == 1
     a.kill()
-    while not one.call("plane_gone"):
+    while not one.call(dataplanes.plane_gone):
         pass
-    assert one.plane("stats").endpoints == 0
+    assert one.plane.stats().endpoints == 0
 
 
-def test_a_check_repairs_containers_and_keeps_what_users_add(world: Any, network: Any) -> None:
+def test_a_check_repairs_containers_and_keeps_what_users_add(world: World, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     one, _ = world.pair(net, planes=1)
     a = world.attach(one, net, "10.0.1.2/24")
     world.attach(one, net, "10.0.2.2/24")
     a.sh("ip link set eth0 mtu 1000; ip route flush proto 83; ip addr add 10.0.1.200/32 dev eth0")
-    assert one.plane("check").drift == 1
-    assert one.plane("check").drift == 0
+    assert one.plane.check().drift == 1
+    assert one.plane.check().drift == 0
     assert "10.0.1.200/32" in a.sh("ip addr show dev eth0")
     assert a.ping("10.0.2.2", size=1450) == 1
 
 
-def test_a_container_that_has_ended_is_reported(world: Any, network: Any) -> None:
+def test_a_container_that_has_ended_is_reported(world: World, network: Any) -> None:
     """Its endpoint is forgotten, and its address is free at once."""
     net = network(1)
     one, _ = world.pair(net, planes=1)
@@ -214,66 +217,66 @@ def test_a_container_that_has_ended_is_reported(world: Any, network: Any) -> Non
     other = world.attach(one, net, "10.0.1.3/24")
     ended_id = next(iter(world.endpoints))
     ended.kill()
-    while not (gone := one.plane("check").gone):
+    while not (gone := one.plane.check().gone):
         pass  # the kernel ends a namespace some time later
     assert gone == (ended_id,)
-    assert one.call("plane_gone") == [ended_id]
-    assert one.plane("check").drift == 0
+    assert one.call(dataplanes.plane_gone) == [ended_id]
+    assert one.plane.check().drift == 0
     world.attach(one, net, "10.0.1.2/24")
     assert other.ping("10.0.1.2") == 1
 
 
 @pytest.mark.long
-def test_a_container_may_end_before_it_is_detached(world: Any, network: Any) -> None:
+def test_a_container_may_end_before_it_is_detached(world: World, network: Any) -> None:
     net = network(1)
     one, _ = world.pair(net, planes=1)
     before = one.inventory()
     world.attach(one, net, "10.0.1.2/24").kill()
-    one.plane("detach", next(iter(world.endpoints)))
+    one.plane.detach(next(iter(world.endpoints)))
     assert one.inventory() == before
 
 
-def test_destroy_leaves_nothing(world: Any, network: Any) -> None:
+def test_destroy_leaves_nothing(world: World, network: Any) -> None:
     """Not even of what an earlier agent has created; VNIs are free at once."""
     one, _ = world.pair(planes=1)
     links = one.sh("ip -o link | cut -d: -f2; nft list ruleset")
     for number in (1, 2):
-        one.plane("put_network", network(number))
+        one.plane.put_network(network(number))
         a = world.attach(one, network(number), f"10.0.{number}.2/24")
     one.restart()
-    one.plane("destroy")
+    one.plane.destroy()
     assert not (one.settings.run_dir / "netns").exists()
     assert str(one.settings.run_dir) not in Path("/proc/self/mountinfo").read_text("utf-8")
     assert one.sh("ip -o link | cut -d: -f2; nft list ruleset") == links
     assert "eth0" not in a.sh("ip -o link")
-    one.plane("put_network", network(1))
-    one.plane("destroy")
+    one.plane.put_network(network(1))
+    one.plane.destroy()
 
 
-def test_the_router_answers_for_service_addresses(world: Any, network: Any) -> None:
+def test_the_router_answers_for_service_addresses(world: World, network: Any) -> None:
     """It refuses connections at once while no rule translates them."""
     net = network(1)
     one, _ = world.pair(net, planes=1)
     a = world.attach(one, net, "10.0.1.2/24")
     vip = net.subnets[0].cidr.network_address + 50
-    one.plane("change_vips", net.id, [vip], [])
+    one.plane.change_vips(net.id, [vip], [])
     with pytest.raises(ConnectionRefusedError):
-        a.call("fetch", str(vip))
-    assert one.plane("check").drift == 0
-    one.plane("change_vips", net.id, [], [vip])
+        a.call(packets.fetch, str(vip))
+    assert one.plane.check().drift == 0
+    one.plane.change_vips(net.id, [], [vip])
     assert a.ping(vip, timeout=0.1) == 0
 
 
-def test_preflight(world: Any) -> None:
+def test_preflight(world: World) -> None:
     one, _ = world.pair(planes=1)
-    before = set(one.plane("preflight"))
+    before = set(one.plane.preflight())
     one.sh(f"ip addr del {one.vtep}/24 dev eth0")
-    (warning,) = set(one.plane("preflight")) - before
+    (warning,) = set(one.plane.preflight()) - before
     assert f"no interface has the tunnel address {one.vtep}" in warning
 
 
 @pytest.mark.long
-def test_the_error_names_the_rejected_remote_endpoint(world: Any, network: Any) -> None:
+def test_the_error_names_the_rejected_remote_endpoint(world: World, network: Any) -> None:
     """Although the kernel gets them in batches; nothing of the batch stays."""
     net = network(1, "10.8.0.0/16")
     one, _ = world.pair(net, planes=1)
@@ -290,23 +293,23 @@ def test_the_error_names_the_rejected_remote_endpoint(world: Any, network: Any) 
     ]
     one.in_router(net, "ip link set vx-001010 down")
     with pytest.raises(HostError, match=r"rejected.*Route.*10\.8\.1\.0/32.*down"):
-        one.plane("set_peers", net.id, peers)
+        one.in_worker(set_peers, net.id, peers)
     assert one.in_router(net, "ip neigh show dev vx-001010") == ""
-    assert one.plane("stats").peers == 0
+    assert one.plane.stats().peers == 0
     one.in_router(net, "ip link set vx-001010 up")
     for some in (peers, [], peers[:300], peers):
-        assert one.plane("set_peers", net.id, some) == ()
-        assert one.plane("check").drift == 0
+        assert one.in_worker(set_peers, net.id, some) == ()
+        assert one.plane.check().drift == 0
         routes = one.in_router(net, "ip route show dev vx-001010").splitlines()
         assert len(routes) == len(some)
 
 
 @pytest.mark.long
-def test_networks_do_not_use_up_the_file_descriptors(world: Any, network: Any) -> None:
+def test_networks_do_not_use_up_the_file_descriptors(world: World, network: Any) -> None:
     """Libnftables uses select(2), which aborts the process when its socket is number 1024 or above."""
     one, _ = world.pair(planes=1)
-    one.call("open_files", 940)
+    one.call(shell.open_files, 940)
     for number in range(1, 21):
-        one.plane("put_network", network(number))
+        one.plane.put_network(network(number))
     world.attach(one, network(20), "10.0.20.2/24")
-    assert one.plane("check").failures == ()
+    assert one.plane.check().failures == ()

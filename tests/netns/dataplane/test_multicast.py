@@ -7,6 +7,8 @@ import itertools
 
 import pytest
 from support.groups import listeners, send
+from support.namespaces import packets, shell
+from support.peers import put_peer, set_peers
 
 from agent.dataplane.plan.multicast import MAX_RECEIVERS, link_local
 from swarm.network_options import parse_options
@@ -30,7 +32,7 @@ def site(world, network, **options):
     ]
     world.gossip()
     for box in boxes:
-        assert box.call("ping_until", "fd00:1::2", 10)
+        assert box.call(packets.ping_until, "fd00:1::2", 10)
     return net, nodes, boxes
 
 
@@ -42,7 +44,7 @@ def test_each_container_on_each_node_gets_one_unchanged_copy(world, network):
     """Both IP versions, fragments, and a TTL of 1 or 255. Programs need not choose an interface."""
     _, nodes, (a, *others) = site(world, network, multicast="swarm")
     for node in nodes:  # the receiver then sums up each tunnel packet, as it does after decryption
-        node.call("set_checksum_offload", "eth0", on=False)
+        node.call(shell.set_checksum_offload, "eth0", on=False)
     spaces = [box.netns for box in others]
     with (
         listeners(spaces, GROUP, "224.0.0.251", interface="") as found,
@@ -65,7 +67,7 @@ def test_each_container_on_each_node_gets_one_unchanged_copy(world, network):
         ):
             send(a.netns, target, data, ttl=ttl, interface="")
             assert [each.take(1) for each in found] == [[(source, ttl, data)]] * 3
-    assert [node.plane("check").drift for node in nodes] == [0, 0]
+    assert [node.plane.check().drift for node in nodes] == [0, 0]
 
 
 @pytest.mark.long
@@ -93,7 +95,7 @@ def test_forged_sources_and_neighbour_discovery_are_not_copied(world, network):
         for source in ("fd00:1::3", "2001:db8::1", str(link_local("02:42:0a:00:01:03"))):
             send(a.netns, "ff02::1", source=source)
         b.sh("sysctl -w net.ipv6.conf.eth0.accept_ra=2")
-        a.call("advertise", str(link_local("02:42:0a:00:01:02")), "eth0")
+        a.call(packets.advertise, str(link_local("02:42:0a:00:01:02")), "eth0")
         send(a.netns, "ff02::1", b"honest")
         assert [[each.data for each in one.take(1)] for one in found] == [[b"honest"]] * 2
     assert "proto ra" not in b.sh("ip -6 route")
@@ -108,9 +110,9 @@ def test_a_sender_over_the_rate_limit_is_counted_and_does_not_affect_others(worl
         sources = [each.source for each in found.take(15, quiet=0.3)]
     assert sources.count("10.0.1.3") == 5
     assert 10 <= sources.count("10.0.1.2") < 2000
-    assert one.plane("counters", net.id).multicast_dropped == 2000 - sources.count("10.0.1.2")
-    assert two.plane("counters", net.id).multicast_dropped == 0
-    assert one.plane("check").drift == 0
+    assert one.plane.counters(net.id).multicast_dropped == 2000 - sources.count("10.0.1.2")
+    assert two.plane.counters(net.id).multicast_dropped == 0
+    assert one.plane.check().drift == 0
 
 
 @pytest.mark.long
@@ -122,19 +124,19 @@ def test_receivers_and_nodes_come_and_go(world, network):
     with listeners([box.netns for box in (b, middle, last, c)], GROUP) as found:
         send(a.netns, GROUP)
         assert counts(found, 1, 1, 1, 1) == (1, 1, 1, 1)
-        one.plane("detach", ids[middle.netns])
+        one.plane.detach(ids[middle.netns])
         del world.endpoints[ids[middle.netns]]
         one.restart()
-        assert one.plane("reconcile", world.wanted(one, net)).operations == 0
+        assert one.plane.reconcile(world.wanted(one, net)).operations == 0
         send(a.netns, GROUP)
         assert counts(found, 1, 0, 1, 1) == (1, 0, 1, 1)
-        one.plane("set_peers", net.id, [])
+        one.in_worker(set_peers, net.id, [])
         send(a.netns, GROUP)
         assert counts(found, 1, 0, 1, 0) == (1, 0, 1, 0)
-        one.plane("put_peer", world.peers_of(*world.endpoints[ids[c.netns]])[0])
+        one.in_worker(put_peer, world.peers_of(*world.endpoints[ids[c.netns]])[0])
         send(a.netns, GROUP)
         assert counts(found, 1, 0, 1, 1) == (1, 0, 1, 1)
-    assert [node.plane("check").drift for node in (one, two)] == [0, 0]
+    assert [node.plane.check().drift for node in (one, two)] == [0, 0]
 
 
 @pytest.mark.long
@@ -161,7 +163,7 @@ def test_each_part_is_restored_without_a_periodic_check(world, network):
             one.in_router(net, damage)
             wait_until(arrives, seconds=20, what=f"no repair after {damage}")
     a.sh("ip route del 224.0.0.0/4")
-    one.plane("check")
+    one.plane.check()
     assert "dev eth0" in a.sh(f"ip route get {GROUP}")
 
 
@@ -172,8 +174,8 @@ def test_the_first_of_two_networks_has_the_route_until_it_is_detached(world, net
     box = world.attach(one, nets[0], "10.0.1.2/24")
     world.attach(one, nets[1], "10.0.2.2/24", container=box, ifname="eth1")
     assert "dev eth0" in box.sh(f"ip route get {GROUP}")
-    assert one.plane("check").drift == 0
-    one.plane("detach", next(iter(world.endpoints)))
+    assert one.plane.check().drift == 0
+    one.plane.detach(next(iter(world.endpoints)))
     assert "dev eth1" in box.sh(f"ip route get {GROUP}")
 
 
@@ -189,4 +191,4 @@ def test_a_packet_that_does_not_reach_all_receivers_is_counted(world, network):
             one.in_router(net, f"nft 'flush map {where}; add element {where} {{ {links} }}'")
             send(a.netns, GROUP)
             assert counts(found, reached) == (reached,)
-            assert one.plane("counters", net.id).multicast_dropped == 1 - reached
+            assert one.plane.counters(net.id).multicast_dropped == 1 - reached

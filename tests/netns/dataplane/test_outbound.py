@@ -7,6 +7,9 @@ from ipaddress import IPv4Network
 from typing import Any
 
 import pytest
+from support.namespaces import dataplanes, packets
+from support.namespaces.world import World
+from support.peers import set_peers
 
 from agent.dataplane import WantedState
 from swarm.errors import ConflictError
@@ -27,7 +30,7 @@ STATE = (
 class Site:
     """A host with an IPv4 and IPv6 network, and another host outside the overlay."""
 
-    def __init__(self, world: Any, network: Any) -> None:
+    def __init__(self, world: World, network: Any) -> None:
         self.world = world
         self.net = network(1, "10.0.1.0/24", "fd00:1::/64")
         self.host, self.outside = world.pair(planes=0)
@@ -40,7 +43,7 @@ class Site:
 
     def start(self) -> None:
         self.host.start()
-        self.host.plane("put_network", self.net)
+        self.host.plane.put_network(self.net)
 
     def attach(
         self, number: int, *, v6: bool = True, net: Any = None, container: Any = None
@@ -56,8 +59,8 @@ class Site:
     def detach_all(self) -> None:
         """Detach all containers and remove the network."""
         for _, endpoint in self.world.endpoints.values():
-            self.host.plane("detach", endpoint.id)
-        self.host.plane("remove_network", self.net.id)
+            self.host.plane.detach(endpoint.id)
+        self.host.plane.remove_network(self.net.id)
 
     def neighbour(self) -> Any:
         """Return another machine whose default route leads to the host."""
@@ -79,7 +82,7 @@ class Site:
 
 
 @pytest.fixture
-def site(world: Any, network: Any) -> Site:
+def site(world: World, network: Any) -> Site:
     return Site(world, network)
 
 
@@ -88,10 +91,10 @@ def test_a_container_reaches_the_outside_with_the_hosts_address(site: Site) -> N
     site.start()
     a, b = site.attach(2), site.attach(3)
     for address, seen in ((OUTSIDE6, "2001:db8:1::1"), (OUTSIDE, "192.0.2.1")):
-        site.outside.call("serve", address)
-        assert a.call("fetch", address, 1_000_000) == (seen, 1_000_000)
+        site.outside.call(packets.serve, address)
+        assert a.call(packets.fetch, address, 1_000_000) == (seen, 1_000_000)
         assert b.ping(address, size=1500, timeout=5) == 1
-        assert a.call("segment", address) <= 1460
+        assert a.call(packets.segment, address) <= 1460
     site.outside.sh(
         f"ip route add 172.30.0.0/16 via 192.0.2.1; ip -6 route add {POOL6}/64 via 2001:db8:1::1"
     )
@@ -112,7 +115,7 @@ def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(
     """The next periodic check is an hour away; the kernel's notification starts one."""
     site.start()
     a = site.attach(2)
-    site.outside.call("serve", OUTSIDE)
+    site.outside.call(packets.serve, OUTSIDE)
     site.host.sh("nft flush ruleset")
     # A connection that begins before the rule is back may be tracked without address translation for good.
     wait_until(
@@ -120,7 +123,7 @@ def test_a_firewall_that_is_reloaded_interrupts_nothing_for_long(
         seconds=10,
         what="the rules stay away",
     )
-    assert a.call("fetch", OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
+    assert a.call(packets.fetch, OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
 
 
 def test_a_host_that_did_not_forward_does_not_become_a_router(site: Site) -> None:
@@ -155,7 +158,7 @@ def test_an_engine_that_is_started_later_can_use_its_bridge(site: Site) -> None:
     site.outside.sh("ip route add 172.17.0.0/16 via 192.0.2.1")
     assert theirs.ping(OUTSIDE, timeout=5) == 1
     assert site.outside.ping("172.17.0.2", timeout=0.3) == 0
-    theirs.call("serve", "172.17.0.2")
+    theirs.call(packets.serve, "172.17.0.2")
     connect = "timeout 5 bash -c '</dev/tcp/192.0.2.1/8080' && echo connected"
     assert site.outside.sh(connect).strip() == "connected"
     # A bridge that was there before is one of the host's own interfaces.
@@ -187,9 +190,9 @@ def test_a_container_can_forge_neither_its_address_nor_vxlan_packets(site: Site)
         (f"{POOL6}2", OUTSIDE6, 4789, False),
         (f"{POOL6}77", OUTSIDE6, 4790, False),
     ):
-        site.outside.call("udp_count_start", target, port)
-        a.call("send_udp", source, target, port)
-        assert bool(site.outside.call("finish", "count")) is arrives, (source, port)
+        site.outside.call(packets.udp_count_start, target, port)
+        a.call(packets.send_udp, source, target, port)
+        assert bool(site.outside.call(packets.finish, "count")) is arrives, (source, port)
     device = site.host.sh("ip -o link show group 28534 | grep -o gw[0-9a-f]*").strip()
     assert site.host.sh(f"cat /proc/sys/net/ipv6/conf/{device}/accept_ra").strip() == "0"
     assert "fe80" not in site.host.sh(f"ip -6 addr show dev {device}")
@@ -201,8 +204,8 @@ def test_without_a_route_on_the_host_a_connection_fails_at_once(site: Site) -> N
     site.host.sh("ip -6 route del default")
     site.start()
     a = site.attach(2)
-    assert a.call("refusal", OUTSIDE6) == "ENETUNREACH"
-    assert a.call("refusal", OUTSIDE) == "ECONNREFUSED"
+    assert a.call(packets.refusal, OUTSIDE6) == "ENETUNREACH"
+    assert a.call(packets.refusal, OUTSIDE) == "ECONNREFUSED"
 
 
 @pytest.mark.long
@@ -212,7 +215,7 @@ def test_the_ipv6_configuration_of_the_host_stays(site: Site) -> None:
     site.outside.sh(
         "sysctl -qw net.ipv6.conf.eth0.forwarding=1; ip -6 addr add fe80::99/64 dev eth0 nodad"
     )
-    site.outside.call("advertise", "fe80::99", "eth0")
+    site.outside.call(packets.advertise, "fe80::99", "eth0")
     site.host.sh(
         "for i in $(seq 300); do ip -6 route show default | grep -q . && break; sleep 0.01; done"
     )
@@ -224,8 +227,8 @@ def test_the_ipv6_configuration_of_the_host_stays(site: Site) -> None:
     assert site.host.sh("cat /proc/sys/net/ipv6/conf/all/forwarding").strip() == "1"
     assert site.host.sh(parts) == before
     assert "proto ra" in site.host.sh("ip -6 route show default")
-    site.outside.call("serve", OUTSIDE6)
-    assert site.attach(3).call("fetch", OUTSIDE6)[0] == "2001:db8:1::1"
+    site.outside.call(packets.serve, OUTSIDE6)
+    assert site.attach(3).call(packets.fetch, OUTSIDE6)[0] == "2001:db8:1::1"
     site.detach_all()
     assert site.host.sh(STATE) == clean
 
@@ -237,30 +240,30 @@ def test_outbound_access_survives_a_restart_and_is_repaired(site: Site, network:
     containers = [site.attach(number) for number in (2, 3, 4)]
     endpoints = [endpoint for _, endpoint in site.world.endpoints.values()]
     for address in (OUTSIDE, OUTSIDE6):
-        site.outside.call("serve", address)
-    site.host.plane("detach", endpoints[0].id)
-    containers[2].call("stream_start", OUTSIDE6)
+        site.outside.call(packets.serve, address)
+    site.host.plane.detach(endpoints[0].id)
+    containers[2].call(packets.stream_start, OUTSIDE6)
     site.host.restart()
     wanted = WantedState(networks=(site.net,), endpoints=(endpoints[2], endpoints[1]))
-    assert site.host.plane("reconcile", wanted).operations == 0
-    assert site.host.plane("check").drift == 0
-    assert containers[2].call("finish", "stream") > 0
+    assert site.host.plane.reconcile(wanted).operations == 0
+    assert site.host.plane.check().drift == 0
+    assert containers[2].call(packets.finish, "stream") > 0
     for damage in (
         "nft delete table inet overswarm; sysctl -qw net.ipv6.conf.all.forwarding=0",
         "ip link del $(ip -o link show group 28534 | grep -o gw[0-9a-f]* | head -1)",
     ):
         site.host.sh(damage)
         containers[1].sh("ip -6 route del default || true")
-        assert site.host.plane("check").drift > 0
-        assert site.host.plane("check").drift == 0
+        assert site.host.plane.check().drift > 0
+        assert site.host.plane.check().drift == 0
         for container in containers[1:]:
-            assert container.call("fetch", OUTSIDE, 1000) == ("192.0.2.1", 1000)
-            assert container.call("fetch", OUTSIDE6)[0] == "2001:db8:1::1"
+            assert container.call(packets.fetch, OUTSIDE, 1000) == ("192.0.2.1", 1000)
+            assert container.call(packets.fetch, OUTSIDE6)[0] == "2001:db8:1::1"
     second = network(2, "10.0.2.0/24")
-    site.host.plane("put_network", second)
+    site.host.plane.put_network(second)
     with pytest.raises(ConflictError):
         site.attach(2, net=second, container=containers[1])
-    site.host.plane("remove_network", second.id)
+    site.host.plane.remove_network(second.id)
     site.detach_all()
     assert site.host.sh(STATE) == clean
 
@@ -268,10 +271,10 @@ def test_outbound_access_survives_a_restart_and_is_repaired(site: Site, network:
 def test_an_internal_network_has_no_outbound_access(site: Site, network: Any) -> None:
     site.start()
     internal = network(3, "10.0.3.0/24", "fd00:3::/64", internal=True)
-    site.host.plane("put_network", internal)
+    site.host.plane.put_network(internal)
     container = site.attach(2, net=internal)
-    assert container.call("refusal", OUTSIDE6) == "ENETUNREACH"
-    assert container.call("refusal", OUTSIDE) == "ENETUNREACH"
+    assert container.call(packets.refusal, OUTSIDE6) == "ENETUNREACH"
+    assert container.call(packets.refusal, OUTSIDE) == "ENETUNREACH"
     assert "default" not in container.sh("ip -6 route; ip route")
 
 
@@ -279,13 +282,13 @@ def test_a_check_before_the_takeover_removes_nothing(site: Site) -> None:
     """A restarted agent may be asked to repair rules before it knows its networks."""
     site.start()
     a = site.attach(2)
-    site.outside.call("serve", OUTSIDE)
+    site.outside.call(packets.serve, OUTSIDE)
     before = site.host.sh(STATE)
     site.host.restart()
-    assert site.host.plane("check").drift == 0
-    site.host.plane("set_members", [], complete=False)
+    assert site.host.plane.check().drift == 0
+    site.host.plane.set_members([], complete=False)
     assert site.host.sh(STATE) == before
-    assert a.call("fetch", OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
+    assert a.call(packets.fetch, OUTSIDE, 1_000) == ("192.0.2.1", 1_000)
 
 
 @pytest.mark.long
@@ -296,10 +299,10 @@ def test_a_site_network_around_the_pool_stays_reachable(site: Site) -> None:
     site.start()
     a = site.attach(2)
     for address in ("172.30.0.1", "172.30.200.5"):
-        site.outside.call("serve", address)
+        site.outside.call(packets.serve, address)
         for client in (site.host, a):
-            assert client.call("fetch", address, 10) == ("192.0.2.1", 10)
-    site.host.plane("check")
+            assert client.call(packets.fetch, address, 10) == ("192.0.2.1", 10)
+    site.host.plane.check()
     assert "gw-lan" in site.host.sh("ip link")
 
 
@@ -308,32 +311,32 @@ def test_an_interface_of_an_earlier_release_keeps_its_address_and_loses_its_rout
     site: Site,
 ) -> None:
     site.outside.sh("ip addr add 172.30.0.1/32 dev lo")
-    site.outside.call("serve", OUTSIDE)
-    site.outside.call("serve", "172.30.0.1")
+    site.outside.call(packets.serve, OUTSIDE)
+    site.outside.call(packets.serve, "172.30.0.1")
     site.host.settings = replace(site.host.settings, outbound_pool=IPv4Network("172.30.0.0/16"))
     site.start()
     a = site.attach(2)
     a.sh("ip addr add 172.30.0.2/16 dev gw0; ip addr del 172.30.0.2/32 dev gw0")
-    a.call("stream_start", OUTSIDE)
+    a.call(packets.stream_start, OUTSIDE)
     site.host.sh(f"ip route add 172.30.0.0/16 via {OUTSIDE}")
     site.host.settings = replace(site.host.settings, outbound_pool=None)
     site.host.restart()
-    assert site.host.plane("reconcile", site.world.wanted(site.host, site.net)).failed == ()
-    assert site.host.plane("check").drift == 0
-    assert a.call("finish", "stream") > 0
+    assert site.host.plane.reconcile(site.world.wanted(site.host, site.net)).failed == ()
+    assert site.host.plane.check().drift == 0
+    assert a.call(packets.finish, "stream") > 0
     assert "172.30.0.2/32" in a.sh("ip addr")
     for client in (site.host, a):
-        assert client.call("fetch", "172.30.0.1", 10) == ("192.0.2.1", 10)
+        assert client.call(packets.fetch, "172.30.0.1", 10) == ("192.0.2.1", 10)
 
 
 @pytest.mark.long
 def test_our_own_changes_cause_no_check(site: Site) -> None:
     site.start()
     site.attach(2)
-    site.host.call("plane_changes")
+    site.host.call(dataplanes.plane_changes)
     site.attach(3)
     _, endpoint = list(site.world.endpoints.values())[-1]
-    site.host.plane("detach", endpoint.id)
+    site.host.plane.detach(endpoint.id)
     for peers in (site.world.peers_of(site.outside, endpoint), ()):
-        site.host.plane("set_peers", site.net.id, peers)
-    assert site.host.call("plane_changes") == (set(), set())
+        site.host.in_worker(set_peers, site.net.id, peers)
+    assert site.host.call(dataplanes.plane_changes) == (set(), set())

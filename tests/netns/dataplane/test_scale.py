@@ -11,6 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.namespaces import packets, shell, stopwatch
+from support.namespaces.world import World
+from support.peers import set_peers
 
 from agent.dataplane import LocalEndpoint, RemoteEndpoint, WantedState
 from agent.dataplane.kernel import preflight
@@ -76,45 +79,45 @@ def large_host() -> Iterator[None]:
 
 @pytest.mark.usefixtures("large_host")
 def test_fifteen_hundred_containers_on_one_network_and_host(
-    world: Any, network: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    world: World, network: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """All reach each other and another node; a restart loses no packet; the last attach is as fast as the first."""
     net = network(1, "10.7.0.0/16")
     one, two = world.pair(net)
     far = world.attach(two, net, "10.7.0.3/16")
     directory = str(tmp_path / "containers")
-    paths = one.call("create_namespaces", MANY, directory)
+    paths = one.call(shell.create_namespaces, MANY, directory)
     try:
         endpoints = endpoints_of(net, paths)
-        took = one.call("timed", "attach", endpoints)
+        took = one.call(stopwatch.timed, "attach", endpoints)
         known = [*world.wanted(one, net).peers, *peers_of(net, PEERS, "192.0.2.9")]
         start = time.perf_counter()
-        assert one.plane("set_peers", net.id, known) == ()
+        assert one.in_worker(set_peers, net.id, known) == ()
         programmed = time.perf_counter() - start
         mine = [peer for endpoint in endpoints for peer in world.peers_of(one, endpoint)]
-        assert two.plane("set_peers", net.id, mine) == ()
+        assert two.in_worker(set_peers, net.id, mine) == ()
         addresses = [str(endpoint.addresses[0].ip) for endpoint in endpoints]
         ring = list(zip(paths, [*addresses[1:], addresses[0]], strict=True))
-        assert one.call("reach", ring) == []
-        assert one.call("reach", [(path, "10.7.0.3") for path in paths]) == []
+        assert one.call(packets.reach, ring) == []
+        assert one.call(packets.reach, [(path, "10.7.0.3") for path in paths]) == []
         assert all(far.ping(addresses[i]) for i in (0, MANY // 2, MANY - 1))
-        far.call("ping_start", addresses[MANY // 2])
+        far.call(packets.ping_start, addresses[MANY // 2])
         start = time.perf_counter()
         one.restart()
         wanted = WantedState(networks=(net,), endpoints=tuple(endpoints), peers=tuple(known))
-        report = one.plane("reconcile", wanted)
+        report = one.plane.reconcile(wanted)
         again = time.perf_counter() - start
-        sent, answered = far.call("ping_stop")
+        sent, answered = far.call(packets.ping_stop)
         assert (len(report.adopted), report.operations, report.failed) == (MANY, 0, ())
         assert sent == answered > 0
         start = time.perf_counter()
-        assert one.plane("check").drift == 0
+        assert one.plane.check().drift == 0
         checked = time.perf_counter() - start
         start = time.perf_counter()
-        one.plane("destroy")
+        one.plane.destroy()
         gone = time.perf_counter() - start
     finally:
-        one.call("remove_namespaces", directory)
+        one.call(shell.remove_namespaces, directory)
     early = statistics.median(took[:FEW]) * 1000
     late = statistics.median(took[-FEW:]) * 1000
     with capsys.disabled():

@@ -6,6 +6,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.namespaces import packets
+from support.namespaces.world import World
+from support.peers import put_peer, remove_peer
 from support.waiting import eventually
 
 from swarm.errors import ConflictError
@@ -13,7 +16,7 @@ from swarm.errors import ConflictError
 pytestmark = pytest.mark.netns
 
 
-def test_containers_reach_each_other_on_one_node_and_across(world: Any, network: Any) -> None:
+def test_containers_reach_each_other_on_one_node_and_across(world: World, network: Any) -> None:
     """With full-size packets, from the first one; a larger one does not leave the interface."""
     net = network(1)
     one, two = world.pair(net)
@@ -27,12 +30,12 @@ def test_containers_reach_each_other_on_one_node_and_across(world: Any, network:
     assert c.ping("10.0.1.2", count=20) == 20
     assert b.ping("10.0.1.1") == 1, "the gateway is the router"
     assert a.ping("10.0.1.99", timeout=0.1) == 0
-    c.call("serve", "10.0.1.4")
-    assert a.call("fetch", "10.0.1.4", 3_000_000) == ("10.0.1.2", 3_000_000)
-    counters = one.plane("counters", net.id)
+    c.call(packets.serve, "10.0.1.4")
+    assert a.call(packets.fetch, "10.0.1.4", 3_000_000) == ("10.0.1.2", 3_000_000)
+    counters = one.plane.counters(net.id)
     assert counters.tx_bytes > 3_000_000
     assert counters.rx_bytes > 3_000_000
-    (peer,) = one.plane("peers")
+    (peer,) = one.plane.peers()
     assert (peer.vtep, peer.silent) == ("192.0.2.2", False)
     assert peer.received_bytes > 3_000_000
     assert "10.0.1.2/24" in a.sh("ip -4 -o addr show dev eth0")
@@ -42,7 +45,7 @@ def test_containers_reach_each_other_on_one_node_and_across(world: Any, network:
 
 @pytest.mark.long
 @pytest.mark.parametrize("v6", [False, True])
-def test_a_network_with_several_subnets(world: Any, network: Any, v6: bool) -> None:
+def test_a_network_with_several_subnets(world: World, network: Any, v6: bool) -> None:
     """IPv4 and IPv6 ones reach each other over either underlay; an IPv6 one leaves 20 bytes less."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24", "fd00:1::/64")
     one, two = world.pair(net, v6=v6)
@@ -52,18 +55,18 @@ def test_a_network_with_several_subnets(world: Any, network: Any, v6: bool) -> N
     d = world.attach(two, net, "10.0.1.4/24")
     world.gossip()
     mtu = 1430 if v6 else 1450
-    assert one.plane("default_mtu") == mtu
+    assert one.plane.default_mtu() == mtu
     assert f"mtu {mtu}" in a.sh("ip link show dev eth0")
     for address in ("10.0.2.2", "10.0.2.3", "10.0.1.4", "fd00:1::3", "fd00:1::4", "fd00:1::1"):
         assert a.ping(address, size=mtu, timeout=1.0) == 1, address
     assert c.ping("fd00:1::2", count=5) == 5
     assert d.ping("10.0.2.2") == 1
     assert b.ping("fd00:1::99", timeout=0.1) == 0
-    c.call("serve", "fd00:1::4")
-    assert a.call("fetch", "fd00:1::4", 500_000) == ("fd00:1::2", 500_000)
+    c.call(packets.serve, "fd00:1::4")
+    assert a.call(packets.fetch, "fd00:1::4", 500_000) == ("fd00:1::2", 500_000)
 
 
-def test_the_mtu_follows_the_underlay(world: Any, network: Any) -> None:
+def test_the_mtu_follows_the_underlay(world: World, network: Any) -> None:
     net = network(1, mtu=8900)
     one, two = world.pair(net, mtu=9000)
     a = world.attach(one, net, "10.0.1.2/24")
@@ -72,13 +75,13 @@ def test_the_mtu_follows_the_underlay(world: Any, network: Any) -> None:
     assert a.ping("10.0.1.3", size=8900) == 1
     for node in (one, two):
         node.sh("ip link set eth0 mtu 1400")
-        node.plane("check")
+        node.plane.check()
     assert "mtu 1350" in a.sh("ip link show dev eth0")
     assert a.ping("10.0.1.3", size=1350) == 1
     assert b.ping("10.0.1.2", size=1350) == 1
 
 
-def test_networks_are_isolated(world: Any, network: Any) -> None:
+def test_networks_are_isolated(world: World, network: Any) -> None:
     """A container that is on both does not connect them."""
     red, blue = network(1), network(2)
     one, two = world.pair(red, blue)
@@ -98,7 +101,7 @@ def test_networks_are_isolated(world: Any, network: Any) -> None:
         assert container.ping("192.0.2.1", timeout=0.1) == 0, "nor is the host reachable"
 
 
-def test_a_remote_endpoint_is_removed_and_moves(world: Any, network: Any) -> None:
+def test_a_remote_endpoint_is_removed_and_moves(world: World, network: Any) -> None:
     net = network(1)
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24")
@@ -107,21 +110,21 @@ def test_a_remote_endpoint_is_removed_and_moves(world: Any, network: Any) -> Non
     (peer,) = world.wanted(one, net).peers
     for _ in range(3):
         assert a.ping("10.0.1.3") == 1
-        one.plane("remove_peer", net.id, peer.ip)
+        one.in_worker(remove_peer, net.id, peer.ip)
         assert a.ping("10.0.1.3", timeout=0.1) == 0
         world.gossip()
     # A local endpoint with the same address takes precedence while it exists.
     container = world.container()
     local = world.endpoint(net, container, "10.0.1.3/24")
-    one.plane("attach", local)
-    container.call("serve", "10.0.1.3")
-    assert a.call("fetch", "10.0.1.3")[0] == "10.0.1.2"
-    one.plane("detach", local.id)
+    one.plane.attach(local)
+    container.call(packets.serve, "10.0.1.3")
+    assert a.call(packets.fetch, "10.0.1.3")[0] == "10.0.1.2"
+    one.plane.detach(local.id)
     assert a.ping("10.0.1.3") == 1
 
 
 @pytest.mark.parametrize("v6", [False, True])
-def test_forged_source_addresses_are_dropped(world: Any, network: Any, v6: bool) -> None:
+def test_forged_source_addresses_are_dropped(world: World, network: Any, v6: bool) -> None:
     """Of local containers by the router, and of remote ones if the address is on this node."""
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
@@ -135,10 +138,10 @@ def test_forged_source_addresses_are_dropped(world: Any, network: Any, v6: bool)
 
     def arriving(sender: Any, port: int, *sources: str) -> list[str]:
         """Send a datagram from each address; return the sources that arrive."""
-        b.call("udp_count_start", f"{base}3", port)
+        b.call(packets.udp_count_start, f"{base}3", port)
         for source in sources:
-            sender.call("send_udp", f"{base}{source}", f"{base}3", port)
-        return [source.removeprefix(base) for source in b.call("finish", "count")]
+            sender.call(packets.send_udp, f"{base}{source}", f"{base}3", port)
+        return [source.removeprefix(base) for source in b.call(packets.finish, "count")]
 
     # A kernel only sends from its own addresses.
     nodad = "nodad" if v6 else ""
@@ -160,13 +163,13 @@ def test_forged_source_addresses_are_dropped(world: Any, network: Any, v6: bool)
         'nft delete rule netdev overswarm vx-001010 handle "${rule##* }"; done',
     )
     assert arriving(c, 7780, "2") == ["2"], "so it was the rule"
-    assert one.plane("check").drift > 0
+    assert one.plane.check().drift > 0
     assert arriving(c, 7781, "2") == []
-    assert one.plane("check").drift == 0
+    assert one.plane.check().drift == 0
 
 
 @pytest.mark.long
-def test_tcp_segments_fit_the_tunnel(world: Any, network: Any) -> None:
+def test_tcp_segments_fit_the_tunnel(world: World, network: Any) -> None:
     """Also if both containers have raised the MTU of their interfaces."""
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
@@ -174,30 +177,30 @@ def test_tcp_segments_fit_the_tunnel(world: Any, network: Any) -> None:
     b = world.attach(two, net, "10.0.1.3/24", "fd00:1::3/64")
     world.gossip()
     for address, headers in (("10.0.1.3", 20), ("fd00:1::3", 40)):
-        b.call("serve", address)
-        size = a.call("segment", address)
+        b.call(packets.serve, address)
+        size = a.call(packets.segment, address)
         assert size == 1450 - headers - 20 - 12  # TCP and its time stamps
         for container in (a, b):
             container.sh("ip link set eth0 mtu 1500")
-        assert a.call("segment", address) == size
-        assert a.call("fetch", address, 200_000)[1] == 200_000
+        assert a.call(packets.segment, address) == size
+        assert a.call(packets.fetch, address, 200_000)[1] == 200_000
         for container in (a, b):
             container.sh("ip link set eth0 mtu 1450")
 
 
-def test_a_subnet_that_the_host_uses_is_refused(world: Any, network: Any) -> None:
+def test_a_subnet_that_the_host_uses_is_refused(world: World, network: Any) -> None:
     one, _ = world.pair(planes=1)
     one.sh("ip link add lan0 type veth peer name lan1; ip addr add 10.0.1.5/24 dev lan0")
     one.sh("ip link set lan0 up; ip link set lan1 up; ip route add 10.8.0.0/16 via 10.0.1.9")
     for net in (network(1), network(2, "10.8.0.0/16")):
         with pytest.raises(ConflictError, match="this host reaches by lan0"):
-            one.plane("put_network", net)
+            one.plane.put_network(net)
     assert not list((one.settings.run_dir / "netns").glob("*"))
-    one.plane("put_network", network(3, "10.8.1.0/24"))
+    one.plane.put_network(network(3, "10.8.1.0/24"))
 
 
 @pytest.mark.long
-def test_the_router_reports_undeliverable_packets(world: Any, network: Any) -> None:
+def test_the_router_reports_undeliverable_packets(world: World, network: Any) -> None:
     net = network(1, "10.0.1.0/24", "fd00:1::/64")
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24", "fd00:1::2/64")
@@ -208,7 +211,7 @@ def test_the_router_reports_undeliverable_packets(world: Any, network: Any) -> N
     assert "unreachable" in a.sh("ping -n -c 1 -W 2 fd00:1::99 || true")
 
 
-def test_no_packet_returns_to_the_tunnel(world: Any, network: Any) -> None:
+def test_no_packet_returns_to_the_tunnel(world: World, network: Any) -> None:
     """Although a node believes that the other node's container is on this one."""
     net = network(1, "10.0.1.0/24", "10.0.2.0/24")
     one, two = world.pair(net)
@@ -217,27 +220,27 @@ def test_no_packet_returns_to_the_tunnel(world: Any, network: Any) -> None:
     world.gossip()
     assert a.ping("10.0.2.3") == 1
     near, far = (endpoint for _, endpoint in world.endpoints.values())
-    two.plane("detach", far.id)
+    two.plane.detach(far.id)
     (record,) = world.peers_of(one, near)
-    two.plane("put_peer", replace(record, ip=far.addresses[0].ip, mac=far.mac))
-    before = two.plane("counters", net.id).tx_packets
+    two.in_worker(put_peer, replace(record, ip=far.addresses[0].ip, mac=far.mac))
+    before = two.plane.counters(net.id).tx_packets
     assert a.ping("10.0.2.3", timeout=0.3) == 0
-    assert two.plane("counters", net.id).tx_packets == before
+    assert two.plane.counters(net.id).tx_packets == before
 
 
 @pytest.mark.long
-def test_an_answer_does_not_wait_for_the_remote_endpoint(world: Any, network: Any) -> None:
+def test_an_answer_does_not_wait_for_the_remote_endpoint(world: World, network: Any) -> None:
     """A container may answer before its node knows where to; then it does not wait for a second."""
     net = network(1)
     one, two = world.pair(net)
     a = world.attach(one, net, "10.0.1.2/24")
     b = world.attach(two, net, "10.0.1.3/24")
-    one.plane("put_peer", world.wanted(one, net).peers[0])
-    two.plane("set_members", [one.vtep], complete=True)
+    one.in_worker(put_peer, world.wanted(one, net).peers[0])
+    two.plane.set_members([one.vtep], complete=True)
     assert int(b.sh("sysctl -n net.ipv4.neigh.eth0.retrans_time_ms")) <= 100
     b.sh("sysctl -w net.ipv4.neigh.eth0.mcast_solicit=1000")  # so that it outlasts a stall
-    a.call("ping_start", "10.0.1.3", 0.0, 20)
+    a.call(packets.ping_start, "10.0.1.3", 0.0, 20)
     eventually(lambda: b.sh("ip neigh show 10.0.1.2"), lambda shown: "INCOMPLETE" in shown)
-    two.plane("put_peer", world.wanted(two, net).peers[0])
-    sent, answered = a.call("ping_stop")
+    two.in_worker(put_peer, world.wanted(two, net).peers[0])
+    sent, answered = a.call(packets.ping_stop)
     assert sent == answered

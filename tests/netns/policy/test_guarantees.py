@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 
 import pytest
+from support.namespaces import balancers, packets, policing, policy_traffic
 from support.policy_routers import routers_in, task
 from support.waiting import eventually
 
@@ -71,7 +72,7 @@ def test_unknown_rights_are_no_rights_but_cause_no_reset(routers, shop):
     assert api.connect([target], silent=[target]) == (set(), set())
     routers.own((db, task("db")))
     starting = Member(owner=Owner(container="new"), local=True, pending=True)
-    routers.one.call("policy_update", members={ipaddress.ip_address(api.v4): starting})
+    routers.one.call(policing.policy_update, members={ipaddress.ip_address(api.v4): starting})
     assert api.connect([target], silent=[target]) == (set(), set())
 
 
@@ -86,8 +87,8 @@ def test_a_connection_from_before_tracking_survives_if_the_server_speaks_first(r
     api, db = routers.box(routers.one, task("api")), routers.box(routers.two, task("db"))
     assert api.reaches(db.v4, 5432)
     routers.describe("enforce", SHOP)
-    db.process.call("speak_first")
-    assert api.process.call("hear", (db.v4, "tcp", 5432)) == b"first"
+    db.process.call(policy_traffic.speak_first)
+    assert api.process.call(policy_traffic.hear, (db.v4, "tcp", 5432)) == b"first"
     assert api.reaches(db.v4, 5432, reuse=True)
     assert routers.recorded("allowed4") == {(api.v4, db.v4, "tcp", 5432): 1}
     assert not db.reaches(api.v4, 5432)
@@ -97,8 +98,8 @@ def test_such_a_connection_also_survives_audit_and_ends_with_its_rule(routers):
     api, db = routers.box(routers.one, task("api")), routers.box(routers.two, task("db"))
     assert api.reaches(db.v4, 5432)
     routers.describe("audit", {"api": {}, "db": {}})
-    db.process.call("speak_first")
-    assert api.process.call("hear", (db.v4, "tcp", 5432)) == b"first"
+    db.process.call(policy_traffic.speak_first)
+    assert api.process.call(policy_traffic.hear, (db.v4, "tcp", 5432)) == b"first"
     assert routers.recorded("audited4") == {(api.v4, db.v4, "tcp", 5432): 1}
     routers.describe("enforce", SHOP)
     assert api.reaches(db.v4, 5432, reuse=True)
@@ -110,13 +111,13 @@ def test_allowed_traffic_loses_nothing_while_policies_change(routers, shop):
     api, web, db = shop
     rules = {**SHOP, "db": {ALLOW: "icmp from api"}}
     routers.describe("enforce", rules)
-    assert api.process.call("ping_until", db.v4, 10)
-    api.process.call("ping_start", db.v4)
+    assert api.process.call(packets.ping_until, db.v4, 10)
+    api.process.call(packets.ping_start, db.v4)
     for number in range(12):
         other = {"web": {ALLOW: f"{number + 1} from db, label:n={number}"}}
         routers.describe(("enforce", "audit", "enforce", "open")[number % 4], rules | other)
         routers.own((web, task(("web", "api")[number % 2])))
-    sent, answered = api.process.call("ping_stop")
+    sent, answered = api.process.call(packets.ping_stop)
     assert sent == answered > 0
 
 
@@ -149,7 +150,7 @@ def test_multicast_is_recorded_for_each_receiver(routers, shop):
     other = routers.box(routers.one, task("db"))
     api.process.sh("ip route add 224.0.0.0/4 dev eth0")
     for address in ("224.0.0.251", "239.1.2.3"):
-        api.process.call("send_payload", address, 5432, b"x")
+        api.process.call(packets.send_payload, address, 5432, b"x")
     eventually(lambda: routers.recorded("allowed4"), {(api.v4, other.v4, "udp", 5432): 2})
     eventually(lambda: routers.recorded("refused4"), {(api.v4, web.v4, "udp", 5432): 2})
 
@@ -176,7 +177,7 @@ def test_rules_hold_without_the_agent_and_the_next_one_needs_no_manager(routers,
     routers.two.in_router(routers.net, "nft delete table inet overswarm-policy")
     for node in routers.nodes:
         node.start()
-        node.plane("reconcile", routers.world.wanted(node, routers.net))
+        node.plane.reconcile(routers.world.wanted(node, routers.net))
         routers.start(node)
     assert api.reaches(db.v4, 5432, reuse=True)
     assert not db.reaches(api.v4)
@@ -196,8 +197,8 @@ def test_damage_is_repaired(routers, shop):
         1,
     ):
         routers.one.in_router(routers.net, f"nft '{damage}'")
-        wait_until(lambda n=count: routers.one.call("drift") >= n, seconds=30, what=damage)  # fmt: skip
-        routers.one.call("policy_update")
+        wait_until(lambda n=count: routers.one.call(balancers.drift) >= n, seconds=30, what=damage)  # fmt: skip
+        routers.one.call(policing.policy_update)
         assert not web.reaches(api.v4)
 
 
@@ -220,12 +221,12 @@ def test_outbound_rules(routers):
     host.sh("ip -6 addr add 2001:db8:1::1/64 dev eth0 nodad")
     site.sh("ip -6 addr add 2001:db8:1::2/64 dev eth0 nodad")
     for each in routers.nodes:
-        each.call("echo", [80, 81])
+        each.call(policy_traffic.echo, [80, 81])
     api, web = (routers.box(host, task(name), out=True) for name in ("api", "web"))
     outside = (str(site.vtep), "2001:db8:1::2", str(host.vtep))
     targets = {(a, p, n) for a in outside for p, n in (("tcp", 80), ("tcp", 81), ("udp", 80))}
     limited = {outbound_name(api.endpoint_id): (task("api"), f"all to {site.vtep}")}
-    host.call("policy_update", limited=limited)  # the managers have not described it yet
+    host.call(policing.policy_update, limited=limited)  # the managers have not described it yet
     allowed = {each for each in targets if each[0] == str(site.vtep)}
     assert api.connect(targets, allowed)[0] == allowed
 
@@ -235,11 +236,11 @@ def test_outbound_rules(routers):
     assert api.connect(targets)[0] == {kept, ("2001:db8:1::2", "tcp", 80)}
     assert web.connect(targets - {(str(host.vtep), "udp", 80)})[1] == set()
     assert api.reaches(web.v4, 81)
-    assert host.call("policy_check") == 0
+    assert host.call(policing.policy_check) == 0
 
     host.sh("nft flush ruleset")
-    wait_until(lambda: host.call("drift"), seconds=30, what="nobody notices")
-    host.call("policy_update")
+    wait_until(lambda: host.call(balancers.drift), seconds=30, what="nobody notices")
+    host.call(policing.policy_update)
     assert not api.reaches(str(site.vtep), 81)
 
     routers.describe("open", {"api": {}})

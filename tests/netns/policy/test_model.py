@@ -7,6 +7,7 @@ import itertools
 import random
 
 import pytest
+from support.namespaces import policing
 from support.policy_routers import PORTS, routers_in
 
 from agent.gossip.records import Owner
@@ -131,7 +132,7 @@ def compare(directory, seeds):
                     outcomes |= {(reuse, each in allowed) for each in tried}
                 established[client] = {each for each in allowed if each[1] != "icmp"}
         assert len(outcomes) == 4
-        assert [node.call("policy_check") for node in routers.nodes] == [0, 0]
+        assert [node.call(policing.policy_check) for node in routers.nodes] == [0, 0]
 
 
 def test_a_few_random_policies(tmp_path):

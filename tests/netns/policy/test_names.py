@@ -5,6 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_address
 
 import pytest
+from support.namespaces import policing, policy_traffic
 from support.policy_routers import routers_in, task
 from support.waiting import eventually
 
@@ -30,13 +31,13 @@ class Site:
         site.sh(f"ip -6 addr add {SIX}/64 dev eth0 nodad")
         for address in (FOUR, OTHER):
             site.sh(f"ip addr add {address}/32 dev lo")
-        site.call("echo", [80, 81])
+        site.call(policy_traffic.echo, [80, 81])
         self.api, self.twin = (routers.box(self.host, task("api"), out=True) for _ in range(2))
         self.limit(self.api, self.twin)
 
     def limit(self, *boxes):
         limited = {outbound_name(box.endpoint_id): (task("api"), "none") for box in boxes}
-        self.host.call("policy_update", limited=limited)
+        self.host.call(policing.policy_update, limited=limited)
 
     def rules(self, text):
         self.routers.describe("open", {"api": {OUTBOUND: text}})
@@ -44,7 +45,7 @@ class Site:
     def answer(self, name, *addresses, ttl=MAX_TTL, aliases=(), box=None):
         answer = Answer(name, aliases, tuple((ip_address(each), ttl) for each in addresses))
         interface = outbound_name((box or self.api).endpoint_id)
-        return self.host.call("policy_admit", interface, answer)
+        return self.host.call(policing.policy_admit, interface, answer)
 
     def reached(self, box=None, port=80, **more):
         targets = [(address, "tcp", port) for address in (FOUR, SIX, OTHER)]
@@ -67,7 +68,7 @@ def test_an_answer_allows_its_addresses_for_one_container_while_the_rule_exists(
     assert site.answer("late.example.net", OTHER)
     assert site.reached() == {FOUR, SIX}
     assert site.reached(port=81) == site.reached(site.twin) == set()
-    assert site.host.call("policy_check") == 0
+    assert site.host.call(policing.policy_check) == 0
 
     # An answer that the container has already, and a connection that is open.
     site.rules("80 to *.example.net, api.example.com")
@@ -84,7 +85,7 @@ def test_an_answer_allows_its_addresses_for_one_container_while_the_rule_exists(
     assert (site.reached(), site.reached(site.twin)) == ({FOUR, OTHER}, set())
 
     site.host.sh("nft flush ruleset")
-    eventually(lambda: site.host.call("policy_check"), 1)
+    eventually(lambda: site.host.call(policing.policy_check), 1)
     eventually(site.reached, {FOUR, OTHER})
 
     assert FOUR in site.used("*.example.net")
@@ -93,8 +94,8 @@ def test_an_answer_allows_its_addresses_for_one_container_while_the_rule_exists(
 
 
 def test_a_connection_outlives_its_answer_and_the_limit(site):
-    site.host.call("set_constants", "agent.policy.gate", MIN_TTL=0, GRACE=1)
-    site.host.call("set_constants", "agent.policy.resolved", MAX_ALLOWED=3)
+    site.host.call(policing.set_constants, "agent.policy.gate", MIN_TTL=0, GRACE=1)
+    site.host.call(policing.set_constants, "agent.policy.resolved", MAX_ALLOWED=3)
     site.rules("80 to *.example.org")
     site.answer("a.example.org", FOUR, SIX)
     assert site.reached() == {FOUR, SIX}
@@ -115,7 +116,7 @@ def test_a_connection_outlives_its_answer_and_the_limit(site):
 
 
 def test_a_full_set_of_used_addresses_refuses_nothing(site):
-    site.host.call("set_constants", "agent.policy.outbound", MAX_USED=1)
+    site.host.call(policing.set_constants, "agent.policy.outbound", MAX_USED=1)
     site.rules("80 to a.example.org")
     site.answer("a.example.org", FOUR, OTHER)
     assert site.reached() == {FOUR, OTHER}

@@ -4,7 +4,9 @@ import re
 from collections import Counter
 
 import pytest
-from support.policy_routers import routers_in, task, worlds
+from support.namespaces import balancers, policing
+from support.namespaces.world import network_of
+from support.policy_routers import routers_in, task
 from support.waiting import eventually
 
 from agent.dataplane.names import outbound_name
@@ -30,13 +32,15 @@ FIRST_RULE = re.compile(r"chain (\S+) \{.*\n(?:.* policy accept;\n)?\t\t.* # han
 
 def restores(node, netns, table, edit):
     def rules():
-        text = node.call("nft", netns, f"list table {table}")
+        text = node.call(policing.nft, netns, f"list table {table}")
         chains = re.findall(r"(?s)\tchain .*?\n\t}", text)
         return sorted(re.sub(r" # handle \d+| packets \d+ bytes \d+", "", each) for each in chains)
 
     before = rules()
-    chain, handle = FIRST_RULE.search(node.call("nft", netns, f"list table {table}")).groups()
-    node.call("nft", netns, edit.format(table=table, chain=chain, handle=handle))
+    chain, handle = FIRST_RULE.search(
+        node.call(policing.nft, netns, f"list table {table}")
+    ).groups()
+    node.call(policing.nft, netns, edit.format(table=table, chain=chain, handle=handle))
     eventually(rules, before, seconds=20)
 
 
@@ -44,22 +48,22 @@ def restores(node, netns, table, edit):
 def test_an_edited_a_removed_and_an_added_rule_are_undone_in_every_table(tmp_path):
     with routers_in(tmp_path) as routers:
         node, net = routers.one, routers.net
-        node.call("assume_esp")
-        node.plane("put_network", worlds.network_of(2, "10.2.0.0/24", encrypted=True))
-        node.call("mesh_start", node.settings.run_dir, node.vtep)
-        node.call("mesh_enter", net, "10.0.9.3/16")
+        node.call(policing.assume_esp)
+        node.plane.put_network(network_of(2, "10.2.0.0/24", encrypted=True))
+        node.call(balancers.mesh_start, node.settings.run_dir, node.vtep)
+        node.call(balancers.mesh_enter, net, "10.0.9.3/16")
         box = routers.box(node, task("web"), out=True, mesh=("udp",))
-        node.call("dns_start", box.process.netns)
+        node.call(policing.dns_start, box.process.netns)
         routers.virtual("10.0.9.200", box)
         limited = {outbound_name(box.endpoint_id): (task("api"), "80 to 192.0.2.2")}
-        node.call("policy_update", limited=limited)
+        node.call(policing.policy_update, limited=limited)
         routers.describe("enforce", {"web": {}})
-        assert node.plane("check").drift == node.call("drift") == 0
+        assert node.plane.check().drift == node.call(balancers.drift) == 0
 
         places = {node.netns: ON_HOST, node.router(net): IN_ROUTER, box.process.netns: IN_CONTAINER}
         for netns, tables in places.items():
             assert (
-                set(re.findall(r"table (\S+ \S+)", node.call("nft", netns, "list tables")))
+                set(re.findall(r"table (\S+ \S+)", node.call(policing.nft, netns, "list tables")))
                 == tables
             )
             for table in sorted(tables):
@@ -67,6 +71,8 @@ def test_an_edited_a_removed_and_an_added_rule_are_undone_in_every_table(tmp_pat
                     restores(node, netns, table, edit)
 
         least = Counter(len(EDITS) * (5 * ["balancer"] + 2 * ["policy"] + ["dns"]))
-        repairs = eventually(lambda: Counter(node.call("table_repairs")), lambda it: it >= least)
-        assert node.plane("check").drift == 0
-        assert node.call("table_repairs") == repairs
+        repairs = eventually(
+            lambda: Counter(node.call(balancers.table_repairs)), lambda it: it >= least
+        )
+        assert node.plane.check().drift == 0
+        assert node.call(balancers.table_repairs) == repairs

@@ -1,161 +1,19 @@
-"""The data plane's child process, with a balancer and functions for traffic."""
+"""Servers that say who they are, and their clients."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import importlib.util
-import ipaddress
 import socket
 import struct
-import sys
 import threading
 import time
 from pathlib import Path
-from typing import Any
 
-from agent.endpoints import EndpointTable
-from agent.gossip.records import PeerRecord
+from support.namespaces.packets import PATIENCE, Background, background, servers
+from swarm.linux.netns import in_netns
 
-_spec = importlib.util.spec_from_file_location(
-    "dataplane_child", Path(__file__).parents[1] / "dataplane" / "child.py"
-)
-assert _spec is not None
-assert _spec.loader is not None
-base = importlib.util.module_from_spec(_spec)
-sys.modules["dataplane_child"] = base
-_spec.loader.exec_module(base)
-
-PATIENCE = 20.0
-"""Seconds to wait for an answer that must come."""
 SCTP = 132
 """Protocol number; Python names it only where the C library does."""
-
-_balancers: list[Any] = []
-
-
-def balancer_start() -> None:
-    """Start a balancer for the newest data plane, in the same event loop."""
-    from agent.balancer import Balancer
-
-    plane = base._planes[-1]
-    balancer = Balancer(plane.plane)
-
-    async def start() -> None:
-        task = asyncio.ensure_future(balancer.run())
-        plane.task.add_done_callback(lambda _: task.cancel())
-
-    asyncio.run_coroutine_threadsafe(start(), plane.loop).result(10)
-    _balancers.append(balancer)
-
-
-def balance(name: str, *args: Any) -> Any:
-    """Call a method of the balancer, and wait until all changes are written."""
-    plane, balancer = base._planes[-1], _balancers[-1]
-
-    async def work() -> Any:
-        result = getattr(balancer, name)(*args)
-        if asyncio.iscoroutine(result):
-            result = await result
-        async with asyncio.timeout(20):
-            while any(n.dirty for n in balancer._networks.values()):  # noqa: ASYNC110  # as a user sees it
-                await asyncio.sleep(0.005)
-            await plane.plane.default_mtu()  # behind whatever the worker is still doing
-            await asyncio.sleep(0)
-        return result
-
-    return asyncio.run_coroutine_threadsafe(work(), plane.loop).result(60)
-
-
-_meshes: list[Any] = []
-_tables: list[Any] = []
-
-
-def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
-    """Start a routing mesh for the newest balancer; it can be kept from using the egress hook."""
-    from agent.balancer import mesh as module
-    from agent.balancer.mesh import RoutingMesh
-
-    if not egress_hook:
-        module.has_egress_hook = lambda: False
-
-    plane = base._planes[-1]
-    mesh = RoutingMesh(plane.plane, _balancers[-1], routers=run_dir / "netns", vtep=vtep)
-
-    async def start() -> None:
-        task = asyncio.ensure_future(mesh.run())
-        plane.task.add_done_callback(lambda _: task.cancel())
-
-    asyncio.run_coroutine_threadsafe(start(), plane.loop).result(10)
-    _meshes.append(mesh)
-    _tables.clear()
-
-
-def mesh(name: str, *args: Any, **kwargs: Any) -> Any:
-    """Call a method of the mesh, and wait until all changes are written."""
-    return _settled(getattr(_meshes[-1], name), *args, **kwargs)
-
-
-def endpoints(name: str, *args: Any, **kwargs: Any) -> Any:
-    """Call a method of the ingress network's endpoint table, and wait for the mesh."""
-    return _settled(getattr(_tables[-1], name), *args, **kwargs)
-
-
-def _settled(method: Any, *args: Any, **kwargs: Any) -> Any:
-    plane, each = base._planes[-1], _meshes[-1]
-
-    async def work() -> Any:
-        result = method(*args, **kwargs)
-        if asyncio.iscoroutine(result):
-            result = await result
-        return result
-
-    result = asyncio.run_coroutine_threadsafe(work(), plane.loop).result(60)
-    for _ in range(6000):
-        ingress = each._ingress
-        idle = not each.updates.is_set() and not each._lock.locked()
-        if idle and (ingress is None or ingress.connected is ingress.network):
-            break
-        time.sleep(0.01)
-    balance("vips", "")
-    return result
-
-
-def drift() -> int:
-    """Return how often tables had been changed by somebody else."""
-    return base._planes[-1].plane.table_repairs.total()
-
-
-def table_repairs() -> dict[str, int]:
-    return dict(base._planes[-1].plane.table_repairs)
-
-
-def mesh_enter(net: Any, *addresses: str) -> None:
-    """Join the ingress network, with the peers of :func:`mesh_peer`."""
-    if not _tables:
-        _tables.append(EndpointTable(net, _meshes[-1]._vtep))
-    mesh("join", _tables[-1], [ipaddress.ip_interface(address) for address in addresses])
-
-
-def mesh_peer(peer: Any) -> None:
-    """Add a peer to the data plane and to the mesh."""
-    base._planes[-1].call("put_peer", peer)
-    record = PeerRecord(
-        endpoint_ip=f"{peer.ip}/{peer.prefixlen}",
-        endpoint_mac=peer.mac,
-        tunnel_endpoint_ip=str(peer.vtep),
-    )
-    endpoints("put_peer", str(peer.ip), record)
-
-
-def mesh_forget(address: str) -> None:
-    """Remove a peer from the mesh, but not from the data plane."""
-    endpoints("put_peer", address, None)
-
-
-def mesh_refresh() -> None:
-    """Have the mesh look at everything again."""
-    _settled(_meshes[-1].updates.set)
 
 
 def ask_from(source: str, source_port: int, address: str, port: int) -> str:
@@ -165,7 +23,7 @@ def ask_from(source: str, source_port: int, address: str, port: int) -> str:
         connection.settimeout(PATIENCE)
         connection.bind((source, source_port))
         connection.connect((address, port))
-        base._servers.append(connection.dup())  # open beside the next one
+        servers.append(connection.dup())  # open beside the next one
         return connection.recv(256).decode().strip()
 
 
@@ -177,7 +35,7 @@ def answer(address: str, word: str, port: int = 8000) -> None:
     if family == socket.AF_INET6:
         udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
     udp.bind((address, port))
-    base._servers.extend([listener, udp])
+    servers.extend([listener, udp])
 
     def accept() -> None:
         with contextlib.suppress(OSError):
@@ -252,12 +110,12 @@ def sctp_open(version: int = 4) -> None:
     family = socket.AF_INET6 if version == 6 else socket.AF_INET
     channel = socket.socket(family, socket.SOCK_RAW, SCTP)
     channel.settimeout(PATIENCE)
-    base._servers.append(channel)
+    servers.append(channel)
 
 
 def sctp_heard() -> tuple[str, int]:
     """Return where the next SCTP packet came from, and its destination port."""
-    channel = base._servers[-1]
+    channel = servers[-1]
     data, peer = channel.recvfrom(4096)
     if channel.family == socket.AF_INET:
         data = data[(data[0] & 15) * 4 :]
@@ -327,7 +185,7 @@ def load_start(address: str, port: int = 8000, clients: int = 4) -> None:
             thread.join()
         return words, errors
 
-    base._background["load"] = base.Background(work)
+    background["load"] = Background(work)
 
 
 def hold(address: str, port: int = 8000) -> str:
@@ -336,13 +194,13 @@ def hold(address: str, port: int = 8000) -> str:
     text = b""
     while not text.endswith(b"\n"):
         text += connection.recv(256)
-    base._servers.append(connection)
+    servers.append(connection)
     return text.decode().split()[0]
 
 
 def held() -> bool:
     """Return whether the connection of :func:`hold` still works."""
-    connection = base._servers[-1]
+    connection = servers[-1]
     try:
         connection.sendall(b"ping")
         return bool(connection.recv(16) == b"ping")
@@ -352,18 +210,18 @@ def held() -> bool:
 
 def half_close() -> None:
     """End the sending side of the connection of :func:`hold`."""
-    base._servers[-1].shutdown(socket.SHUT_WR)
+    servers[-1].shutdown(socket.SHUT_WR)
 
 
 def accept_silently(port: int) -> None:
     """Accept one TCP connection, greet it, and keep it open."""
     listener = socket.create_server(("", port))
-    base._servers.append(listener)
+    servers.append(listener)
 
     def accept() -> None:
         connection, _ = listener.accept()
         connection.sendall(b"silent\n")
-        base._servers.append(connection)
+        servers.append(connection)
 
     threading.Thread(target=accept, daemon=True).start()
 
@@ -382,7 +240,6 @@ def tracked(state: int) -> list[int]:
 
 
 def tracked_in(netns: str, state: int) -> list[int]:
-    from swarm.linux.netns import in_netns
 
     with in_netns(netns):
         return tracked(state)
@@ -390,18 +247,10 @@ def tracked_in(netns: str, state: int) -> list[int]:
 
 def let_go() -> None:
     """Close the connection of :func:`hold`."""
-    base._servers.pop().close()
+    servers.pop().close()
 
 
 def unserve() -> None:
     """Close all servers of this process."""
-    while base._servers:
-        base._servers.pop().close()
-
-
-for _name, _function in list(globals().items()):
-    if callable(_function) and getattr(_function, "__module__", "") == __name__:
-        setattr(base, _name, _function)
-
-if __name__ == "__main__":
-    base.main(sys.argv[1])
+    while servers:
+        servers.pop().close()

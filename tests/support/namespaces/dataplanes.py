@@ -1,0 +1,242 @@
+"""A node's data plane."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import signal
+import sys
+import threading
+import traceback
+import types
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from support.namespaces.shell import sh
+from swarm.linux.nftables import Nftables
+
+
+class RunningDataplane:
+    """A data plane in an event loop, in a thread of its own."""
+
+    def __init__(self, settings: Any) -> None:
+        from agent.dataplane import Dataplane
+
+        self.loop = asyncio.new_event_loop()
+        self.gone: list[str] = []
+        self.plane = Dataplane(settings, gone=self.gone.extend)
+        self.thread = threading.Thread(target=self._run)
+        self.thread.start()
+        self.call("ready")
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        self.task = self.loop.create_task(self.plane.run())
+        try:
+            self.loop.run_until_complete(self.task)
+        except asyncio.CancelledError:
+            pass
+        finally:
+            self.loop.close()
+
+    def call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a method from another thread."""
+        method = getattr(self.plane, name)
+        if not asyncio.iscoroutinefunction(method):
+            return method(*args, **kwargs)
+        return asyncio.run_coroutine_threadsafe(method(*args, **kwargs), self.loop).result(60)
+
+    def stop(self) -> None:
+        """Cancel the data plane and wait for its end."""
+        self.loop.call_soon_threadsafe(self.task.cancel)
+        self.thread.join(10)
+
+
+planes: list[RunningDataplane] = []
+
+
+def plane_start(settings: Any) -> None:
+    """Start a data plane in this process."""
+    import structlog
+
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
+    planes.append(RunningDataplane(settings))
+
+
+def plane(name: str, *args: Any, **kwargs: Any) -> Any:
+    """Call a method of the data plane."""
+    return planes[-1].call(name, *args, **kwargs)
+
+
+def plane_problem() -> str:
+    return planes[-1].plane.problem
+
+
+def plane_intact_networks() -> set[str]:
+    return planes[-1].plane.intact_networks
+
+
+def plane_fast_path() -> str:
+    return planes[-1].plane.fast_path
+
+
+def plane_nft(network_id: str, commands: str) -> None:
+    """Run nft commands in a router or on the host, as other parts of the agent do."""
+    plane("run_in", network_id, lambda nft: nft.run(commands))
+
+
+def forget_programs() -> None:
+    """Be an installation that was built without a compiler."""
+    from agent.fastpath import fastpath
+
+    fastpath.PROGRAMS = Path("/nonexistent")
+
+
+def forget_tcx() -> None:
+    """Attach to the underlay as before Linux 6.6."""
+    from agent.fastpath import underlay
+
+    underlay.has_tcx = lambda: False
+
+
+def pretend_release(release: str) -> None:
+    """Have the fast path take the kernel for another version."""
+    from agent.fastpath import fastpath
+
+    fastpath.platform = types.SimpleNamespace(release=lambda: release)
+
+
+def plane_changes() -> Any:
+    """Return what the notifications since the last call are about."""
+    from agent.dataplane.repair import _Suspects
+
+    suspects = _Suspects()
+    planes[-1].call("_call", planes[-1].plane._repairs._read_notifications, suspects)
+    return suspects.networks, suspects.topics
+
+
+def plane_gone() -> list[str]:
+    """Return the endpoints that were reported as gone."""
+    return list(planes[-1].gone)
+
+
+def plane_stop() -> None:
+    """Stop the data plane; the kernel's state stays."""
+    planes.pop().stop()
+
+
+def crash(settings: Any, wanted: Any, step: int, name: str, *args: Any) -> bool:
+    """Reconcile in a new process that is killed before operation ``step`` of the call that follows.
+
+    Returns whether it was killed; if not, the call had fewer operations and is complete.
+    """
+    pid = os.fork()
+    if pid == 0:
+        status = 3
+        try:
+            running = RunningDataplane(settings)
+            running.call("reconcile", wanted)
+            left = [step]
+
+            kernel = running.plane._worker.kernel
+            apply = kernel.apply
+
+            def one_by_one(scope: str, operations: Any) -> None:
+                for operation in operations:
+                    if left[0] == 0:
+                        os.kill(os.getpid(), signal.SIGKILL)
+                    left[0] -= 1
+                    apply(scope, (operation,))
+
+            kernel.apply = one_by_one
+            running.call(name, *args)
+            running.stop()
+            status = 0
+        except BaseException:  # noqa: BLE001  # a forked process has no caller
+            traceback.print_exc()
+        finally:
+            os._exit(status)
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    if code not in {0, -signal.SIGKILL}:
+        raise RuntimeError(f"the process ended with {code}")
+    return code != 0
+
+
+def reconcile_and_stop(settings: Any, wanted: Any) -> tuple[Any, Any, Any]:
+    """Reconcile twice and check in a new data plane; return the three results."""
+    running = RunningDataplane(settings)
+    calls = (("reconcile", wanted), ("reconcile", wanted), ("check",))
+    try:
+        return tuple(running.call(*call) for call in calls)
+    finally:
+        running.stop()
+
+
+def destroy_while_probing(after: float) -> str:
+    """Destroy everything some seconds after path probes began; return how the data plane ended."""
+    running = planes[-1]
+
+    async def race() -> None:
+        probing = asyncio.ensure_future(running.plane.probe_paths())
+        await asyncio.sleep(after)
+        await running.plane.destroy()
+        await probing
+
+    asyncio.run_coroutine_threadsafe(race(), running.loop).result(30)
+    plane_stop()
+    return "cancelled" if running.task.cancelled() else repr(running.task.exception())
+
+
+def cancel_examination(after: float) -> str:
+    """Cancel the examination of the tunnel to a silent node after some seconds; return the firewall afterwards."""
+    running = planes[-1]
+
+    async def cancel() -> None:
+        task = asyncio.ensure_future(
+            running.plane.examine_tunnels([ipaddress.ip_address("192.0.2.2")])
+        )
+        await asyncio.sleep(after)
+        task.cancel()
+        await asyncio.wait([task])
+        await running.plane.preflight()  # the worker does one thing after the other
+
+    asyncio.run_coroutine_threadsafe(cancel(), running.loop).result(30)
+    return sh("nft list tables")
+
+
+def encryption() -> Any:
+    """Return the state of IPsec in this namespace, and how many packets were dropped to protect encrypted networks."""
+    from agent.dataplane.drivers import ipsec as driver
+    from agent.dataplane.names import IPSEC_TABLE
+    from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
+    from agent.nft.compare import listed_elements
+
+    with Nftables() as nft:
+        tables = [nft.list_table(each, IPSEC_TABLE) or [] for each in ("inet", "netdev")]
+    dropped = [0, 0]
+    for rule in (item["rule"] for table in tables for item in table if "rule" in item):
+        counters = (part["counter"] for part in rule["expr"] if "counter" in part)
+        dropped[rule["chain"] != "input"] += sum(each["packets"] for each in counters)
+    found = list(driver.observe(ipaddress.ip_address("0.0.0.0")))
+    return SimpleNamespace(
+        vnis={int(vni) for table in tables for vni in listed_elements(table).get("vnis", ())},
+        peers={each.remote for each in found if isinstance(each, IpsecPolicy) and each.spi},
+        associations=sum(isinstance(each, SecurityAssociation) for each in found),
+        dropped_in=dropped[0],
+        dropped_out=dropped[1],
+    )
+
+
+def ipsec(settings: Any, operations: Any = (), wanted: Any = None) -> tuple[dict[Any, Any], Any]:
+    """Execute IPsec operations in this namespace; return the resulting state and its counters."""
+    from agent.dataplane.kernel.kernel import Kernel
+    from agent.dataplane.plan.objects import ENCRYPTION
+
+    kernel = Kernel(settings)
+    try:
+        kernel.apply(ENCRYPTION, operations)
+        return kernel.observe(ENCRYPTION, wanted or {}), encryption()
+    finally:
+        kernel.close()
