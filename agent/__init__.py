@@ -4,7 +4,7 @@
 - ``api``: the local API, used by the command line;
 - ``member``: this node's cluster membership; ``session``: its connection to a manager;
 - ``networks``: attaches containers to networks, with ``dataplane`` (the kernel), ``gossip`` (endpoints of other
-  nodes), ``dns`` and ``balancer`` (services); ``dns_standby`` answers queries while no daemon runs;
+  nodes), ``dns`` and ``balancer`` (services); ``keeper`` and ``dns_standby`` serve sockets while no daemon runs;
 - ``policy`` enforces network policies, ``flows`` records connections, and ``fastpath`` caches forwarding decisions;
 - ``runtime`` runs containers, and ``tasks`` runs service tasks in them;
 - ``engines``: network plugins for Docker, Podman and other container engines;

@@ -31,10 +31,10 @@ from agent.api.server import ApiServer
 from agent.api.service import LocalService
 from agent.diagnostics.answers import Answers
 from agent.diagnostics.listener import listen
-from agent.dns.keeper import Keeper
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN
+from agent.keeper.keeper import SocketKeeper
 from agent.linux.descriptors import allow_many
 from agent.member.addressing import follow_host
 from agent.member.member import Member
@@ -93,7 +93,8 @@ async def serve(
     redirect = Redirect(options.engine or DOCKER, run_dir / DOCKER_SOCKET)
     replacing = options.replace_docker_socket and not _has_only_podman(options, redirect)
     engine = redirect.engine if replacing else options.engine
-    dns = DnsService(NameTable(), rng=random.SystemRandom(), keeper=Keeper(run_dir))
+    keeper = SocketKeeper(run_dir)
+    dns = DnsService(NameTable(), rng=random.SystemRandom(), keeper=keeper)
     runtime = Runtime(run_dir, shared=tuple(map(str, options.share)))
     hostname = options.hostname or socket.gethostname()
     settings = replace(
@@ -107,7 +108,7 @@ async def serve(
         ManagerProxy(run_dir, member.require_manager, lambda: member.manager_problem),
         group=options.socket_group,
     )
-    docker = DockerSocket(settings)
+    docker = DockerSocket(settings, keeper)
     metrics = None
     if options.metrics_addr:
         from agent.metrics import Metrics  # prometheus_client takes 2 MiB
@@ -116,9 +117,11 @@ async def serve(
         metrics = Metrics(member, host, port)
     await runtime.recover()
     async with contextlib.AsyncExitStack() as stack:
+        keeper.take_over()
         # Before anything can start a container that mounts one of the sockets.
         is_listening = docker.open()
         stack.callback(lambda: docker.close(keep=not withdrawal.is_set()))
+        stack.callback(lambda: keeper.stop() if withdrawal.is_set() else keeper.leave())
         stack.callback(lambda: redirect.undo() if withdrawal.is_set() else None)
         group = await stack.enter_async_context(asyncio.TaskGroup())
         if replacing:
@@ -131,6 +134,7 @@ async def serve(
             group.create_task(redirect.run())
         else:
             redirect.undo()
+        group.create_task(keeper.run())
         group.create_task(dns.run())
         group.create_task(member.run(follow_host, partial(listen, Answers(member, runtime))))
         await member.ready.wait()

@@ -1,7 +1,7 @@
-"""Answers the containers' DNS queries while no daemon runs: ``dns_standby RUN_DIR DAEMON_PID PARKED CONTROL``.
+"""The keeper's entry point, and its DNS server: ``dns_standby RUN_DIR DAEMON_PID PARKED CONTROL``.
 
-It gets their sockets from :mod:`agent.dns.keeper`, and the names as the daemon has left them in the run directory. Most of
-the agent is imported only when the first query arrives. It ends when the next daemon answers, or with the last container.
+After an upgrade or downgrade, a keeper of another release runs this, so the command must not change.
+The names are those that the daemon has saved. Most of the agent is imported with the first query.
 """
 
 from __future__ import annotations
@@ -9,60 +9,39 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import os
 import random
 import socket
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from agent.dns import keeper
+from agent.keeper import handover, legacy
+from agent.keeper.handover import API, DNS, Held
+from agent.keeper.standby import Standby
 from agent.processes import readable
+from agent.supervision import first_of
 
 if TYPE_CHECKING:
     from agent.dns.server import Server
 
-POLL_SECONDS: Final = 1.0
-OUTDATED_POLLS: Final = 60
-"""For this long, another daemon may run without taking over. One of release 0.2.0 never does, and opens new sockets."""
 
+async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: socket.socket) -> None:
+    async def serve_dns(held: Held) -> None:
+        await readable(*(sock.fileno() for sock in held.sockets))
+        with contextlib.closing(servers()(held)) as server:
+            await server.listen(*held.sockets)
+            await asyncio.Future()
 
-async def stand_by(
-    run_dir: Path, daemon: str, parked: dict[str, keeper.Parked], control: socket.socket
-) -> None:
+    async def serve_api(held: Held) -> None:
+        await first_of(standby.serve_api(held, daemon), legacy.offer(held))
+
     async with asyncio.TaskGroup() as group:
-        servers = functools.cache(lambda: _servers(run_dir, group))
-        tasks = {key: group.create_task(_answer(each, servers)) for key, each in parked.items()}
-        successor, polls = None, 0
-        while parked and (run_dir / keeper.CONTROL_SOCKET).exists() and polls < OUTDATED_POLLS:
-            if await readable((successor or control).fileno(), within=POLL_SECONDS):
-                if successor is None:
-                    successor, daemon = _hand_over(control, parked), _daemon(run_dir)
-                    continue
-                with successor, contextlib.suppress(OSError):
-                    if successor.recv(1):
-                        break
-                successor = None
-            polls = polls + 1 if _daemon(run_dir) not in {"", daemon} else 0
-            for key in _ended(parked):  # a socket keeps its network namespace alive
-                tasks.pop(key).cancel()
-                del parked[key]
-        for task in tasks.values():
-            task.cancel()
+        standby, servers = Standby(run_dir), functools.cache(lambda: _servers(run_dir, group))
+        await standby.run(entries, control, {DNS: serve_dns, API: serve_api})
 
 
-async def _answer(
-    parked: keeper.Parked, servers: Callable[[], Callable[[keeper.Parked], Server]]
-) -> None:
-    with contextlib.closing(parked):
-        await readable(parked.udp.fileno(), parked.tcp.fileno())
-        with contextlib.closing(servers()(parked)) as server:
-            await server.listen(parked.udp, parked.tcp)
-            await asyncio.get_running_loop().create_future()
-
-
-def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[keeper.Parked], Server]:
+def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server]:
     """Read the names, and return what makes the server of a container."""
     from agent.dns.forwarder import Forwarder, parse_upstreams
     from agent.dns.server import Server
@@ -70,41 +49,19 @@ def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[keeper.Parked
 
     (names, gate, interfaces), rng = saved_names(run_dir), random.SystemRandom()
     forwarder = Forwarder(rng=rng)
-    return lambda parked: Server(
+    return lambda held: Server(
         names=names,
-        networks=parked.networks,
-        upstreams=parse_upstreams(parked.upstreams, parked.netns),
+        networks=tuple(held.settings[0]),
+        upstreams=parse_upstreams(held.settings[1], held.path),
         forwarder=forwarder,
         rng=rng,
         group=group,
-        admit=functools.partial(gate.admit, interfaces[parked.key])
-        if parked.key in interfaces
+        admit=functools.partial(gate.admit, interfaces[held.key])
+        if held.key in interfaces
         else None,
     )
 
 
-def _hand_over(control: socket.socket, parked: dict[str, keeper.Parked]) -> socket.socket:
-    successor = control.accept()[0]
-    successor.settimeout(keeper.HANDOVER_SECONDS)
-    with contextlib.suppress(OSError):  # it has died, which the next read shows
-        keeper.send(successor, parked.values())
-        successor.shutdown(socket.SHUT_WR)
-    return successor
-
-
-def _ended(parked: dict[str, keeper.Parked]) -> list[str]:
-    return [key for key, each in parked.items() if not os.path.exists(each.netns)]  # noqa: PTH110  # never raises
-
-
-def _daemon(run_dir: Path) -> str:
-    """Return the process id of the daemon that has started last."""
-    try:
-        return (run_dir / "daemon.lock").read_text(encoding="ascii")
-    except (OSError, ValueError):
-        return ""
-
-
 if __name__ == "__main__":
-    _run_dir, _pid, _parked, _control = sys.argv[1:]
-    _queue, _listener = (socket.socket(fileno=int(each)) for each in (_parked, _control))
-    asyncio.run(stand_by(Path(_run_dir), _pid, keeper.receive(_queue), _listener))
+    _queue, _control = (socket.socket(fileno=int(number)) for number in sys.argv[3:5])
+    asyncio.run(stand_by(Path(sys.argv[1]), int(sys.argv[2]), handover.receive(_queue), _control))

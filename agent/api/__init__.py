@@ -6,7 +6,7 @@
 - ``containers``: containers with their networks; knows nothing of gRPC.
 - ``streams``: input and output of a container's command.
 - ``proxy``: RPCs that only a manager answers, forwarded to the manager process.
-- ``docker``: the socket of the Docker API. ``keeper`` and ``standby`` keep it open while no daemon runs, and ``redirect``
+- ``docker``: the socket of the Docker API. ``agent.keeper`` keeps it open while no daemon runs, and ``redirect``
   points the engine's default socket path to it.
 - ``errors``: exceptions as gRPC statuses.
 """

@@ -2,7 +2,7 @@
 
 The process starts when the first client connects, and ends after a while without clients, so that hosts where nobody
 uses ``docker`` do not pay for it. Clients wait in the socket's queue while it starts. The socket itself outlives the
-daemon (:mod:`agent.api.keeper`).
+daemon (:mod:`agent.keeper`), because a container that mounts it holds on to its inode.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from typing import Final
 import structlog
 
 from agent import processes
-from agent.api.keeper import Keeper, take_over
 from agent.config import Options
 from agent.engines.detect import SOCKETS
+from agent.keeper.handover import API, Held
+from agent.keeper.keeper import SocketKeeper
 from swarm.backoff import Backoff
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError
@@ -45,11 +46,12 @@ class DockerSocket:
     The group of the daemon's own socket may use it, too, so that the ``swarm`` command can use both.
     """
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, keeper: SocketKeeper) -> None:
+        self._keeper = keeper
         self._path = options.run_dir / DOCKER_SOCKET
         self._group = options.socket_group
         self._remote = split_target(options.api_addr) if options.api_addr else None
-        self._open: tuple[socket.socket, Keeper] | None = None
+        self._listener: socket.socket | None = None
         self._pid_path = options.run_dir / "engineapi.pid"
         engines = SOCKETS if options.engine is None else (options.engine,)
         self._command = [
@@ -65,37 +67,32 @@ class DockerSocket:
 
         Returns whether it worked. A failure is only logged, because the daemon works without this socket.
         """
+        inherited = self._keeper.inherited[API].pop(API, None)
         try:
-            with take_over(self._path) as inherited:
-                listener = inherited or self._listen()
-                self._permit()
-                self._command += ["--listen-fd", str(listener.fileno())]
-                self._open = listener, Keeper(listener, self._path, self._command)
+            self._listener = listener = inherited.sockets[0] if inherited else self._listen()
         except HostError as error:
             log.warning("engineapi.unavailable", reason=str(error))
-        return self._open is not None
+            return False
+        self._permit()
+        self._keeper.hold(API, [Held(API, API, str(self._path), (self._command,), (listener,))])
+        return True
 
     def close(self, *, keep: bool) -> None:
         """Stop listening. With ``keep``, the socket stays for the next daemon."""
-        if self._open is None:
-            return
-        (listener, keeper), self._open = self._open, None
-        if keep:
-            keeper.leave()
-        else:
-            keeper.stop()
-            self._path.unlink(missing_ok=True)
-        listener.close()
+        if self._listener is not None:
+            self._listener.close()
+            if not keep:
+                self._path.unlink(missing_ok=True)
 
     async def run(self) -> None:
         """Start the process for clients until cancelled, then stop it."""
         # One that outlived a crash has the options of that daemon.
         await processes.stop(self._pid_path)
-        if self._open is None:
+        if self._listener is None:
             return
-        listener, keeper = self._open
         with contextlib.ExitStack() as stack:
-            descriptors, command = [listener.fileno()], [*self._command]
+            descriptors = [self._listener.fileno()]
+            command = [*self._command, "--listen-fd", str(self._listener.fileno())]
             if self._remote is not None:
                 try:
                     (remote,) = listen_tcp(*self._remote)
@@ -105,9 +102,7 @@ class DockerSocket:
                     stack.callback(remote.close)
                     descriptors.append(remote.fileno())
                     command += ["--tls-fd", str(remote.fileno())]
-            async with asyncio.TaskGroup() as group:
-                group.create_task(keeper.run())
-                await self._serve(command, descriptors)
+            await self._serve(command, descriptors)
 
     async def _serve(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
         backoff = Backoff(RESTART_PAUSE, MAX_RESTART_PAUSE)
@@ -156,4 +151,4 @@ def _access_list(group: int) -> bytes:
         (0x10, read_write, nobody),  # mask
         (0x20, 0, nobody),  # others
     )
-    return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *each) for each in entries)
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)

@@ -2,7 +2,7 @@
 
 - :mod:`agent.dns.service`: ``DnsService`` starts and stops the server of each container.
 - :mod:`agent.dns.redirect`: opens the sockets in the container's network namespace.
-- :mod:`agent.dns.keeper`: keeps them open between two daemons, for :mod:`agent.dns_standby`.
+- :mod:`agent.keeper`: keeps them open between two daemons, for :mod:`agent.dns_standby`.
 - :mod:`agent.dns.server`: answers from the name table, and forwards the rest.
 - :mod:`agent.dns.names`: the name table, filled from gossip and from this node's own endpoints.
 - :mod:`agent.dns.records`: converts endpoint records for it.

@@ -14,8 +14,9 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agent.dns import redirect
-from agent.dns.keeper import Keeper, Parked
 from agent.dns.names import NameTable
+from agent.keeper.handover import DNS, Held
+from agent.keeper.keeper import SocketKeeper
 from agent.nft import Table
 from agent.nft.keeper import TableKeeper
 from agent.places import ContainerNetns
@@ -37,7 +38,7 @@ log = structlog.get_logger(component="dns")
 class _Served:
     """A container's server and redirect, and the data plane that has been asked to keep the redirect."""
 
-    parked: Parked
+    held: Held
     server: Server
     table: Table
     dataplane: Dataplane | None = None
@@ -55,7 +56,9 @@ class DnsService:
         keeper: answers between two daemons.
     """
 
-    def __init__(self, names: NameTable, *, rng: Random, keeper: Keeper | None = None) -> None:
+    def __init__(
+        self, names: NameTable, *, rng: Random, keeper: SocketKeeper | None = None
+    ) -> None:
         self.names = names
         self.ready = asyncio.Event()
         """Set while :meth:`serve` may be called."""
@@ -64,7 +67,7 @@ class DnsService:
         self._forwarder: Forwarder | None = None
         self._group: asyncio.TaskGroup | None = None
         self._served: dict[str, _Served] = {}
-        self._inherited: dict[str, Parked] = {}
+        self._inherited = {} if keeper is None else keeper.inherited[DNS]
         self._restored = False
         self._changed = Wakeup()
         self.dataplane: Dataplane | None = None
@@ -73,8 +76,6 @@ class DnsService:
 
     async def run(self) -> None:
         """Run the servers until cancelled."""
-        if self._keeper is not None:
-            self._inherited = await asyncio.to_thread(self._keeper.take_over)
         async with asyncio.TaskGroup() as group:
             self._group = group
             self.ready.set()
@@ -88,30 +89,19 @@ class DnsService:
                 self._group = None
                 self._park()
                 if self._keeper is not None:
-                    self._keeper.leave()
+                    self._keeper.leave()  # now, because other parts take longer to stop
                 for served in self._served.values():
                     served.server.close()
                 self._served.clear()
-                self._close_inherited()
 
     def restored(self) -> None:
         """Take the place of the earlier daemon's keeper: all containers that still exist are served."""
         self._restored = True
-        self._close_inherited()
         self._park()
-        if self._keeper is not None:
-            self._keeper.relieve()
-
-    def _close_inherited(self) -> None:
-        while self._inherited:
-            self._inherited.popitem()[1].close()
 
     def _park(self) -> None:
-        try:
-            if self._keeper is not None and self._restored:
-                self._keeper.park([each.parked for each in self._served.values()])
-        except OSError as error:
-            log.warning("dns.keeper.unavailable", reason=str(error))
+        if self._keeper is not None and self._restored:
+            self._keeper.hold(DNS, (served.held for served in self._served.values()))
 
     async def serve(
         self,
@@ -153,10 +143,10 @@ class DnsService:
             parsed = parse_upstreams(upstreams, netns_path)
             self._require_group()
             served = self._served.get(key)
-            if served is not None and served.parked.netns == netns_path:
+            if served is not None and served.held.path == netns_path:
                 served.server.configure(networks, parsed)
                 served.server.admit = admit
-                served.parked = served.parked._replace(networks=networks, upstreams=upstreams)
+                served.held = served.held._replace(settings=(networks, upstreams))
                 self._keep(served)
                 return
             await self._close(key)
@@ -178,8 +168,8 @@ class DnsService:
                 udp.close()
                 tcp.close()
                 raise
-            parked = Parked(key, netns_path, networks, upstreams, udp, tcp)
-            served = self._served[key] = _Served(parked, server, table)
+            held = Held(DNS, key, netns_path, (networks, upstreams), (udp, tcp))
+            served = self._served[key] = _Served(held, server, table)
             self._keep(served)
         log.info("dns.started", container=key, networks=networks, upstreams=upstreams)
 
@@ -206,7 +196,7 @@ class DnsService:
         self._changed.set()
         if self.dataplane is not None and served.dataplane is not self.dataplane:
             served.dataplane = self.dataplane
-            self.dataplane.keep_table(ContainerNetns(served.parked.netns), served.table)
+            self.dataplane.keep_table(ContainerNetns(served.held.path), served.table)
 
     async def _close(self, key: str) -> str | None:
         """Close a container's server, if there is one, and return the namespace."""
@@ -216,16 +206,14 @@ class DnsService:
         self._changed.set()
         if served.dataplane is not None:
             with suppress(PreconditionError):  # it has stopped
-                await served.dataplane.tables(
-                    TableKeeper.forget, ContainerNetns(served.parked.netns)
-                )
-        return served.parked.netns
+                await served.dataplane.tables(TableKeeper.forget, ContainerNetns(served.held.path))
+        return served.held.path
 
 
 async def _open_sockets(
-    netns_path: str, replaces: tuple[str, ...], inherited: Parked | None
+    netns_path: str, replaces: tuple[str, ...], inherited: Held | None
 ) -> tuple[socket.socket, socket.socket, Table]:
-    sockets = () if inherited is None else (inherited.udp, inherited.tcp)
+    sockets = () if inherited is None else inherited.sockets
     opening = asyncio.get_running_loop().run_in_executor(
         None, redirect.open_sockets, netns_path, replaces, sockets
     )

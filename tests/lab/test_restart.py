@@ -59,7 +59,6 @@ def test_names_resolve_between_two_daemons(cluster):
         eventually(lambda pid=keeper: processes.start_time(pid), 0)
         assert answers() == answers(dns.query.tcp) == known
     cluster.remove("m1", "far")
-    eventually(lambda: processes.find_module(lab.state, "m1", "agent.dns_standby"), [])
 
 
 def test_the_first_call_after_a_restart_knows_the_networks(cluster):

@@ -15,9 +15,14 @@ import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
+from support.waiting import eventually
+
 from agent.api.docker import DockerSocket
 from agent.api.redirect import Redirect
 from agent.config import Options
+from agent.keeper.handover import CONTROL_SOCKET
+from agent.keeper.keeper import SocketKeeper
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.processes import start_time, wait_until
 
@@ -26,16 +31,24 @@ DAEMON = """
 import asyncio, pathlib, sys
 from agent.api.docker import DockerSocket
 from agent.config import Options
+from agent.keeper.keeper import SocketKeeper
 folder = pathlib.Path(sys.argv[1])
-api = DockerSocket(Options(run_dir=folder, engine=folder / "no.sock", log_level="error"))
+keeper = SocketKeeper(folder)
+keeper.take_over()
+api = DockerSocket(Options(run_dir=folder, engine=folder / "no.sock", log_level="error"), keeper)
 api.open()
 print(flush=True)
-asyncio.run(api.run())
+async def run():
+    await asyncio.gather(api.run(), keeper.run())
+asyncio.run(run())
 """
 
 
 @contextlib.asynccontextmanager
-async def running(api: DockerSocket) -> AsyncIterator[None]:
+async def running(folder: Path, **options) -> AsyncIterator[None]:
+    keeper = SocketKeeper(folder)
+    keeper.take_over()
+    api = DockerSocket(Options(run_dir=folder, engine=folder / "no.sock", **options), keeper)
     api.open()
     try:
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
@@ -43,6 +56,7 @@ async def running(api: DockerSocket) -> AsyncIterator[None]:
             yield
             task.cancel()
     finally:
+        keeper.stop()
         api.close(keep=False)
 
 
@@ -56,9 +70,7 @@ async def status_line(path: Path) -> bytes:
 async def test_the_first_client_starts_the_process(tmp_path: Path) -> None:
     path = tmp_path / DOCKER_SOCKET
     path.mkdir()  # as Docker does for a container that mounts it too early
-    async with running(
-        DockerSocket(Options(run_dir=tmp_path, engine=tmp_path / "no.sock", log_level="info"))
-    ):
+    async with running(tmp_path):
         assert stat.S_IMODE(path.stat().st_mode) == 0o660
         assert not (tmp_path / "engineapi.pid").exists()
         assert (await status_line(path)).startswith(b"HTTP/1.1 400")
@@ -68,7 +80,9 @@ async def test_the_first_client_starts_the_process(tmp_path: Path) -> None:
 
 async def test_the_daemon_goes_on_without_a_socket(tmp_path: Path) -> None:
     folder = tmp_path / ("x" * 100)
-    api = DockerSocket(Options(run_dir=folder, engine=folder / "no.sock", log_level="info"))
+    api = DockerSocket(
+        Options(run_dir=folder, engine=folder / "no.sock", log_level="info"), SocketKeeper(folder)
+    )
     assert not api.open()
     await api.run()
 
@@ -90,26 +104,21 @@ def keepers(child: subprocess.Popen) -> list[int]:
     ]
 
 
+@pytest.mark.long
 async def test_the_socket_outlives_daemons_and_keepers(tmp_path: Path) -> None:
     path, mounted = tmp_path / DOCKER_SOCKET, tmp_path / "mounted"
     with daemon(tmp_path) as first:
         mounted.hardlink_to(path)  # holds on to the inode, as a bind mount does
-        assert stat.S_IMODE((tmp_path / "keeper.sock").stat().st_mode) == 0o600
+        assert stat.S_IMODE((tmp_path / CONTROL_SOCKET).stat().st_mode) == 0o600
         (killed,) = keepers(first)
-        control = (tmp_path / "keeper.sock").stat().st_ino
         os.kill(killed, signal.SIGKILL)
-        wait_until(
-            lambda: (tmp_path / "keeper.sock").stat().st_ino != control,
-            seconds=30,
-            what="no new keeper",
-        )
+        eventually(lambda: keepers(first) not in ([], [killed]), True)
         (keeper,) = keepers(first)
+        await status_line(path)  # the daemon has finished replacing it
     with socket.socket(socket.AF_UNIX) as early:
         early.connect(str(mounted))
         early.sendall(REQUEST)
-        async with running(
-            DockerSocket(Options(run_dir=tmp_path, engine=tmp_path / "no.sock", log_level="info"))
-        ):
+        async with running(tmp_path):
             assert (await asyncio.to_thread(early.recv, 12)) == b"HTTP/1.1 400"
             assert (await status_line(mounted)).startswith(b"HTTP/1.1 400")
             wait_until(lambda: not start_time(keeper), seconds=30, what="the old keeper stays")
@@ -156,15 +165,7 @@ async def test_the_group_of_the_daemons_socket_may_use_it_too() -> None:
         folder = Path(name)
         os.chmod(folder, 0o711)  # noqa: PTH101  # in memory
         group = grp.getgrgid(1)
-        api = DockerSocket(
-            Options(
-                run_dir=folder,
-                engine=folder / "no.sock",
-                log_level="info",
-                socket_group=group.gr_name,
-            )
-        )
-        async with running(api):
+        async with running(folder, socket_group=group.gr_name):
             for gid, code in ((group.gr_gid, 0), (2, 1)):
                 process = await asyncio.create_subprocess_exec(
                     *("/usr/bin/python3", "-c", connect, str(folder / DOCKER_SOCKET)),

@@ -1,0 +1,103 @@
+"""How sockets pass from a daemon to its keeper, and from there to the next daemon.
+
+That daemon may be of another release, so this must not change: it connects to the control socket,
+reads messages until EOF, and sends one byte once it serves all the sockets that it needs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from agent.linux.descriptors import lifted
+
+DNS: Final = "dns"
+API: Final = "api"
+KINDS: Final = (DNS, API)
+
+CONTROL_SOCKET: Final = "dns.sock"  # where release 0.3.0 looks for it
+TIMEOUT: Final = 10.0
+
+_BATCH: Final = 32
+"""Containers in one message. Their descriptors arrive with low numbers, which are scarce."""
+_MAX_MESSAGE: Final = 1 << 20
+_QUEUE: Final = 64 << 20
+_SO_SNDBUFFORCE: Final = 32  # asm-generic/socket.h
+
+
+class Held(NamedTuple):
+    """One socket, or the UDP and the TCP socket of a DNS server.
+
+    Attributes:
+        path: a file without which the keeper closes the sockets.
+        settings: a DNS server's networks and upstreams, or the command of the API process.
+    """
+
+    kind: str
+    key: str
+    path: str
+    settings: Sequence[Sequence[str]]
+    sockets: Sequence[socket.socket]
+
+    @property
+    def is_needed(self) -> bool:
+        # Docker creates a directory in place of a missing mount source. These calls never raise.
+        return os.path.exists(self.path) and not os.path.isdir(self.path)  # noqa: PTH110, PTH112
+
+    def close(self) -> None:
+        for sock in self.sockets:
+            sock.close()
+
+
+def send(channel: socket.socket, entries: Collection[Held]) -> int:
+    """Return the number of messages. Release 0.3.0 ignores those with a single socket."""
+    with contextlib.suppress(PermissionError):
+        channel.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _QUEUE)
+    servers = [held for held in entries if held.kind == DNS]
+    batches = [servers[start : start + _BATCH] for start in range(0, len(servers), _BATCH)]
+    batches += [[held] for held in entries if held.kind != DNS]
+    for batch in batches:
+        kind, rows = batch[0].kind, [(held.key, held.path, *held.settings) for held in batch]
+        descriptors = [sock.fileno() for held in batch for sock in held.sockets]
+        text = json.dumps(rows if kind == DNS else {kind: rows})
+        socket.send_fds(channel, [text.encode()], descriptors)
+    return len(batches)
+
+
+def receive(channel: socket.socket) -> list[Held]:
+    """Return what arrives until EOF or an error."""
+    entries: dict[tuple[str, str], Held] = {}
+    with contextlib.suppress(OSError):
+        while (message := socket.recv_fds(channel, _MAX_MESSAGE, 2 * _BATCH))[0]:
+            content, sockets = json.loads(message[0]), list(map(adopt, message[1]))
+            kind, rows = (DNS, content) if isinstance(content, list) else content.popitem()
+            groups = zip(sockets[::2], sockets[1::2], strict=False) if kind == DNS else zip(sockets)
+            for (key, path, *settings), group in zip(rows, groups, strict=False):
+                if (kind, key) in entries:  # the daemon died while it replaced the parked ones
+                    entries[kind, key].close()
+                entries[kind, key] = Held(kind, key, path, settings, group)
+    return list(entries.values())
+
+
+def adopt(descriptor: int) -> socket.socket:
+    sock = socket.socket(fileno=descriptor)
+    sock.set_inheritable(False)
+    sock.setblocking(False)
+    return lifted(sock)
+
+
+def listen(path: Path, kind: socket.SocketKind) -> socket.socket:
+    """Create a control socket. It replaces that of the previous keeper atomically."""
+    staged = path.with_suffix(".new")
+    staged.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX, kind) as control:
+        control.bind(str(staged))
+        staged.chmod(0o600)  # whoever connects gets the sockets
+        control.listen()
+        staged.replace(path)
+        return control.dup()

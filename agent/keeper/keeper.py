@@ -1,0 +1,138 @@
+"""The daemon's side of the keeper."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from agent.keeper import handover, legacy
+from agent.keeper.handover import API, Held
+from agent.processes import start_keeper
+from agent.watched import next_poll
+
+POLL_SECONDS: Final = 1.0
+
+log = structlog.get_logger(component="keeper")
+
+
+class SocketKeeper:
+    """This daemon's keeper process, which exists while it has sockets, and the previous daemon's.
+
+    Attributes:
+        inherited: the previous daemon's sockets, by kind and key. Their new owner removes them.
+    """
+
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir / handover.CONTROL_SOCKET
+        self.inherited: dict[str, dict[str, Held]] = {kind: {} for kind in handover.KINDS}
+        self._held: dict[str, list[Held]] = {kind: [] for kind in handover.KINDS}
+        self._previous: dict[socket.socket, set[str]] = {}  # the kinds that a keeper still serves
+        self._process: subprocess.Popen[bytes] | None = None
+        self._queue: tuple[socket.socket, ...] = ()
+        self._messages = 0
+        self._has_left = False
+
+    def take_over(self) -> None:
+        """Get the sockets of the previous daemon. This blocks."""
+        self._inherit(self._path, socket.SOCK_SEQPACKET, handover.receive)
+        if not self.inherited[API]:
+            self._inherit(self._path.with_name(legacy.CONTROL), socket.SOCK_STREAM, legacy.receive)
+
+    def _inherit(
+        self, path: Path, kind: socket.SocketKind, receive: Callable[[socket.socket], list[Held]]
+    ) -> None:
+        previous = socket.socket(socket.AF_UNIX, kind)
+        previous.settimeout(handover.TIMEOUT)
+        self._previous[previous] = set()
+        with contextlib.suppress(OSError):  # there is no keeper
+            previous.connect(str(path))
+            for held in receive(previous):
+                if held.kind not in handover.KINDS or not held.is_needed:
+                    held.close()
+                    continue
+                self.inherited[held.kind][held.key] = held
+                self._held[held.kind].append(held)
+                self._previous[previous].add(held.kind)
+
+    def hold(self, kind: str, entries: Iterable[Held]) -> None:
+        """Replace the sockets of one kind. The previous keeper ends once all its kinds are served."""
+        if self._has_left:
+            return
+        while self.inherited[kind]:
+            self.inherited[kind].popitem()[1].close()
+        self._held[kind] = list(entries)
+        self._park()
+        for previous, kinds in tuple(self._previous.items()):
+            kinds.discard(kind)
+            if not kinds:
+                del self._previous[previous]
+                with contextlib.suppress(OSError), previous:
+                    previous.send(b"1")
+
+    async def run(self) -> None:
+        """Replace the process whenever it is killed, until cancelled."""
+        while True:
+            await next_poll(POLL_SECONDS)
+            if self._process is not None and self._process.poll() is not None:
+                log.warning("keeper.ended", code=self._process.returncode)
+                self._park()
+
+    def leave(self) -> None:
+        """Have the keeper serve the sockets from now on."""
+        self._has_left = True
+        for held in self._held.pop(API, ()):
+            legacy.leave_if_downgraded(held)
+        for previous in self._previous:
+            previous.close()
+        self._disconnect()
+
+    def stop(self) -> None:
+        """End the process."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+        self._disconnect()
+        self._process = None
+        for path in (self._path, self._path.with_name(legacy.CONTROL)):
+            path.unlink(missing_ok=True)
+
+    def _disconnect(self) -> None:
+        for end in self._queue:
+            end.close()
+        if self._process is not None and self._process.stdin is not None:
+            self._process.stdin.close()
+
+    def _park(self) -> None:
+        entries = [held for of_kind in self._held.values() for held in of_kind]
+        # The owner of another kind may have closed sockets since its last call.
+        entries = [held for held in entries if all(sock.fileno() >= 0 for sock in held.sockets)]
+        if not entries:
+            self.stop()
+            return
+        try:
+            if self._process is None or self._process.poll() is not None:
+                self._start()
+            writer, reader = self._queue
+            outdated, self._messages = self._messages, handover.send(writer, entries)
+            for _ in range(outdated):
+                reader.recv(1)  # without room for descriptors, the kernel closes them
+        except OSError as error:
+            log.warning("keeper.unavailable", reason=str(error))
+            self.stop()
+
+    def _start(self) -> None:
+        self._disconnect()
+        self._queue = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        with handover.listen(self._path, socket.SOCK_SEQPACKET) as control:
+            descriptors = (self._queue[1].fileno(), control.fileno())
+            arguments = map(str, (self._path.parent, os.getpid(), *descriptors))
+            command = (sys.executable, "-P", "-m", "agent.dns_standby", *arguments)
+            self._process, self._messages = start_keeper(command, descriptors), 0

@@ -1,0 +1,60 @@
+"""Upgrades from release 0.3.0, and downgrades to it, where ``docker.sock`` has its own keeper.
+
+That one runs ``agent/api/standby.py LISTENER CONTROL PATH INODE COMMAND...`` of the release that is
+installed when its daemon ends. It sends one byte with the listener, and ends when it gets one back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import sys
+from pathlib import Path
+from typing import Final
+
+from agent.keeper import handover
+from agent.keeper.handover import API, Held
+from agent.keeper.standby import POLL_SECONDS, Standby
+from agent.processes import readable, start_keeper
+from agent.supervision import first_of
+
+CONTROL: Final = "keeper.sock"
+
+
+def receive(channel: socket.socket) -> list[Held]:
+    listeners = map(handover.adopt, socket.recv_fds(channel, 1, 1)[1])
+    return [Held(API, API, sock.getsockname(), (), (sock,)) for sock in listeners]
+
+
+async def offer(held: Held, control: socket.socket | None = None) -> None:
+    """Return once a daemon has taken the listener in the old way, or it is no longer needed."""
+    with control or _listen(held) as listener:
+        while held.is_needed:
+            if await readable(listener.fileno(), within=POLL_SECONDS) and held.is_needed:
+                with contextlib.suppress(OSError), listener.accept()[0] as daemon:
+                    socket.send_fds(daemon, [b"1"], [held.sockets[0].fileno()])
+                    if await readable(daemon.fileno()) and daemon.recv(1):
+                        return
+
+
+def leave_if_downgraded(held: Held) -> None:
+    """Start that release's keeper if its files have replaced ours."""
+    if not Path(__file__).exists():
+        with contextlib.suppress(OSError), _listen(held) as control:
+            descriptors = (held.sockets[0].fileno(), control.fileno())
+            script = Path(__file__).parents[1] / "api" / "standby.py"
+            arguments = (script, *descriptors, held.path, Path(held.path).stat().st_ino)
+            api = (*held.settings[0], "--listen-fd", descriptors[0])
+            start_keeper([sys.executable, "-I", *map(str, (*arguments, *api))], descriptors)
+
+
+def _listen(held: Held) -> socket.socket:
+    return handover.listen(Path(held.path).with_name(CONTROL), socket.SOCK_STREAM)
+
+
+if __name__ == "__main__":
+    _listener, _control, _path, _, *_command = sys.argv[1:]
+    _held = Held(API, API, _path, (_command,), (handover.adopt(int(_listener)),))
+    _offer = offer(_held, socket.socket(fileno=int(_control)))
+    asyncio.run(first_of(_offer, Standby(Path(_path).parent).serve_api(_held)))

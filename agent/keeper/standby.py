@@ -1,0 +1,96 @@
+"""What the keeper does while no daemon runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from agent import processes
+from agent.keeper import handover
+from agent.keeper.handover import Held
+from agent.processes import readable
+from agent.supervision import first_of
+from agent.watched import Watched
+from swarm.errors import HostError
+from swarm.linux import libc
+
+GRACE_SECONDS: Final = 10.0
+"""How long clients of the Docker API wait for a restarting daemon."""
+POLL_SECONDS: Final = 1.0
+
+StandIn: TypeAlias = Callable[[Held], Awaitable[None]]
+"""Serves the sockets of one kind. They are closed when it returns."""
+
+
+class Standby:
+    """Holds sockets until the next daemon has them, or none is needed any more."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir / handover.CONTROL_SOCKET
+        self._successor: Watched[socket.socket | None] = Watched(None)
+
+    async def run(
+        self, entries: list[Held], control: socket.socket, stand_ins: Mapping[str, StandIn]
+    ) -> None:
+        """Kinds without a stand-in are only kept open."""
+
+        async def serve(held: Held) -> None:
+            with contextlib.closing(held):
+                with contextlib.suppress(Exception):  # the next daemon still needs the sockets
+                    if held.kind in stand_ins:
+                        return await stand_ins[held.kind](held)
+                return await asyncio.Future[None]()
+
+        async with asyncio.TaskGroup() as group:
+            tasks, inode = {group.create_task(serve(held)): held for held in entries}, self._inode()
+            # A successor that has replaced the control socket has a keeper of its own.
+            while tasks and ((successor := self._successor.value) or self._inode() == inode):
+                is_ready = await readable((successor or control).fileno(), within=POLL_SECONDS)
+                for task, held in tuple(tasks.items()):
+                    if task.done() or not held.is_needed:  # a socket keeps its namespace alive
+                        task.cancel()
+                        del tasks[task]
+                if is_ready and successor is None:
+                    self._hand_over(control.accept()[0], tasks.values())
+                elif is_ready and successor is not None:
+                    with successor, contextlib.suppress(OSError):
+                        if successor.recv(1):
+                            break
+                    self._successor.set(None)
+            for task in tasks:
+                task.cancel()
+
+    def _inode(self) -> int | None:
+        with contextlib.suppress(OSError):
+            return self._path.stat().st_ino
+        return None
+
+    def _hand_over(self, successor: socket.socket, entries: Collection[Held]) -> None:
+        self._successor.set(successor)
+        successor.settimeout(handover.TIMEOUT)
+        with contextlib.suppress(OSError):  # it has died, which the next read shows
+            handover.send(successor, entries)
+            successor.shutdown(socket.SHUT_WR)
+
+    async def serve_api(self, held: Held, daemon: int | None = None) -> None:
+        """Run the API process for waiting clients if no daemon comes, so the engine stays usable."""
+        if daemon is not None:
+            with contextlib.suppress(OSError):
+                await readable(libc.pidfd_open(daemon))  # it may still be shutting down
+        await asyncio.sleep(GRACE_SECONDS)
+        while True:
+            await self._successor.until(lambda: self._successor.value is None)
+            await first_of(self._successor.until(lambda: self._successor.value), _run_api(held))
+            await asyncio.sleep(POLL_SECONDS)
+
+
+async def _run_api(held: Held) -> None:
+    await readable(listener := held.sockets[0].fileno())
+    command = (*held.settings[0], "--listen-fd", str(listener))
+    pid_path = Path(held.path).with_name("standby-api.pid")
+    with contextlib.suppress(HostError):
+        await processes.wait(processes.start(command, pid_path, descriptors=[listener]), pid_path)

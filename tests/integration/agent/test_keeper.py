@@ -1,0 +1,171 @@
+"""Sockets from one daemon to the next, with the real keeper process."""
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.waiting import eventually
+
+from agent.keeper import handover
+from agent.keeper.handover import DNS, Held
+from agent.keeper.keeper import SocketKeeper
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+
+ROOT = Path(__file__).parents[3]
+TWO_KEEPERS = "5dc0dcb6"
+"""Release 0.3.0."""
+
+
+@pytest.fixture
+def netns(tmp_path):
+    (path := tmp_path / "netns").touch()
+    yield path
+    for name in ("netns", "docker.sock"):  # this ends every keeper
+        (tmp_path / name).unlink(missing_ok=True)
+
+
+def udp_socket():
+    udp = socket.socket(type=socket.SOCK_DGRAM)
+    udp.bind(("127.0.0.1", 0))
+    return udp
+
+
+def server(key, netns):
+    sockets = udp_socket(), socket.create_server(("127.0.0.1", 0))
+    return Held(DNS, key, str(netns), [["n1"], ["192.0.2.53"]], sockets)
+
+
+def described(entries):
+    return [(*held[:4], [sock.getsockname() for sock in held.sockets]) for held in entries]
+
+
+def start(run_dir):
+    """Start a daemon; return its keeper and what it has inherited."""
+    keeper = SocketKeeper(run_dir)
+    keeper.take_over()
+    return keeper, [held for kind in keeper.inherited.values() for held in kind.values()]
+
+
+def leave(keeper, entries):
+    """End a daemon; return the process of its keeper."""
+    keeper.leave()
+    for held in entries:
+        held.close()
+    return keeper._process
+
+
+def test_the_next_daemon_gets_the_last_sockets_even_after_failed_starts(
+    tmp_path, netns, monkeypatch
+):
+    monkeypatch.setattr(handover, "KINDS", (*handover.KINDS, "port"))
+    (keeper, inherited), servers = start(tmp_path), [server(str(n), netns) for n in range(70)]
+    assert inherited == []
+    ports = [Held("port", str(n), str(netns), [], [udp_socket()]) for n in range(3)]
+    keeper.hold(DNS, servers)
+    servers.pop().close()
+    keeper.hold("port", ports)
+    wanted = described(servers + ports)
+    first = leave(keeper, servers + ports)
+
+    leave(*start(tmp_path))  # it fails before it has a keeper
+    keeper, inherited = start(tmp_path)
+    assert described(inherited) == wanted
+    keeper.hold("port", [keeper.inherited["port"].pop(key) for key in "012"])
+    second = leave(keeper, inherited)  # it fails before it serves DNS
+    eventually(first.poll, 0)
+
+    monkeypatch.undo()  # a release that does not know the kind
+    keeper, inherited = start(tmp_path)
+    assert described(inherited) == wanted[:-3]
+    keeper.hold(DNS, [])
+    eventually(second.poll, 0)
+    assert list(tmp_path.iterdir()) == [netns]
+
+
+def test_a_socket_that_is_no_longer_held_is_closed(tmp_path, netns):
+    keeper, (gone, kept) = SocketKeeper(tmp_path), (server(key, netns) for key in "ab")
+    keeper.hold(DNS, [gone, kept])
+    keeper.hold(DNS, [kept])
+    address = gone.sockets[1].getsockname()
+    gone.close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(address)
+    process = leave(keeper, [kept])
+    netns.unlink()
+    eventually(process.poll, 0)
+
+
+DAEMON = """
+import pathlib, socket, sys
+from agent.api.docker import DockerSocket
+from agent.config import Options
+folder = pathlib.Path(sys.argv[1])
+options, netns = Options(run_dir=folder, engine=folder / "no.sock"), str(folder / "netns")
+if sys.argv[2] == "old":
+    from agent.dns.keeper import Keeper, Parked
+    keeper, api = Keeper(folder), DockerSocket(options)
+    api.open()
+    sockets = socket.socket(type=socket.SOCK_DGRAM), socket.create_server(("127.0.0.1", 0))
+    box = keeper.take_over().get("box") or Parked("box", netns, (), (), *sockets)
+    keeper.park([box])
+    keeper.relieve()
+    print(box.tcp.getsockname(), flush=True)
+else:
+    from agent.keeper.keeper import SocketKeeper
+    keeper = SocketKeeper(folder)
+    keeper.take_over()
+    api = DockerSocket(options, keeper)
+    api.open()
+    keeper.hold("dns", [box := keeper.inherited["dns"].pop("box")])
+    print(box.sockets[1].getsockname(), flush=True)
+sys.stdin.read()
+keeper.leave()
+"""
+
+
+def keepers(run_dir):
+    commands = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            commands.append(path.read_text(errors="replace"))
+    return sum(str(run_dir) in command and DAEMON not in command for command in commands)
+
+
+def is_listening(path):
+    with socket.socket(socket.AF_UNIX) as client:
+        return client.connect_ex(str(path)) == 0
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+def test_sockets_survive_an_upgrade_and_a_downgrade(tmp_path, netns, in_place):
+    """A package replaces the files in place, so a keeper runs the code of the other release."""
+    trees, installed = {"old": tmp_path / "old", "new": ROOT}, tmp_path / "installed"
+    archive = tmp_path / "old.tar"
+    subprocess.run(["git", "archive", "-o", archive, TWO_KEEPERS, "agent"], cwd=ROOT, check=True)
+    trees["old"].mkdir()
+    subprocess.run(["tar", "-xf", archive], cwd=trees["old"], check=True)
+    installed.symlink_to(trees["old"])
+    path, mounted, addresses = tmp_path / "docker.sock", tmp_path / "mounted", set()
+    for release, following in (("old", "new"), ("new", "old"), ("old", "old")):
+        with subprocess.Popen(
+            [sys.executable, "-P", "-c", DAEMON, tmp_path, release],
+            env=os.environ | {"PYTHONPATH": str(installed if in_place else trees[release])},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        ) as daemon:
+            addresses.add(daemon.stdout.readline())
+            if not mounted.exists():
+                mounted.hardlink_to(path)  # holds on to the inode, as a bind mount does
+            assert path.samefile(mounted)
+            eventually(lambda: keepers(tmp_path), 2 if release == "old" else 1)
+            installed.unlink()
+            installed.symlink_to(trees[following])
+        assert daemon.returncode == 0
+        eventually(lambda: is_listening(tmp_path / "keeper.sock"), True)
+    assert len(addresses) == 1
+    assert is_listening(mounted)
