@@ -112,6 +112,12 @@ def start(
     return Process(pid=child.pid, fd=libc.pidfd_open(child.pid), child=child)
 
 
+async def run_api(command: Sequence[str], pid_path: Path, sockets: Collection[int]) -> int | None:
+    """Run the API process, which ends with this one; see :func:`start` and :func:`wait`."""
+    env = os.environ | {"SWARM_API_PARENT": str(os.getpid())}
+    return await wait(start(command, pid_path, env=env, descriptors=sockets), pid_path)
+
+
 async def wait(process: Process, pid_path: Path) -> int | None:
     """Return the exit code of a process when it ends, None if an earlier agent started it.
 

@@ -86,7 +86,7 @@ class DockerSocket:
 
     async def run(self) -> None:
         """Start the process for clients until cancelled, then stop it."""
-        # One that outlived a crash has the options of that daemon.
+        # Up to release 0.3.0, it outlived a crash of its daemon.
         await processes.stop(self._pid_path)
         if self._listener is None:
             return
@@ -109,14 +109,12 @@ class DockerSocket:
         while True:
             await processes.readable(*descriptors)
             try:
-                process = processes.start(command, self._pid_path, descriptors=descriptors)
-            except HostError as error:
-                reason = str(error)
-            else:
-                if not (code := await processes.wait(process, self._pid_path)):
+                if not (code := await processes.run_api(command, self._pid_path, descriptors)):
                     backoff.reset()
                     continue
                 reason = f"exit code {code}"
+            except HostError as error:
+                reason = str(error)
             log.warning("engineapi.failed", reason=reason, retry_in=backoff.pause)
             await asyncio.sleep(backoff.failed())
 

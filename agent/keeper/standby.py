@@ -93,4 +93,4 @@ async def _run_api(held: Held) -> None:
     command = (*held.settings[0], "--listen-fd", str(listener))
     pid_path = Path(held.path).with_name("standby-api.pid")
     with contextlib.suppress(HostError):
-        await processes.wait(processes.start(command, pid_path, descriptors=[listener]), pid_path)
+        await processes.run_api(command, pid_path, [listener])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import os
 import signal
 import socket
 from pathlib import Path
@@ -12,12 +13,13 @@ from pathlib import Path
 import uvloop
 
 from swarm.footprint import imported
+from swarm.linux import libc
 from swarm.log import LEVELS, configure
 from swarmctl.engineapi.server import ApiServer
 
 
 def main() -> int:
-    """Serve until SIGTERM or SIGINT; return the exit code."""
+    """Serve until SIGTERM, SIGINT or the end of the parent process; return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m swarmctl.engineapi", description=__doc__)
     parser.add_argument("--daemon", type=Path, required=True, help="the daemon's socket")
     parser.add_argument("--engine", type=Path, action="append", default=[])
@@ -44,5 +46,13 @@ async def _until_signalled(server: ApiServer) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, task.cancel)
+    # After a crash of the daemon, clients must wait in the socket's queue for the next one. A flag
+    # would not do: during a downgrade, the daemon starts the API process of the earlier release.
+    if parent := os.environ.get("SWARM_API_PARENT"):
+        try:
+            ended = libc.pidfd_open(int(parent))
+            loop.add_reader(ended, lambda: (loop.remove_reader(ended), task.cancel()))
+        except ProcessLookupError:
+            task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task

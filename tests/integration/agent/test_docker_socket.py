@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import grp
+import json
 import os
 import signal
 import socket
@@ -115,6 +116,9 @@ async def test_the_socket_outlives_daemons_and_keepers(tmp_path: Path) -> None:
         eventually(lambda: keepers(first) not in ([], [killed]), True)
         (keeper,) = keepers(first)
         await status_line(path)  # the daemon has finished replacing it
+        api = json.loads((tmp_path / "engineapi.pid").read_text())["pid"]
+    # It would accept the next request, and fail it for want of a daemon.
+    wait_until(lambda: not start_time(api), seconds=30, what="the API process outlives a crash")
     with socket.socket(socket.AF_UNIX) as early:
         early.connect(str(mounted))
         early.sendall(REQUEST)
