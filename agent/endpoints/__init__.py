@@ -4,6 +4,6 @@
 data plane gets what has changed in its ``remote`` part.
 """
 
-from agent.endpoints.table import Endpoint, EndpointTable, Member
+from agent.endpoints.table import Endpoint, EndpointTable, NetworkMember
 
-__all__ = ["Endpoint", "EndpointTable", "Member"]
+__all__ = ["Endpoint", "EndpointTable", "NetworkMember"]

@@ -35,13 +35,13 @@ class Endpoint:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class NetworkMember:
     """The container that has an address, for network policies.
 
     Attributes:
-        owner: None if its node does not tell.
+        owner: None if its node does not publish it.
         local: it is on this node.
-        pending: its engine has not told its labels yet.
+        pending: the engine has not reported its labels yet.
         outbound: the name of its outbound interface and its rules, if it is local and started with any.
     """
 
@@ -63,7 +63,7 @@ class EndpointTable:
     def __init__(self, network: OverlayNetwork, vtep: IPAddress) -> None:
         self.rows: dict[str, Endpoint] = {}
         self.remote = RemoteEndpoints(network, vtep)
-        self.local: dict[IPAddress, Member] = {}
+        self.local: dict[IPAddress, NetworkMember] = {}
         self._holders: Mapping[IPAddress, IPAddress] = {}
         self._member_watchers: list[Callable[[Collection[IPAddress]], None]] = []
         self._watchers: list[Callable[[str, Endpoint | None], None]] = []
@@ -87,13 +87,13 @@ class EndpointTable:
         """Return all that have a :meth:`member`."""
         return [*self.local, *self._holders, *(each.ip for each in self.remote)]
 
-    def member(self, address: IPAddress) -> Member | None:
+    def member(self, address: IPAddress) -> NetworkMember | None:
         """Return who has an address: a remote one belongs to the record that its route follows."""
         address = self._holders.get(address, address)
         record = self.remote.record(address)
-        return self.local.get(address) if record is None else Member(owner=record.owner)
+        return self.local.get(address) if record is None else NetworkMember(owner=record.owner)
 
-    def put_local(self, addresses: Collection[IPAddress], member: Member | None) -> None:
+    def put_local(self, addresses: Collection[IPAddress], member: NetworkMember | None) -> None:
         """Note who has addresses on this node; None if nobody has any more."""
         if member is None:
             self.remote.remove_local(addresses)

@@ -137,7 +137,7 @@ class FlowRecorder:
         async with self._reading:
             if not self._has_policy(network_id):
                 return
-            table = self._state.tables.get(network_id, state.Table())
+            table = self._state.tables.get(network_id, state.TableCursors())
             try:
                 marker, readings = await self._dataplane.run_in(
                     place, lambda nft: read_table(nft, name, table.marker, table.cursors)
@@ -154,7 +154,7 @@ class FlowRecorder:
                 self._state.tables.pop(network_id, None)
                 return
             if marker != table.marker:
-                table = self._state.tables[network_id] = state.Table(marker)
+                table = self._state.tables[network_id] = state.TableCursors(marker)
             now = time.time()
             for verdict, reading in readings.items():
                 cursor = table.cursors.setdefault(verdict, Cursor())

@@ -26,7 +26,7 @@ log = structlog.get_logger(component="flows")
 
 
 @dataclass(slots=True)
-class Table:
+class TableCursors:
     """The cursors of a table in the kernel, by verdict; ``marker`` identifies the table."""
 
     marker: str = ""
@@ -43,7 +43,7 @@ class State:
 
     ledger: Ledger = field(default_factory=Ledger)
     names: dict[str, str] = field(default_factory=dict)
-    tables: dict[str, Table] = field(default_factory=dict)
+    tables: dict[str, TableCursors] = field(default_factory=dict)
     damaged: int = 0
 
 
@@ -89,5 +89,5 @@ def load(directory: Path) -> State:
         state.ledger.lose(network_id, *loss)
     for network_id, table in saved.tables.items():
         cursors = {key: Cursor(*each[:3], dict(each[3])) for key, each in table.cursors.items()}
-        state.tables[network_id] = Table(table.marker, cursors)
+        state.tables[network_id] = TableCursors(table.marker, cursors)
     return state

@@ -18,7 +18,7 @@ from typing import Final
 from agent.balancer.hostports import HostPort
 from agent.dataplane.names import outbound_name
 from agent.dns.records import slot_names
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
 from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
 from swarm import policy
@@ -52,10 +52,10 @@ def peer_records(attachment: Attachment, vtep: IPAddress) -> dict[str, PeerRecor
     }
 
 
-def member_of(attachment: Attachment) -> Member:
+def member_of(attachment: Attachment) -> NetworkMember:
     """Return an endpoint for this node's network policies."""
     rules = (attachment.labels or {}).get(policy.OUTBOUND)
-    return Member(
+    return NetworkMember(
         owner=owner_of(attachment),
         local=True,
         pending=attachment.labels is None,

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from agent.gossip.records import Owner
 from agent.nft import Elements, Table
 from agent.policy import rules
@@ -44,7 +44,7 @@ class NetworkTable:
 
     def __init__(self, generation: int) -> None:
         self.layout: Table | None = None
-        self.members: dict[IPAddress, Member] = {}
+        self.members: dict[IPAddress, NetworkMember] = {}
         self._generation = generation
         self._description = Description(mode=Mode.OPEN)
         self._elements: dict[IPAddress, frozenset[Element]] = {}
@@ -78,7 +78,7 @@ class NetworkTable:
         return str(next(iter(prefixes), address)), allowed, ""
 
     def update(
-        self, description: Description, changes: Mapping[IPAddress, Member | None]
+        self, description: Description, changes: Mapping[IPAddress, NetworkMember | None]
     ) -> Change:
         """Follow a description and changed members, and return how the elements change."""
         for address, member in changes.items():

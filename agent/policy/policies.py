@@ -14,7 +14,7 @@ import grpc
 import structlog
 
 from agent.dataplane import Dataplane
-from agent.endpoints import EndpointTable, Member
+from agent.endpoints import EndpointTable, NetworkMember
 from agent.nft import Table
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST, RouterOrHost
@@ -402,7 +402,7 @@ def limited_containers(description: Description, endpoints: EndpointTable) -> Li
     }
 
 
-def _outbound(description: Description, member: Member) -> tuple[OutboundRule, ...] | None:
+def _outbound(description: Description, member: NetworkMember) -> tuple[OutboundRule, ...] | None:
     """Return the outbound rules of a container on this node; None if it is not limited."""
     if member.owner is None or member.outbound is None:
         return None
@@ -410,7 +410,7 @@ def _outbound(description: Description, member: Member) -> tuple[OutboundRule, .
     return service.outbound if service else lenient(policy.parse_outbound, member.outbound[1])
 
 
-def _identity(description: Description, member: Member) -> Identity:
+def _identity(description: Description, member: NetworkMember) -> Identity:
     resolved = resolve(description, member.owner)
     return resolved.identity if resolved else Identity()
 

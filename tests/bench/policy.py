@@ -19,7 +19,7 @@ from support.labs import clean_lab
 from support.namespaces import policing, stopwatch
 from support.policy_routers import Routers, routers_in, task
 
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from bench.table import Row, of_times, progress
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.policy import ALLOW
@@ -62,9 +62,11 @@ def services(port: int = 80) -> dict[str, dict[str, str]]:
     }
 
 
-def crowd(first: int, count: int) -> dict[object, Member]:
+def crowd(first: int, count: int) -> dict[object, NetworkMember]:
     base = ipaddress.ip_address("10.0.100.0")
-    return {base + n: Member(owner=task(f"s{n % SERVICES}")) for n in range(first, first + count)}
+    return {
+        base + n: NetworkMember(owner=task(f"s{n % SERVICES}")) for n in range(first, first + count)
+    }
 
 
 def in_routers(routers: Routers) -> Iterator[Row]:

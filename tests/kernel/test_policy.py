@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 from support.namespaces import packets
 
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from agent.gossip.records import Owner
 from agent.nft.table import replace_commands
 from agent.policy import outbound
@@ -25,7 +25,7 @@ def test_rules_allow_and_refuse(nodes, tmp_path):
     file = tmp_path / "rules"
     for node in (nodes.one, nodes.two):
         members = {
-            ip_address(address): Member(owner=Owner(container=name), local=place is node)
+            ip_address(address): NetworkMember(owner=Owner(container=name), local=place is node)
             for name, (place, number) in places.items()
             for address in (f"10.0.1.{number}", f"fd00:1::{number}")
         }

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.balancer import Backend
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from agent.gossip.records import Owner
 from manager.rpc.policies import describe
 from support.namespaces import balancers, policing, policy_traffic
@@ -52,7 +52,7 @@ class Routers:
         self.world = world
         self.net = network_of(1, "10.0.0.0/16", "fd00:1::/64")
         self.nodes = self.one, self.two = world.pair(self.net)
-        self.members: dict[Any, dict[Any, Member | None]] = {node: {} for node in self.nodes}
+        self.members: dict[Any, dict[Any, NetworkMember | None]] = {node: {} for node in self.nodes}
         self._count = 1
         for node in self.nodes:
             node.call(balancers.balancer_start)
@@ -80,7 +80,7 @@ class Routers:
         """Tell the nodes who has the addresses of containers."""
         for node in nodes or self.nodes:
             members = {
-                ipaddress.ip_address(address): Member(owner=owner, local=box.node is node)
+                ipaddress.ip_address(address): NetworkMember(owner=owner, local=box.node is node)
                 for box, owner in owners
                 for address in (box.v4, box.v6)
             }

@@ -9,7 +9,7 @@ from typing import Final
 
 from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
 from agent.dataplane.plan import firewall
-from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes, Table
+from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes, PlannedTable
 from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
     LOOPBACK,
@@ -214,7 +214,7 @@ def _reply_routes(
     )
 
 
-def _replies_table(wanted: ContainerInterface) -> Table:
+def _replies_table(wanted: ContainerInterface) -> PlannedTable:
     return firewall.replies_table(wanted.name, (address.ip for address in wanted.addresses))
 
 

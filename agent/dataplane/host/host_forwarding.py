@@ -18,9 +18,9 @@ from agent.dataplane.plan.objects import (
     HostForwarding,
     KernelObject,
     Key,
+    PlannedTable,
     ScopeState,
     SetElement,
-    Table,
     TrustedInterface,
     keyed,
 )
@@ -102,7 +102,7 @@ class ForwardingControl:
         self._closed = frozenset(
             version
             for item in observed
-            if isinstance(item, Table)
+            if isinstance(item, PlannedTable)
             for version in firewall.closed_versions(item.definition.chains)
         )
         self._bridges = frozenset(item.value for item in observed if isinstance(item, SetElement))

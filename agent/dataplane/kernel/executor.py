@@ -24,7 +24,7 @@ from swarm.linux.netns import in_netns, open_netns, own_netns, same_netns
 from swarm.linux.nftables import Nftables
 
 _BATCHES: Final = {
-    objects.Table: "nftables",
+    objects.PlannedTable: "nftables",
     objects.SetElement: "nftables",
     objects.IpsecPolicy: "ipsec",
     objects.SecurityAssociation: "ipsec",
@@ -68,7 +68,7 @@ def execute(
                         replaces=isinstance(operation, Put) and operation.replaces,
                     )
                     for operation in batch
-                    if isinstance(operation.object, objects.Table | objects.SetElement)
+                    if isinstance(operation.object, objects.PlannedTable | objects.SetElement)
                 ]
                 nft.run("\n".join(commands))
             elif kind == "ipsec":

@@ -15,7 +15,7 @@ from agent.dataplane.drivers import ipsec
 from agent.dataplane.kernel import executor
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan import firewall, multicast
-from agent.dataplane.plan.objects import Table, VxlanDevice
+from agent.dataplane.plan.objects import PlannedTable, VxlanDevice
 from agent.linux import conntrack, rtnetlink
 from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
@@ -122,7 +122,7 @@ def _run(commands: str) -> None:
         nft.run(commands)
 
 
-def _create(*tables: Table) -> None:
+def _create(*tables: PlannedTable) -> None:
     _run("\n".join(firewall.command(table, put=True) for table in tables))
 
 

@@ -116,11 +116,11 @@ def observe_containers(wanted: ScopeState) -> Iterator[KernelObject]:
 def _table_objects(
     family: str, name: str, listing: Listing, wanted: ScopeState
 ) -> Iterator[KernelObject]:
-    table = wanted.get((objects.Table, family, name))
-    if not isinstance(table, objects.Table) or compare.difference(table.definition, listing):
+    table = wanted.get((objects.PlannedTable, family, name))
+    if not isinstance(table, objects.PlannedTable) or compare.difference(table.definition, listing):
         chains = {item["chain"]["name"]: Chain() for item in listing if "chain" in item}
         changed = Table(name=f"{family} {name}", chains=chains)
-        table = objects.Table(family=family, name=name, definition=changed)
+        table = objects.PlannedTable(family=family, name=name, definition=changed)
     yield table
     for key, elements in compare.listed_elements(listing).items():
         for value, data in elements.items():

@@ -58,7 +58,7 @@ def router_facts(
 def _copies(item: KernelObject) -> bool:
     """Tell whether an object is only for multicast and broadcast."""
     match item:
-        case objects.Table(name=name) | objects.SetElement(table=name):
+        case objects.PlannedTable(name=name) | objects.SetElement(table=name):
             return name == names.MULTICAST_TABLE
         case objects.Neighbour(ip=ip):
             return ip in multicast.ALL_NODES.values()
@@ -123,7 +123,7 @@ def _describe(item: KernelObject) -> tuple[str, str, str]:
         case objects.SecurityAssociation():
             ends = f"{item.source} to {item.destination}"
             return "encryption", f"the IPsec association {item.spi:#010x} from {ends}", ""
-        case objects.Table():
+        case objects.PlannedTable():
             return "router", f"the nftables table {item.family} {item.name}", ""
         case objects.SetElement():
             return "router", f"{item.value} in the nftables set {item.set}", ""

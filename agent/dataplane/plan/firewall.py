@@ -42,7 +42,7 @@ from agent.dataplane.names import (
     TUNNEL_TABLE,
     VXLAN_PREFIX,
 )
-from agent.dataplane.plan.objects import SetElement, Table
+from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain, delete_commands, replace_commands, set_command
 from swarm.ip import IPAddress
 from swarm.linux.nftables import Listing
@@ -60,7 +60,7 @@ def build_table(
     *,
     sets: Mapping[str, str] | None = None,
     devices: Iterable[str] = (),
-) -> Table:
+) -> PlannedTable:
     """Return a table object; packets fill those of its sets that have a timeout.
 
     An empty chain is named after a digest of the others. Release 0.2.0 replaces a table that lacks it.
@@ -77,13 +77,13 @@ def build_table(
         sets={key: types for key, types in sets.items() if "timeout" not in types},
         logs={key: types for key, types in sets.items() if "timeout" in types},
     )
-    return Table(family=family, name=name, definition=definition, devices=frozenset(devices))
+    return PlannedTable(family=family, name=name, definition=definition, devices=frozenset(devices))
 
 
 # --- a router --------------------------------------------------------------------------------
 
 
-def router_tables(devices: Collection[str]) -> Iterator[Table]:
+def router_tables(devices: Collection[str]) -> Iterator[PlannedTable]:
     """Yield the tables of a router with these VXLAN devices."""
     # The set "local4" or "local6" has the addresses on this node, which no packet from outside may claim as
     # its source. Docker addresses frames to the MAC of the endpoint, not to that of the VXLAN device, so the
@@ -134,7 +134,7 @@ UDP_CLIENTS: Final = 1 << 20
 """Clients of published UDP ports that a container remembers."""
 
 
-def replies_table(interface: str, addresses: Iterable[IPAddress]) -> Table:
+def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTable:
     """Return the table that gives UDP replies to clients of the routing mesh the right source address.
 
     A server that is bound to all addresses lets the kernel choose it, by the default route. So the table remembers
@@ -165,7 +165,7 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> Table:
 # --- the host --------------------------------------------------------------------------------
 
 
-def tunnel_table(port: int, version: int) -> Table:
+def tunnel_table(port: int, version: int) -> PlannedTable:
     """Return the table for the VXLAN packets of all networks.
 
     Args:
@@ -207,7 +207,7 @@ def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
 
 
 @functools.cache
-def outbound_table(port: int) -> Table:
+def outbound_table(port: int) -> PlannedTable:
     """Return the table for containers' outbound interfaces; ``port`` is that of VXLAN.
 
     Its rules match the interface group: names and addresses could also be those of the host's own interfaces.
@@ -245,7 +245,7 @@ def outbound_table(port: int) -> Table:
 _CLOSED: Final = {4: "closed", 6: "closed6"}
 
 
-def closed_table(versions: Collection[int]) -> Table:
+def closed_table(versions: Collection[int]) -> PlannedTable:
     """Return the table of a host that did not forward these IP versions before.
 
     Its set "bridges" has the bridges that the host had then; see :mod:`agent.dataplane.host.host_forwarding`.
@@ -290,7 +290,7 @@ def closed_versions(chains: Collection[str]) -> frozenset[int]:
 
 def ipsec_tables(
     port: int, underlay: tuple[int, str] | None, *, translated: bool = False
-) -> Iterator[Table]:
+) -> Iterator[PlannedTable]:
     """Yield the tables that drop VXLAN packets of encrypted networks outside IPsec.
 
     The VNI is in the 24 bits at byte 12 after the start of the UDP header. There are two tables, so that
@@ -335,9 +335,9 @@ def encrypted_vni(vni: int) -> Iterator[SetElement]:
 # --- commands --------------------------------------------------------------------------------
 
 
-def command(item: Table | SetElement, *, put: bool, replaces: bool = False) -> str:
+def command(item: PlannedTable | SetElement, *, put: bool, replaces: bool = False) -> str:
     """Return the nft commands that create or delete a table or an element; ``replaces``: its key exists."""
-    if isinstance(item, Table):
+    if isinstance(item, PlannedTable):
         table = item.definition
         return "\n".join(replace_commands(table, {}) if put else delete_commands(table.name))
     value = f'"{item.value}"' if item.table == FORWARD_TABLE else item.value  # an interface name

@@ -27,9 +27,9 @@ from agent.dataplane.plan.objects import (
     FloodEntry,
     KernelObject,
     Neighbour,
+    PlannedTable,
     Route,
     SetElement,
-    Table,
     host_network,
 )
 from agent.nft import Chain
@@ -160,7 +160,7 @@ def _element(version: int, name: str, value: object, data: str = "") -> SetEleme
     )
 
 
-def _table(network: OverlayNetwork, version: int) -> Table:
+def _table(network: OverlayNetwork, version: int) -> PlannedTable:
     ip, rate, hop = FAMILIES[version], network.options.rate, ALL_NODES[version]
     across = network.options.scope is Scope.SWARM
     sets = {

@@ -260,7 +260,7 @@ class FloodEntry(KernelObject):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Table(KernelObject):
+class PlannedTable(KernelObject):
     """An nftables table; see :mod:`agent.dataplane.plan.firewall`.
 
     Attributes:

@@ -7,10 +7,10 @@ from agent.dataplane.plan.objects import (
     Delete,
     KernelObject,
     Operation,
+    PlannedTable,
     Put,
     ScopeState,
     SetElement,
-    Table,
     VethPort,
     VxlanDevice,
 )
@@ -37,19 +37,19 @@ def plan(
     new_tables = {
         (new.family, new.name)
         for key, new in wanted.items()
-        if isinstance(new, Table) and (observed.get(key) != new or new.devices & lost_links)
+        if isinstance(new, PlannedTable) and (observed.get(key) != new or new.devices & lost_links)
     }
     old_tables = {
         (old.family, old.name)
         for key, old in observed.items()
-        if isinstance(old, Table) and key not in wanted
+        if isinstance(old, PlannedTable) and key not in wanted
     }
     kept: dict[object, KernelObject] = {}
     deletes: list[Delete] = []
     for key, old in observed.items():
         if isinstance(old, SetElement) and (old.family, old.table) in new_tables | old_tables:
             continue  # the table is deleted, or created anew without elements
-        if isinstance(old, Table) and (old.family, old.name) in new_tables:
+        if isinstance(old, PlannedTable) and (old.family, old.name) in new_tables:
             continue
         if old.ifname in lost_links:
             if isinstance(old, VxlanDevice | VethPort):

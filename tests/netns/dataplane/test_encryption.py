@@ -59,7 +59,7 @@ def test_the_kernel_shows_what_was_put(world: World, v6: bool) -> None:
     wanted[allow.key] = allow
     operations = plan(wanted, {}, create_first=True)
     kinds = [type(operation.object).__name__ for operation in operations]
-    assert kinds == ["Table"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"] * 2
+    assert kinds == ["PlannedTable"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"] * 2
     state, _ = one.call(dataplanes.ipsec, one.settings, operations, wanted)
     assert state == wanted
     assert plan(wanted, state, create_first=True) == ()

@@ -10,7 +10,7 @@ from support.policy_routers import routers_in, task
 from support.waiting import eventually
 
 from agent.dataplane.names import outbound_name
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from agent.gossip.records import Owner
 from agent.policy.matches import MAX_FLOWS
 from swarm import policy
@@ -71,7 +71,7 @@ def test_unknown_rights_are_no_rights_but_cause_no_reset(routers, shop):
     routers.own((db, task("undescribed")))
     assert api.connect([target], silent=[target]) == (set(), set())
     routers.own((db, task("db")))
-    starting = Member(owner=Owner(container="new"), local=True, pending=True)
+    starting = NetworkMember(owner=Owner(container="new"), local=True, pending=True)
     routers.one.call(policing.policy_update, members={ipaddress.ip_address(api.v4): starting})
     assert api.connect([target], silent=[target]) == (set(), set())
 

@@ -8,7 +8,7 @@ import importlib
 import random
 import time
 
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
 from support.namespaces.dataplanes import planes
@@ -67,7 +67,7 @@ def policy_update(message=None, members=None, limited=None):
         given.members |= members or {}
         if limited is not None:
             given.local = {
-                interface: Member(owner=owner, local=True, outbound=(interface, rules))
+                interface: NetworkMember(owner=owner, local=True, outbound=(interface, rules))
                 for interface, (owner, rules) in limited.items()
             }
         given.changed(members or ())

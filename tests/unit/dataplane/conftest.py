@@ -38,13 +38,13 @@ from agent.dataplane.plan.objects import (
     KernelObject,
     Key,
     Operation,
+    PlannedTable,
     Put,
     Route,
     ScopeState,
     SecurityAssociation,
     SetElement,
     Sysctl,
-    Table,
     VethPort,
     VxlanDevice,
 )
@@ -187,7 +187,7 @@ class FakeKernel:
                 self._check_element(self.scopes[scope], operation)
                 self._put(self.scopes[scope], operation.object)
             # Consecutive nftables operations are one transaction.
-            if not (following and isinstance(following.object, Table | SetElement)):
+            if not (following and isinstance(following.object, PlannedTable | SetElement)):
                 self.assert_protected()
 
     # --- what the kernel does ----------------------------------------------------------------
@@ -205,7 +205,10 @@ class FakeKernel:
                 ):
                     for family in ("inet", "netdev"):
                         element = (SetElement, family, names.IPSEC_TABLE, "vnis", str(item.vni))
-                        assert {(Table, family, names.IPSEC_TABLE), element} <= self.ipsec.keys()
+                        assert {
+                            (PlannedTable, family, names.IPSEC_TABLE),
+                            element,
+                        } <= self.ipsec.keys()
                     assert blocked
 
     @staticmethod
@@ -235,11 +238,11 @@ class FakeKernel:
                 port = held[VethPort, item.ifname]
                 assert isinstance(port, VethPort)
                 held[port.key] = replace(port, endpoint_id=item.text)
-            case Table():
+            case PlannedTable():
                 assert {(VxlanDevice, device) for device in item.devices} <= held.keys()
                 self._delete_elements(held, item)
             case SetElement():
-                assert (Table, item.family, item.table) in held, "an element before its set"
+                assert (PlannedTable, item.family, item.table) in held, "an element before its set"
             case IpsecPolicy(spi=int()):
                 assert any(
                     isinstance(sa, SecurityAssociation)
@@ -271,11 +274,11 @@ class FakeKernel:
                 self.delete_link(held, found)
         elif not isinstance(item, Sysctl | ContainerInterface):
             held.pop(item.key, None)
-            if isinstance(item, Table):
+            if isinstance(item, PlannedTable):
                 self._delete_elements(held, item)
 
     @staticmethod
-    def _delete_elements(held: dict[Key, KernelObject], table: Table) -> None:
+    def _delete_elements(held: dict[Key, KernelObject], table: PlannedTable) -> None:
         for key, item in list(held.items()):
             if isinstance(item, SetElement) and (item.family, item.table) == (
                 table.family,
@@ -288,7 +291,7 @@ class FakeKernel:
         for key in [key for key, item in held.items() if item.ifname == link.ifname]:
             del held[key]
         for key, item in list(held.items()):
-            if isinstance(item, Table) and link.ifname in item.definition.chains:
+            if isinstance(item, PlannedTable) and link.ifname in item.definition.chains:
                 chains = {k: v for k, v in item.definition.chains.items() if k != link.ifname}
                 held[key] = replace(item, definition=replace(item.definition, chains=chains))
         if isinstance(link, VethPort):

@@ -13,10 +13,10 @@ from agent.dataplane.plan import ipsec_keys
 from agent.dataplane.plan.objects import (
     Delete,
     IpsecPolicy,
+    PlannedTable,
     Put,
     SecurityAssociation,
     SetElement,
-    Table,
     VxlanDevice,
 )
 from agent.dataplane.reconciler import Reconciler
@@ -61,13 +61,19 @@ def test_protection_comes_first_and_goes_last(
     seen = record(kernel)
     reconciler.put_network(encrypted(make))
     order = kinds(seen)
-    assert order[:5] == ["Table"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"]
+    assert order[:5] == ["PlannedTable"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"]
     assert "VxlanDevice" in order[5:]
     put_peer(reconciler, make.remote(1, 20))
     assert len(associations(kernel)) == 7
     seen.clear()
     reconciler.remove_network(encrypted(make).id)
-    expected = ["IpsecPolicy", *["SecurityAssociation"] * 7, "IpsecPolicy", "Table", "Table"]
+    expected = [
+        "IpsecPolicy",
+        *["SecurityAssociation"] * 7,
+        "IpsecPolicy",
+        "PlannedTable",
+        "PlannedTable",
+    ]
     assert kinds(seen)[: len(expected)] == expected
     assert kernel.ipsec == {}
 
@@ -218,7 +224,7 @@ def test_an_unfinished_network_stays_protected(
 ) -> None:
     """Its router may exist, so the rules stay until it is removed."""
     Reconciler(settings, kernel).put_network(encrypted(make))
-    kernel.held[encrypted(make).id[:12]].pop((Table, "inet", "overswarm"))
+    kernel.held[encrypted(make).id[:12]].pop((PlannedTable, "inet", "overswarm"))
     apply = kernel.apply
 
     def failing(scope: str, operations: Any) -> None:
@@ -270,7 +276,7 @@ def test_a_check_repairs_and_warns(make: Any, settings: DataplaneSettings, kerne
     assert "rotate" in result.failures[0]
     kernel.device = (7, "bond0")
     assert reconciler.encryption.check(0).drift > 0
-    chains = kernel.ipsec[Table, "netdev", "overswarm-ipsec"].definition.chains
+    chains = kernel.ipsec[PlannedTable, "netdev", "overswarm-ipsec"].definition.chains
     assert [name for name, chain in chains.items() if chain.rules] == [f"egress-7-{b'bond0'.hex()}"]
     kernel.mtu = None  # no device has the tunnel address for a moment
     assert reconciler.encryption.check(0).drift == 0

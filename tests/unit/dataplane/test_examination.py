@@ -11,7 +11,7 @@ from support.peers import put_peer
 
 from agent import nft
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.plan.objects import ContainerInterface, FdbEntry, Neighbour, Table
+from agent.dataplane.plan.objects import ContainerInterface, FdbEntry, Neighbour, PlannedTable
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import NotFoundError
 from swarm.facts import EndpointFacts, PathFacts
@@ -52,7 +52,11 @@ def test_nothing_differs(make: Any, node: Reconciler) -> None:
             ("forwarding", "192.0.2.9 instead of 192.0.2.2"),
         ),
         (ContainerInterface, {"mtu": 900}, ("interface", "with MTU 900")),
-        (Table, {"definition": nft.Table(name="inet overswarm")}, ("router", "nftables table")),
+        (
+            PlannedTable,
+            {"definition": nft.Table(name="inet overswarm")},
+            ("router", "nftables table"),
+        ),
         (Neighbour, None, ("neighbour", "10.0.1.20 is missing")),
     ],
 )

@@ -14,9 +14,9 @@ from agent.dataplane.plan.objects import (
     FORWARDING,
     AcceptRule,
     HostForwarding,
+    PlannedTable,
     Put,
     SetElement,
-    Table,
     TrustedInterface,
 )
 from agent.dataplane.plan.planner import plan
@@ -38,11 +38,11 @@ def test_a_host_that_did_not_forward_is_closed_first(
     kernel.bridge_names = {"br-lan"}
     control.enable((4,))
     control.enable((4, 6))
-    (table,) = found(kernel, Table)
+    (table,) = found(kernel, PlannedTable)
     assert firewall.closed_versions(table.definition.chains) == {4, 6}
     assert [item.value for item in found(kernel, SetElement)] == ["br-lan"]
     order = [type(op.object) for op in plan(control.objects(), {}) if isinstance(op, Put)]
-    assert order[0] is Table
+    assert order[0] is PlannedTable
     assert order[-1] is HostForwarding
     control.disable()
     assert kernel.scopes[FORWARDING] == {}
@@ -80,7 +80,7 @@ def test_an_engine_that_started_later_keeps_its_forwarding(
     assert control.repair() == CheckResult(drift=len(iptables.MATCHES))
     control.disable()
     assert kernel.forwards(4)
-    assert found(kernel, Table)
+    assert found(kernel, PlannedTable)
     assert not found(kernel, AcceptRule)
     kernel.bridge_names = set()
     control.disable()

@@ -9,7 +9,7 @@ import pytest
 from support.peers import put_peer, remove_peer
 
 from agent.dataplane.model import DataplaneSettings, WantedState
-from agent.dataplane.plan.objects import TUNNEL, SetElement, Table
+from agent.dataplane.plan.objects import TUNNEL, PlannedTable, SetElement
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.takeover import reconcile
 from swarm.errors import HostError
@@ -74,7 +74,7 @@ def test_new_nodes_are_accepted_although_somebody_removed_the_rules(
     kernel.fail_after = 0  # nft cannot add an element to a set that does not exist
     put_peer(reconciler, make.remote(1, 7, vtep=7))
     assert accepted(kernel) == {"2", "7"}
-    assert any(isinstance(item, Table) for item in kernel.scopes[TUNNEL].values())
+    assert any(isinstance(item, PlannedTable) for item in kernel.scopes[TUNNEL].values())
 
 
 def test_without_the_rules_there_is_no_network(

@@ -73,7 +73,7 @@ def test_the_flow_that_was_idle_longest_makes_room():
 
 def test_flows_and_cursors_survive_a_restart(tmp_path):
     saved = state.State(
-        names={"blue": "b"}, tables={"blue": state.Table("reader-1", {"allowed": Cursor()})}
+        names={"blue": "b"}, tables={"blue": state.TableCursors("reader-1", {"allowed": Cursor()})}
     )
     saved.ledger.add(flow("api db 5432/tcp allowed", 3, last=7))
     saved.ledger.lose("blue", 4, 5)
