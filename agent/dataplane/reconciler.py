@@ -29,11 +29,7 @@ from agent.dataplane.model import (
     VxlanCounters,
 )
 from agent.dataplane.plan import examination, multicast
-from agent.dataplane.plan.objects import (
-    ContainerInterface,
-    ScopeState,
-    keyed,
-)
+from agent.dataplane.plan.objects import ContainerInterface, ScopeState, keyed
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks, vip_routes
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST, ContainerNetns, Place

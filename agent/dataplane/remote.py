@@ -5,16 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from agent.dataplane.model import (
-    ReconcileFailure,
-    RemoteEndpoint,
-)
+from agent.dataplane.model import ReconcileFailure, RemoteEndpoint
 from agent.dataplane.plan.wanted import WantedNetwork
 from agent.dataplane.reconciler import Reconciler
-from swarm.errors import (
-    HostError,
-    SwarmError,
-)
+from swarm.errors import HostError, SwarmError
 from swarm.ip import IPAddress
 
 MAX_REFUSED: Final = 16

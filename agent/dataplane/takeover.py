@@ -16,9 +16,7 @@ from agent.dataplane.model import (
     WantedState,
 )
 from agent.dataplane.reconciler import Reconciler
-from swarm.errors import (
-    SwarmError,
-)
+from swarm.errors import SwarmError
 
 
 def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:

@@ -8,7 +8,6 @@
 - ``manager``, ``manager_client``: the manager process of a manager node, and requests to it.
 - ``join``, ``certificate``, ``renewal``: getting a certificate, and keeping it valid.
 - ``address``, ``follow``, ``nat``: choosing addresses, following the host's, and detecting NAT.
-- ``name_servers``: passes changes of the host's name servers on to running containers.
 - ``describe``, ``engine``: what the node reports about itself and its container engine.
 - ``settings``, ``state``, ``backup``: the options of init and join, files, and the encryption of backups.
 """

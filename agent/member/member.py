@@ -23,7 +23,6 @@ from agent.member.cleanup import remove_dataplane
 from agent.member.join import manager_addresses
 from agent.member.manager import ManagerProcess, current_config, join_config, stop_orphan
 from agent.member.manager_client import ClusterStatus, ManagerClient
-from agent.member.name_servers import follow_name_servers
 from agent.member.running import Companion, RunningMember
 from agent.member.state import MemberInfo, RunDirectory, StateDirectory
 from agent.networks import Networks
@@ -170,7 +169,6 @@ class Member:
         async with self._group as group:
             group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
-            group.create_task(follow_name_servers(lambda: self.current_networks))
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
                 if self.info.manager:

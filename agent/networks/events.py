@@ -10,11 +10,7 @@ from agent.networks.allocation import Allocations
 from agent.networks.networks import Networks
 from agent.networks.operations import Operations
 from agent.session.service import Session
-from swarm.errors import (
-    DeadlineError,
-    SwarmError,
-    UnavailableError,
-)
+from swarm.errors import DeadlineError, SwarmError, UnavailableError
 from swarm.model import Node, Task, TaskState
 
 log = structlog.get_logger(component="networks")

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from agent.networks.networks import Networks
+from agent.watched import wait_for
 from swarm.errors import UnavailableError
 
 WAIT_SECONDS: Final = 10.0
@@ -45,10 +46,9 @@ class NetworksGate:
     async def wait(self) -> Networks | None:
         """Return the networks, or None if they have not started within :data:`WAIT_SECONDS` of the first call."""
         if self.current is None:
-            self._deadline = self._deadline or asyncio.get_running_loop().time() + WAIT_SECONDS
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(self._deadline):
-                    await self._opened.wait()
+            now = asyncio.get_running_loop().time()
+            self._deadline = self._deadline or now + WAIT_SECONDS
+            await wait_for(self._opened, self._deadline - now)
         return self.current
 
     async def require(self) -> Networks:

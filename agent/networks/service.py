@@ -13,8 +13,10 @@ from agent.balancer import Balancer
 from agent.balancer.hostports import HostPorts
 from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane
+from agent.dns.resolvconf import name_servers
 from agent.dns.service import DnsService
 from agent.networks.allocation import Allocations
+from agent.networks.attachment import Attachment
 from agent.networks.container_dns import ContainerDns
 from agent.networks.events import ManagerEvents
 from agent.networks.files import NetworkFiles
@@ -22,14 +24,15 @@ from agent.networks.local import LocalNetworks
 from agent.networks.networks import Networks
 from agent.networks.operations import Operations
 from agent.session.service import Session
-from swarm.errors import (
-    SwarmError,
-)
+from agent.watched import next_poll
+from swarm.errors import SwarmError
 from swarm.ip import IPAddress
 from swarm.model import Node, TaskState
 
 NAMESPACE_CHECK: Final = 60.0
 """Seconds between checks for namespaces that other programs removed without detaching them."""
+RESOLV_CONF_POLL: Final = 1.0
+"""Seconds. The file is often a link to one that is replaced, which inotify does not follow."""
 
 log = structlog.get_logger(component="networks")
 
@@ -76,6 +79,7 @@ class NetworkService:
         async with asyncio.TaskGroup() as group:
             for part in self._parts:
                 group.create_task(part.run())
+            group.create_task(self._follow_name_servers())
             self._operations.group = group
             try:
                 with local.balancer.restoring_ports():
@@ -101,13 +105,27 @@ class NetworkService:
                 self._allocations.report(
                     attachment.attachment_id, TaskState.RUNNING, attachment.container_id
                 )
-        self._operations.start(self._restore_dns({saved.container_id for saved in running}))
+        self._operations.start(self._restore_dns(running))
 
-    async def _restore_dns(self, container_ids: Iterable[str]) -> None:
-        updates = map(self.networks.refresh_dns, container_ids)
+    async def _restore_dns(self, running: list[Attachment]) -> None:
+        await self._refresh_dns(running)
+        self._dns.restored()
+
+    async def _follow_name_servers(self) -> None:
+        """Pass the host's name servers, which DHCP and VPNs change, on to running containers."""
+        known = name_servers()
+        await self.networks.local.restored.wait()
+        while True:
+            await next_poll(RESOLV_CONF_POLL)
+            if (servers := name_servers()) not in {known, ()}:  # empty while the file is rewritten
+                known = servers
+                log.info("name_servers.changed", servers=servers)
+                await self._refresh_dns(self.networks.attachments())
+
+    async def _refresh_dns(self, attachments: list[Attachment]) -> None:
+        updates = map(self.networks.refresh_dns, {own.container_id for own in attachments})
         for error in filter(None, await asyncio.gather(*updates, return_exceptions=True)):
             log.warning("dns.update.failed", reason=str(error))
-        self._dns.restored()
 
     def endpoints_gone(self, endpoint_ids: Iterable[str]) -> None:
         """Detach endpoints whose network namespace has disappeared."""

@@ -202,11 +202,6 @@ def encode_entry(transactions: Iterable[store_pb2.StoreTransaction], number: int
     return entry.SerializeToString(deterministic=True)
 
 
-def decode_entry(data: bytes) -> tuple[StoreTransaction, ...]:
-    """Return the transactions of an entry. Raises as :func:`read_entry`."""
-    return read_entry(data)[1]
-
-
 def read_entry(data: bytes) -> tuple[int, tuple[StoreTransaction, ...]]:
     """Return the format and the transactions of an entry.
 

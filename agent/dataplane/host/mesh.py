@@ -7,17 +7,9 @@ from collections.abc import Iterable
 from agent.dataplane import names
 from agent.dataplane.host.host_forwarding import ForwardingControl
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
-from agent.dataplane.plan.objects import (
-    MESH,
-    KernelObject,
-    MeshLink,
-    ScopeState,
-    keyed,
-)
+from agent.dataplane.plan.objects import MESH, KernelObject, MeshLink, ScopeState, keyed
 from agent.dataplane.plan.wanted import WantedNetworks
-from swarm.errors import (
-    HostError,
-)
+from swarm.errors import HostError
 
 
 class MeshConnection:

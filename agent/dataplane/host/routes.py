@@ -7,12 +7,8 @@ from typing import Final
 
 from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.kernel.kernel import Kernel
-from agent.dataplane.model import (
-    OverlayNetwork,
-)
-from swarm.errors import (
-    ConflictError,
-)
+from agent.dataplane.model import OverlayNetwork
+from swarm.errors import ConflictError
 from swarm.ip import IPNetwork
 
 ENGINE_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|(docker|(cni-)?podman|cni)\d+")

@@ -15,7 +15,7 @@ from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from manager.store import Change, StoreAction, StoreObject, TableId
-from manager.store.log_format import decode_entry
+from manager.store.log_format import read_entry
 from swarm.errors import SwarmError
 from swarm.model import Network, NetworkAttachment, Node, Service, Task, TaskState
 
@@ -104,7 +104,7 @@ class Ledger:
         self, position: int, data: bytes, told: tuple[str, ...], changes: tuple[Change, ...]
     ) -> None:
         rest = iter(changes)
-        for attempt, refusal in zip(decode_entry(data), told, strict=True):
+        for attempt, refusal in zip(read_entry(data)[1], told, strict=True):
             assert attempt.id not in self._attempts, "one attempt is in the log twice"
             self._attempts.add(attempt.id)
             if refusal:

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from support.networks import World, request
 from support.waiting import until
 
-from agent.member import name_servers
 from agent.networks import allocation
 
 
@@ -24,14 +21,12 @@ async def test_leaving_does_not_wait_for_managers_that_are_gone(tmp_path, monkey
 
 async def test_running_containers_follow_the_hosts_name_servers(tmp_path, monkeypatch):
     servers = ["192.0.2.1"]
-    for module in ("agent.member.name_servers", "agent.networks.container_dns"):
+    for module in ("agent.networks.service", "agent.networks.container_dns"):
         monkeypatch.setattr(f"{module}.name_servers", lambda: tuple(servers))
-    monkeypatch.setattr(name_servers, "POLL_SECONDS", 0.001)
+    monkeypatch.setattr("agent.networks.service.RESOLV_CONF_POLL", 0.001)
     world = World(tmp_path)
     async with world.start() as networks:
-        following = asyncio.create_task(name_servers.follow_name_servers(lambda: networks))
         await networks.attach(request())
         assert "192.0.2.1" in str(world.dns.upstreams)
         servers[0] = "192.0.2.2"
         await until(lambda: "192.0.2.2" in str(world.dns.upstreams))
-        following.cancel()

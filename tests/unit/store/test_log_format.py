@@ -14,8 +14,8 @@ from manager.store.log_format import (
     StoreChange,
     StoreTransaction,
     TransactionWriter,
-    decode_entry,
     encode_entry,
+    read_entry,
     read_object,
     updated_node,
 )
@@ -111,7 +111,7 @@ def written(*items: StoreObject) -> StoreTransaction:
     for item in items:
         table = TableId.TASK if isinstance(item, Task) else TableId.NODE
         writer.add(StoreAction.CREATE, table, item.id, 0, 0, None, item)
-    (transaction,) = decode_entry(encode_entry([writer.finish()]))
+    (transaction,) = read_entry(encode_entry([writer.finish()]))[1]
     return transaction
 
 
@@ -158,7 +158,7 @@ def test_an_update_of_a_node_contains_what_has_changed() -> None:
     writer = TransactionWriter(b"id", "", 1, STORED.get)
     writer.add(StoreAction.CREATE, TableId.NODE, "n", 0, 0, None, old)
     writer.add(StoreAction.UPDATE, TableId.NODE, "n", 0, 1, old, new)
-    (transaction,) = decode_entry(encode_entry([writer.finish()]))
+    (transaction,) = read_entry(encode_entry([writer.finish()]))[1]
     created, updated = transaction.changes
     assert len(updated.object) < 20
     data = updated_node(created.object, updated)
@@ -184,13 +184,13 @@ def entry(*, parts: tuple[bytes, ...], places: tuple[int, ...]) -> bytes:
 @pytest.mark.parametrize("places", [(1,), (0, 7)])
 def test_a_missing_part_is_malformed(places: tuple[int, ...]) -> None:
     with pytest.raises(WireError, match="part that is not there"):
-        decode_entry(entry(parts=(b"x" * 20,), places=places))
+        read_entry(entry(parts=(b"x" * 20,), places=places))
 
 
 def test_the_size_of_objects_with_their_parts_is_limited() -> None:
     places = (0,) * (MAX_OBJECT_BYTES // 200_000 + 1)
     with pytest.raises(WireError, match="exceed"):
-        decode_entry(entry(parts=(b"x" * 200_000,), places=places))
+        read_entry(entry(parts=(b"x" * 200_000,), places=places))
 
 
 @pytest.mark.parametrize("junk", [b"\xff", b"\x1a\xff", b"\x50\xff\xff\x03"])

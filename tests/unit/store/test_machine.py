@@ -18,8 +18,8 @@ from manager.store.log_format import (
     StoreAction,
     StoreChange,
     StoreTransaction,
-    decode_entry,
     encode_entry,
+    read_entry,
 )
 from manager.store.machine import StoreMachine
 from swarm.api import codec
@@ -330,7 +330,7 @@ def test_entries_arrive_in_order() -> None:
 
 @given(st.binary(max_size=200))
 def test_malformed_entries_and_snapshots_only_raise_wire_errors(data: bytes) -> None:
-    for load in (decode_entry, lambda each: StoreMachine().restore(1, each)):
+    for load in (read_entry, lambda each: StoreMachine().restore(1, each)):
         with contextlib.suppress(WireError, InvariantError):  # it may name a newer format
             load(data)
 
@@ -347,9 +347,9 @@ def test_what_a_newer_release_has_written_stops_the_manager() -> None:
 def test_entries_beyond_the_limits_are_rejected() -> None:
     attempt = store_pb2.StoreTransaction(id=b"1")
     with pytest.raises(WireError):
-        decode_entry(bytes(MAX_ENTRY_BYTES + 1))
+        read_entry(bytes(MAX_ENTRY_BYTES + 1))
     with pytest.raises(WireError):
-        decode_entry(encode_entry([attempt] * (MAX_BATCH_TRANSACTIONS + 1)))
+        read_entry(encode_entry([attempt] * (MAX_BATCH_TRANSACTIONS + 1)))
     change = store_pb2.StoreChange(action=1, table=1, id="x")
     many = store_pb2.StoreTransaction(id=b"1", changes=[change] * (MAX_CHANGES + 1))
     broken = [
@@ -367,7 +367,7 @@ def test_entries_beyond_the_limits_are_rejected() -> None:
     ]
     for each in broken:
         with pytest.raises(WireError):
-            decode_entry(encode_entry([each]))
+            read_entry(encode_entry([each]))
 
 
 def test_tasks_share_their_copy_of_a_network() -> None:

@@ -10,7 +10,7 @@ import pytest
 from manager.raft import DroppedError, NotLeaderError, QuorumLostError
 from manager.store import RepeatedError, Store, Transaction
 from manager.store import store as store_module
-from manager.store.log_format import BATCH_TRANSACTIONS, MAX_CHANGES, decode_entry
+from manager.store.log_format import BATCH_TRANSACTIONS, MAX_CHANGES, read_entry
 from swarm.errors import (
     ConflictError,
     ExhaustedError,
@@ -76,7 +76,7 @@ async def test_waiting_writes_are_committed_as_one_entry(running: Running) -> No
         assert not store.view.networks.all()
         log.gate.set()
         await asyncio.gather(first, *later)
-        sizes = [len(decode_entry(data)) for _, data in log.entries]
+        sizes = [len(read_entry(data)[1]) for _, data in log.entries]
         assert sizes == [1, BATCH_TRANSACTIONS, 5]  # more would keep Raft waiting
         assert seen == list(range(1, BATCH_TRANSACTIONS + 6))
         assert len(store.view.networks) == BATCH_TRANSACTIONS + 6
