@@ -1,6 +1,6 @@
 """The keeper's entry point, and its DNS server: ``dns_standby RUN_DIR DAEMON_PID PARKED CONTROL``.
 
-After an upgrade or downgrade, a keeper of another release runs this, so the command must not change.
+After an upgrade or downgrade, a keeper of another release runs this: keep the command stable.
 The names are those that the daemon has saved. Most of the agent is imported with the first query.
 """
 

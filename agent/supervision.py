@@ -67,7 +67,7 @@ class RetryLoop(asyncio.Event):
         self.error = ""
 
     async def run(self, work: Callable[[], Awaitable[float | None]]) -> None:
-        """Run until cancelled. ``work`` may return the seconds after which it is due in any case."""
+        """Run until cancelled. ``work`` may return the seconds until its next round."""
         while True:
             self.clear()
             self._has_failed, due = False, None

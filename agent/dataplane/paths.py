@@ -181,7 +181,7 @@ class Paths:
         return {vtep for vtep in vteps if after[vtep] > before[vtep]}
 
     def _call_roll(self, node: Reconciler, vteps: Collection[IPAddress]) -> None:
-        """Ask some nodes for an answer, each on the oldest networks that it shares with this one."""
+        """Ask nodes for an answer, each on the oldest networks that it shares with this one."""
         asked: Counter[IPAddress] = Counter()
         for network_id, network in node.networks.items():
             is_ingress = network_id == node.mesh.network_id
@@ -210,9 +210,7 @@ class Paths:
 
     async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
         """Adapt the networks to what a path carries; return whether that is new."""
-        changed = await self._worker.call(
-            lambda node: node.underlay.apply_path_result(vtep, result)
-        )
+        changed = await self._worker.call(lambda node: node.underlay.record_path(vtep, result))
         if changed:
             log.warning("path.changed", peer=str(vtep), **asdict(result))
             await self._adapt()

@@ -119,7 +119,7 @@ class Reconciler:
         return replace(facts, differences=(*facts.differences, *differences), keys=keys)
 
     def run_in(self, place: Place, step: Callable[[Nftables], T]) -> T:
-        """Call a function with nftables of a place. It must not block, or change planned objects."""
+        """Call a function with nftables of a place. It must not block or touch our objects."""
         if isinstance(place, ContainerNetns):
             with in_netns(place.path), Nftables() as nft:
                 return step(nft)

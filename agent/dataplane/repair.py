@@ -184,7 +184,8 @@ class Repairs:
         def first_step(reconciler: Reconciler) -> CheckResult:
             """Usually the only one: switching threads costs more than the reads."""
             due.extend(sysctls.steps())
-            return _restore_router_files(kernel) + step(reconciler)
+            restored = sum(map(kernel.restore_router_file, kernel.monitor.namespaces))
+            return CheckResult(drift=restored) + step(reconciler)
 
         while True:
             await next_poll(max(POLL_INTERVAL, self._settings.repair_delay))
@@ -277,10 +278,6 @@ class Repairs:
 def _batches(items: Sequence[str]) -> list[Sequence[str]]:
     starts = range(0, len(items), CONTAINERS_PER_STEP)
     return [items[start : start + CONTAINERS_PER_STEP] for start in starts]
-
-
-def _restore_router_files(kernel: Kernel) -> CheckResult:
-    return CheckResult(drift=sum(map(kernel.restore_router_file, kernel.monitor.namespaces)))
 
 
 def _restore_sysctls(sysctls: SysctlMonitor, step: Sequence[Polled]) -> CheckResult:

@@ -63,7 +63,7 @@ class SocketKeeper:
                 self._previous[previous].add(held.kind)
 
     def hold(self, kind: str, entries: Iterable[Held]) -> None:
-        """Replace the sockets of one kind. The previous keeper ends once all its kinds are served."""
+        """Replace the sockets of one kind. The previous keeper ends after its last kind."""
         if self._has_left:
             return
         while self.inherited[kind]:

@@ -77,7 +77,7 @@ class Standby:
             successor.shutdown(socket.SHUT_WR)
 
     async def serve_api(self, held: Held, daemon: int | None = None) -> None:
-        """Run the API process for waiting clients if no daemon comes, so the engine stays usable."""
+        """Serve waiting clients if no daemon comes, so that the engine stays usable."""
         if daemon is not None:
             with contextlib.suppress(OSError):
                 await readable(libc.pidfd_open(daemon))  # it may still be shutting down

@@ -153,7 +153,7 @@ class EndpointExchange:
     # -- entries of dead nodes -----------------------------------------------------------------
 
     async def check_dead_nodes(self) -> float | None:
-        """Remove the entries of dead nodes, unless only their agents are absent; for ``updates``."""
+        """Remove the entries of dead nodes, unless only their agents are absent."""
         now = asyncio.get_running_loop().time
         self._expire(now())
         if not (hosts := self._hosts()):

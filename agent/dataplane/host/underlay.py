@@ -93,14 +93,14 @@ class Underlay:
         return min([self.device_mtu(), *paths])
 
     def open_probe_device(self, others: Collection[IPAddress]) -> ProbeDevice | None:
-        """Return the device that probes our networks' nodes and ``others``, if there is an underlay."""
+        """Return the device that probes our networks' nodes and ``others``, if there is one."""
         device = self._kernel.open_probe_device()
         self._examined = tuple(dict.fromkeys((*others, *self._examined)))[:MAX_EXAMINED]
         if device is not None:
             device.set_peers(self._networks.vteps().union(self._examined))
         return device
 
-    def apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
+    def record_path(self, vtep: IPAddress, result: PathResult) -> bool:
         """Note what a path carries; return whether that is new. The next check adapts to it."""
         before = self.path_mtus.pop(vtep, None), self.checksum_offload
         mtu = result.mtu + VXLAN_OVERHEAD[vtep.version]

@@ -172,7 +172,7 @@ class Kernel:
             return step(self._nft(scope))
 
     def notifications(self) -> dict[str, Notifications]:
-        """Return what has changed since the last call, by the router's name or :data:`HOST_SCOPE`."""
+        """Return what has changed since the last call, by scope."""
         self._expire_resets()
         with self._inside(HOST_SCOPE):
             found = self.monitor.read()
