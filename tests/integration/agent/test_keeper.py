@@ -1,5 +1,6 @@
 """Sockets from one daemon to the next, with the real keeper process."""
 
+import asyncio
 import contextlib
 import os
 import socket
@@ -10,8 +11,8 @@ from pathlib import Path
 import pytest
 from support.waiting import eventually
 
-from agent.keeper import handover
-from agent.keeper.handover import DNS, Held
+from agent.keeper import handover, standby
+from agent.keeper.handover import API, DNS, Held
 from agent.keeper.keeper import SocketKeeper
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -98,6 +99,35 @@ def test_a_socket_that_is_no_longer_held_is_closed(tmp_path, netns):
     process = leave(keeper, [kept])
     netns.unlink()
     eventually(process.poll, 0)
+
+
+ECHO = """
+import socket, sys
+listener = socket.socket(fileno=int(sys.argv[-1]))
+listener.settimeout(60)
+client = listener.accept()[0]
+client.send(b"served")
+client.recv(1)
+"""
+
+
+async def test_the_keeper_runs_the_api_only_while_no_daemon_does(tmp_path, monkeypatch):
+    monkeypatch.setattr(standby, "GRACE_SECONDS", 0)
+    monkeypatch.setattr(standby, "POLL_SECONDS", 0.01)
+    path, process = tmp_path / "docker.sock", standby.Standby(tmp_path)
+    listener = handover.listen(path, socket.SOCK_STREAM)
+    held = Held(API, API, str(path), [[sys.executable, "-c", ECHO]], [listener])
+    with handover.listen(tmp_path / handover.CONTROL_SOCKET, socket.SOCK_SEQPACKET) as control:
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+            group.create_task(process.run([held], control, {API: process.serve_api}))
+            for _ in range(2):
+                reader, writer = await asyncio.open_unix_connection(path)
+                with contextlib.closing(writer):
+                    assert await reader.read(6) == b"served"
+                    daemon = await asyncio.to_thread(start, tmp_path)
+                    assert await reader.read() == b""
+                leave(*daemon)  # its start has failed
+            path.unlink()
 
 
 DAEMON = """

@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_network
 import click
 import pytest
 
-from agent.endpoints import Member
+from agent.endpoints import NetworkMember
 from agent.gossip.records import Owner
 from agent.policy.directory import Description, ServicePolicy
 from agent.policy.explain import explain_network, explain_outbound
@@ -44,7 +44,9 @@ def verdict(source, target, port, mode=Mode.ENFORCE):
     )
     owners = Owner(service_id="1"), Owner(service_id="2"), Owner(container="tool")
     table = NetworkTable(0)
-    table.update(description, {ip_address(n): Member(owner=o) for n, o in enumerate(owners, 1)})
+    table.update(
+        description, {ip_address(n): NetworkMember(owner=o) for n, o in enumerate(owners, 1)}
+    )
     facts = explain_network(table, ip_address(source), ip_address(target), port)
     return judge_policy(facts, "net", port)
 
