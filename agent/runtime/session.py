@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from agent.linux.descriptors import lifted
+from agent.linux.hangup import children, hang_up
 from agent.processes import readable
 from agent.runtime.bundle import NOT_EXECUTABLE
 from agent.runtime.spec import CommandError
@@ -59,6 +60,10 @@ class CommandSession(AbstractAsyncContextManager["CommandSession"]):
 
     @abstractmethod
     async def signal(self, number: int) -> None: ...
+
+    async def hang_up(self) -> None:
+        """Tell the command that its client is gone."""
+        await self.signal(signal.SIGHUP)
 
 
 class AttachSession(CommandSession):
@@ -248,6 +253,12 @@ class ExecSession(CommandSession):
         if self._process.returncode is None:
             self._process.send_signal(number)
 
+    async def hang_up(self) -> None:
+        if self._process.returncode is None and (commands := children(self._process.pid)):
+            await asyncio.gather(*map(hang_up, commands))
+        else:
+            await super().hang_up()
+
     async def __aexit__(self, *_: object) -> None:
         """Detach. The command loses its streams, and its terminal hangs up."""
         self._on_close()
@@ -263,7 +274,7 @@ class ExecSession(CommandSession):
 def _resize_command(runtime: int, size: tuple[int, int]) -> None:
     """Resize the terminal that a runtime's process has made for its command; crun 1.8 does not pass the size on."""
     with suppress(OSError, termios.error):  # it has ended, or has another input
-        for pid in Path(f"/proc/{runtime}/task/{runtime}/children").read_text().split():
+        for pid in children(runtime):
             terminal = os.open(f"/proc/{pid}/fd/0", os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC)
             try:
                 termios.tcsetwinsize(terminal, size)

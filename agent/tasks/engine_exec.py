@@ -9,13 +9,14 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, Final
 
 from agent.engines.adapter import Adapter
+from agent.linux.hangup import hang_up, local_pid
 from agent.runtime.session import END_OF_TRANSMISSION, CommandSession
 from agent.tasks.container import Command
+from agent.tasks.exec_output import OutputBuffer
 from swarm.docker.client import EngineError
 from swarm.docker.frames import split_frames
 from swarm.docker.upgrade import RawStream, upgrade
 from swarm.errors import HostError, SwarmError, UnavailableError
-from swarm.linux import libc
 
 STATE_TIMEOUT: Final = 30.0
 """Seconds by which the engine's description of a command may lag behind its streams."""
@@ -46,7 +47,7 @@ async def execute(engine: Adapter, container_id: str, command: Command) -> Comma
         if has_size:
             await session.resize(*command.size)
     except BaseException:
-        stream.close()
+        await session.__aexit__()
         raise
     return session
 
@@ -61,22 +62,38 @@ class _EngineExec(CommandSession):
         self._stream = stream
         self._tty = tty
         self._rest = b""  # of an incomplete frame
+        self._output = OutputBuffer(stream, self._has_ended)
+        self._result = asyncio.create_task(self._finish())
 
     async def __aiter__(self) -> AsyncIterator[tuple[str, bytes]]:
-        while data := await self._stream.read():
+        while data := await self._output.read():
             if self._tty:
                 yield "stdout", data
                 continue
             frames, self._rest = split_frames(self._rest + data)
             for frame in frames:
                 yield frame
+        exit_code, was_in_time = await asyncio.shield(self._result)
+        if self._rest or not was_in_time:
+            raise UnavailableError(
+                f"the command exited with code {exit_code}, but the container engine may have "
+                "dropped the end of its output: do not rely on that output"
+            )
+        self.exit_code = exit_code
+
+    async def _finish(self) -> tuple[int, bool]:
+        """Get the result without waiting for the client, because the engine forgets it."""
+        was_in_time = await self._output.fill()
         try:
-            state = await self._state(lambda it: not it["Running"] and it["ExitCode"] is not None)
+            state = await self._state(_is_over)
         except SwarmError as error:
             raise UnavailableError(
                 f"the task or its container engine has stopped, so the result of the command is unknown: {error}"
             ) from error
-        self.exit_code = state["ExitCode"]
+        return state["ExitCode"], was_in_time
+
+    async def _has_ended(self) -> bool:
+        return _is_over(await self._engine.api.call("GET", f"{self._path}/json"))
 
     async def write_stdin(self, data: bytes) -> None:
         await self._stream.write(data)
@@ -94,19 +111,23 @@ class _EngineExec(CommandSession):
                 await self._engine.api.call("POST", f"{self._path}/resize", query=query)
 
     async def signal(self, number: int) -> None:
-        """Engines have no call for this, so the signal is sent through the engine's ``/proc``."""
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            os.kill(await self._pid(), number)
+
+    async def hang_up(self) -> None:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            await hang_up(await self._pid())
+
+    async def _pid(self) -> int:
+        """Find the command through the engine's ``/proc``: engines have no call for signals."""
         state = await self._state(lambda it: it["Pid"] or it["ExitCode"] is not None)
         if not state["Running"]:
-            return
+            raise ProcessLookupError
         directory = self._engine.root / f"proc/{state['Pid']}"
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-            process = os.open(directory, os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                if self._container_id.encode() not in (directory / "cgroup").read_bytes():
-                    raise HostError("the daemon cannot send signals to the engine's processes")
-                libc.pidfd_send_signal(process, number)
-            finally:
-                os.close(process)
+        pid = await asyncio.to_thread(local_pid, directory)
+        if self._container_id.encode() not in (directory / "cgroup").read_bytes():
+            raise HostError("the daemon cannot send signals to the engine's processes")
+        return pid
 
     async def _state(self, is_settled: Callable[[Mapping[str, Any]], object]) -> Mapping[str, Any]:
         now = asyncio.get_running_loop().time
@@ -120,4 +141,12 @@ class _EngineExec(CommandSession):
             await asyncio.sleep(POLL)
 
     async def __aexit__(self, *_: object) -> None:
-        self._stream.close()
+        self._result.cancel()
+        try:
+            await asyncio.gather(self._result, return_exceptions=True)
+        finally:
+            self._stream.close()
+
+
+def _is_over(state: Mapping[str, Any]) -> bool:
+    return not state["Running"] and state["ExitCode"] is not None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias
@@ -170,7 +169,8 @@ def _command(opened: StreamOpen) -> Command:
 
 
 async def _hang_up(command: CommandSession) -> None:
-    with contextlib.suppress(SwarmError, OSError):
-        await command.signal(signal.SIGHUP)
+    async def discard_output() -> None:
         async for _ in command:
             pass
+
+    await asyncio.gather(command.hang_up(), discard_output(), return_exceptions=True)

@@ -37,7 +37,7 @@ def exec_(
     """Execute a command in a task on any node.
 
     TASK is SERVICE.SLOT, SERVICE.NODE, the ID of a task, or the name of a service with one task. If this command is
-    interrupted, the command in the task gets SIGHUP.
+    interrupted, the command in the task and its children get SIGHUP.
     """
     if tty and interactive and not sys.stdin.isatty():
         raise InvalidArgumentError("the input is not a terminal: omit -t")

@@ -13,7 +13,7 @@ import threading
 import tty
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TextIO, TypeAlias
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import INPUT_WINDOW
@@ -75,17 +75,28 @@ def run_stream(
                     case "input_taken":
                         window.release()
                     case "stdout":
-                        sys.stdout.buffer.write(response.stdout)
-                        sys.stdout.flush()
+                        _write(sys.stdout, response.stdout)
                     case "stderr":
-                        sys.stderr.buffer.write(response.stderr)
-                        sys.stderr.flush()
+                        _write(sys.stderr, response.stderr)
+        except BrokenPipeError:  # the reader is gone, and the command's result is unknown
+            return 128 + signal.SIGPIPE
         finally:
             stop.set()
             requests.put(None)
     raise UnavailableError(
         "the connection to the daemon was closed; the container continues to run"
     )
+
+
+def _write(stream: TextIO, data: bytes) -> None:
+    """Write all of the data, unbuffered, also to a pipe that its reader has made non-blocking."""
+    stream.flush()
+    output = getattr(stream.buffer, "raw", stream.buffer)
+    while data:
+        if written := output.write(data):
+            data = data[written:]
+        else:
+            select.select([], [output], [])
 
 
 def _forward_stdin(requests: _Requests, stop: threading.Event, window: threading.Semaphore) -> None:

@@ -9,6 +9,7 @@ import select
 import signal
 import subprocess
 import termios
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from support.hangup import default_hangup_for_children
 from support.labs import clean_lab
 from support.waiting import eventually, wait_until
 
+from agent.tasks.exec_output import ENGINE_GRACE
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
 from swarmctl.lab.image import IMAGE
@@ -202,6 +204,54 @@ def test_a_stalled_command_holds_up_nothing_and_ends_with_its_client(
         process.terminate()
         assert process.wait(SECONDS) == -signal.SIGTERM
     swarm.await_end_of(task, "/dev/zero")
+
+
+@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("options", [(), ("-t",)], ids=["pipe", "terminal"])
+def test_a_slow_reader_gets_all_output(swarm: Swarm, task: str, options: tuple[str, ...]) -> None:
+    """The command ends when all buffers on the way are full."""
+    script = """
+        busybox dd if=/dev/zero bs=4096 count=50000 &
+        until [ "$written" = "$(grep wchar /proc/$!/io)" ]; do
+            written=$(grep wchar /proc/$!/io); sleep 1
+        done
+        echo $written >/count; kill $!; wait # filling
+    """
+    with swarm.started(*options, task, "sh", "-c", script) as process:
+        first = read_until(process.stdout.fileno(), b"\0")
+        swarm.await_end_of(task, "filling")
+        time.sleep(2 * ENGINE_GRACE)
+        rest, errors = process.communicate(timeout=SECONDS)
+    written = int(swarm.exec(task, "cat", "/count").stdout.split()[1])
+    if process.returncode:  # this machine has stalled the daemon
+        assert b"may have dropped the end" in errors
+    else:
+        assert len(first + rest) >= written > 0
+
+
+def test_a_reader_that_leaves_is_no_success(swarm: Swarm) -> None:
+    with swarm.started(TASKS[0], "cat", "/dev/zero") as process:
+        process.stdout.close()
+        assert process.wait(SECONDS) == 128 + signal.SIGPIPE
+        assert process.stderr.read() == b""
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_an_interrupt_ends_the_children_and_leaves_no_orphans(swarm: Swarm, task: str) -> None:
+    def zombies() -> set[str]:
+        """The first process of the engine's container reaps nothing."""
+        processes = swarm.exec(task, "busybox", "ps", "-o", "stat,pid").stdout.splitlines()
+        assert processes
+        return {line for line in processes if line.startswith("Z")}
+
+    before = zombies()
+    script = "busybox tail -f /dev/null | { echo begun; busybox tail; }; echo >/continued"
+    with swarm.started(task, "sh", "-c", script) as process:
+        read_until(process.stdout.fileno(), b"begun")
+        process.terminate()
+    swarm.await_end_of(task, "tail")
+    assert swarm.exec(task, "cat", "/continued").returncode == 1
+    assert zombies() <= before
 
 
 @pytest.mark.parametrize("task", TASKS)

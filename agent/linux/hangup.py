@@ -1,0 +1,175 @@
+"""Sends SIGHUP to a process and its descendants, without leaving orphans.
+
+An orphan passes to the container's first process. If that is PostgreSQL, it takes the orphan's
+death by a signal for the crash of a backend. So a process gets its signal only after it has
+reaped its children. But by then a shell would be running its next command, such as the ``mv``
+after an incomplete dump. Therefore the processes are held with ptrace(2), and each parent
+advances one system call at a time until its children are gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from swarm.linux import libc
+
+EXIT_TIMEOUT: Final = 30.0
+"""Seconds for all processes to end. Then those whose children still run are left running."""
+
+REAP_TIMEOUT: Final = 2.0
+"""Seconds for a parent to reap its dead children. Some never do."""
+
+_MIN_PAUSE, _MAX_PAUSE = 0.0005, 0.05
+_DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
+_TRACESYSGOOD: Final = 1
+_SYSCALL_STOP: Final = signal.SIGTRAP | 0x80
+
+log = structlog.get_logger(component="tasks")
+
+
+async def hang_up(pid: int) -> None:
+    """Hang up a process tree, unless one of its processes ignores SIGHUP, as under ``nohup``.
+
+    The work continues if the caller is cancelled.
+    """
+    # A thread of its own, because the kernel releases all tracees when their tracer ends.
+    tracer = threading.Thread(target=_Tree(pid).hang_up, name="hangup", daemon=True)
+    tracer.start()
+    while tracer.is_alive():  # noqa: ASYNC110  # a thread cannot be awaited
+        await asyncio.sleep(_MAX_PAUSE)
+
+
+def children(pid: int) -> list[int]:
+    """Return the children of a process, including those that it has yet to reap."""
+    pids: list[int] = []
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                pids += map(int, (thread / "children").read_bytes().split())
+    return pids
+
+
+def local_pid(process: Path) -> int:
+    """Return our id for a process in another PID namespace's ``/proc``. Raises OSError."""
+
+    def identity(directory: Path) -> tuple[Path, list[str]]:
+        return (directory / "ns/pid").readlink(), _status(directory, "NSpid").split()[-1:]
+
+    wanted = identity(process)
+    for candidate in (Path("/proc", process.name), *Path("/proc").glob("[0-9]*")):
+        with suppress(OSError):
+            if identity(candidate) == wanted:
+                return int(candidate.name)
+    raise ProcessLookupError(f"{process} has ended")
+
+
+@dataclass(slots=True)
+class _Tracee:
+    is_stopped: bool = False
+    pending_signal: int = 0
+    """The signal that it stopped for, to be delivered when it continues."""
+    reap_by: float = float("inf")
+
+
+class _Tree:
+    def __init__(self, root: int) -> None:
+        self._root = root
+        self._held: dict[int, _Tracee] = {}
+        self._signalled: set[int] = set()
+
+    def hang_up(self) -> None:
+        try:
+            self._hold(self._root)
+            if any(map(_ignores_hangup, self._held)):
+                return
+            deadline, pause = time.monotonic() + EXIT_TIMEOUT, _MIN_PAUSE
+            while self._held and time.monotonic() < deadline:
+                time.sleep(pause)
+                pause = min(2 * pause, _MAX_PAUSE)
+                for pid in tuple(self._held):
+                    with suppress(ProcessLookupError):  # killed; the next round collects it
+                        if self._advance(pid):
+                            pause = _MIN_PAUSE
+        except OSError as error:  # the host forbids ptrace, or a debugger is attached
+            log.warning("exec.hangup.incomplete", reason=str(error))
+        if self._root not in self._signalled and not children(self._root):
+            with suppress(OSError):
+                os.kill(self._root, signal.SIGHUP)
+
+    def _hold(self, top: int) -> None:
+        """Stop a process and its descendants. The id of a stopped parent's child is not reused."""
+        waiting = [top]
+        while waiting:
+            pid = waiting.pop()
+            if pid in self._held or pid in self._signalled:
+                continue
+            try:
+                libc.ptrace(_SEIZE, pid, _TRACESYSGOOD)
+                self._held[pid] = _Tracee()
+                libc.ptrace(_INTERRUPT, pid)
+            except OSError:
+                if _is_alive(pid):
+                    raise
+            waiting += children(pid)
+
+    def _advance(self, pid: int) -> bool:
+        """Signal a process, or let it make a system call; return False if it has to wait."""
+        tracee = self._held[pid]
+        changed, status = os.waitpid(pid, os.WNOHANG)
+        if changed and not os.WIFSTOPPED(status):
+            del self._held[pid]
+            self._signalled.add(pid)
+            return True
+        if changed:
+            is_signal = not status >> 16 and os.WSTOPSIG(status) != _SYSCALL_STOP
+            tracee.is_stopped = True
+            tracee.pending_signal = os.WSTOPSIG(status) if is_signal else 0
+        unreaped = children(pid)
+        if living := [child for child in unreaped if child in self._held or _is_alive(child)]:
+            for child in living:
+                self._hold(child)
+            return False
+        tracee.reap_by = min(tracee.reap_by, time.monotonic() + REAP_TIMEOUT)
+        is_due = not unreaped or time.monotonic() > tracee.reap_by
+        if not tracee.is_stopped:
+            if is_due:
+                libc.ptrace(_INTERRUPT, pid)
+            return False
+        tracee.is_stopped = False
+        if is_due:
+            os.kill(pid, signal.SIGHUP)
+            os.kill(pid, signal.SIGCONT)  # for a suspended job
+            libc.ptrace(_DETACH, pid, tracee.pending_signal)
+            del self._held[pid]
+            self._signalled.add(pid)
+        else:
+            libc.ptrace(_SYSCALL, pid, tracee.pending_signal)
+        return True
+
+
+def _is_alive(pid: int) -> bool:
+    return _status(Path(f"/proc/{pid}"), "State")[:1] not in {"", "Z", "X"}
+
+
+def _ignores_hangup(pid: int) -> bool:
+    ignored = int(_status(Path(f"/proc/{pid}"), "SigIgn") or "0", 16)
+    return bool(ignored & 1 << (signal.SIGHUP - 1))
+
+
+def _status(process: Path, field: str) -> str:
+    """Return a field of a process's status; empty if the process is gone."""
+    try:
+        text = (process / "status").read_bytes().decode(errors="replace")
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+    return text.partition(f"\n{field}:\t")[2].partition("\n")[0]

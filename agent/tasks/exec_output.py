@@ -1,0 +1,98 @@
+"""Reads a command's output from the engine before the engine discards it.
+
+Two seconds after a command has ended, Docker drops the output that does not fit into its own
+buffer, and reports the exit code as usual (moby, ``daemon/monitor.go``). So a slow client may hold
+the output back only while the command is known to run. After that, the rest is read into memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from swarm.docker.upgrade import READ_SIZE, RawStream
+from swarm.errors import SwarmError
+
+ENGINE_GRACE: Final = 2.0
+"""Seconds from a command's end until Docker drops output."""
+
+ENGINE_BACKLOG: Final = 512 * 1024
+"""Docker drops output only if its buffer of 1 MB is full, so more than this arrives afterwards."""
+
+MAX_BUFFERED: Final = 8 << 20
+"""Bytes that wait for the client; more than the engine and the kernel can hold for a command."""
+
+CHECK_INTERVAL: Final = 0.2
+CHECK_VALIDITY: Final = 0.5
+"""Seconds for which a check holds. Docker may leave the next one unanswered until it is too late."""
+
+
+class OutputBuffer:
+    """The output of one command; :meth:`fill` must be running."""
+
+    def __init__(self, stream: RawStream, has_ended: Callable[[], Awaitable[bool]]) -> None:
+        self._stream = stream
+        self._has_ended = has_ended
+        self._now = asyncio.get_running_loop().time
+        self._data = bytearray()
+        self._is_closed = False
+        self._has_data, self._has_room = asyncio.Event(), asyncio.Event()
+        self._reading_since: float | None = None
+        self._safe_at = self._now()
+        """When the command last ran, or the engine last had no output waiting."""
+        self._late_bytes = 0
+        """Read after the engine may have dropped output."""
+
+    async def read(self) -> bytes:
+        """Return some output; nothing at its end."""
+        while not self._data and not self._is_closed:
+            self._has_data.clear()
+            await self._has_data.wait()
+        data = bytes(self._data[:READ_SIZE])
+        del self._data[:READ_SIZE]
+        self._has_room.set()
+        return data
+
+    async def fill(self) -> bool:
+        """Read the stream to its end, and return whether that was in time to get all of it."""
+        checking = asyncio.create_task(self._check())
+        try:
+            while data := await self._receive():
+                if self._now() > self._safe_at + ENGINE_GRACE:
+                    self._late_bytes += len(data)
+                self._data += data
+                self._has_data.set()
+        finally:
+            self._is_closed = True
+            self._has_data.set()
+            checking.cancel()
+            await asyncio.wait([checking])
+        return self._late_bytes < ENGINE_BACKLOG
+
+    async def _receive(self) -> bytes:
+        self._reading_since = None
+        while len(self._data) >= READ_SIZE:
+            valid_for = self._safe_at + CHECK_VALIDITY - self._now()
+            if valid_for <= 0 and len(self._data) < MAX_BUFFERED:
+                break
+            self._has_room.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(valid_for if valid_for > 0 else None):
+                    await self._has_room.wait()
+        self._reading_since = self._now()
+        return await self._stream.read()
+
+    async def _check(self) -> None:
+        while True:
+            began = self._now()
+            await asyncio.sleep(CHECK_INTERVAL)
+            if self._reading_since is not None and self._reading_since <= began:
+                self._safe_at = began  # a silent command costs no calls
+                continue
+            asked = self._now()
+            with contextlib.suppress(SwarmError):  # without an answer, the last check expires
+                if await self._has_ended():
+                    return
+                self._safe_at, self._late_bytes = asked, 0
