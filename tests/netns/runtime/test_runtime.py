@@ -636,7 +636,7 @@ async def test_failed_creation_says_why_and_leaves_nothing(
 
     def without_hosts(self: Bundle, *arguments: Any) -> None:
         write(self, *arguments)
-        (self.path / "hosts").unlink()
+        (self.path / "hosts").resolve().unlink()
 
     monkeypatch.setattr(Bundle, "write", without_hosts)
     with pytest.raises(HostError, match="hosts"):
