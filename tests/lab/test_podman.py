@@ -360,10 +360,10 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
         "service", "create", "-d", "--name", "db", "--no-resolve-image", "--stop-signal", "KILL",
         "--network", name, "--network", "blue", "--hostname", "db{{.Task.Slot}}",
         "-p", "8180:8080", "-p", "mode=host,published=8181,target=8080",
-        "--label", "overswarm.devices=/dev/zero:/dev/stick",
+        "--label", "overswarm.devices=/dev/zero:/dev/stick", f"--tty={name == 'closed'}",
         "--mount", f"type=volume,src={name},dst=/data,volume-nocopy,volume-driver=local,{options}",
         "sha256:" + run("image", "inspect", "--format", "{{.Id}}", IMAGE),
-        "sh", "-c", "echo started; exec httpd -f -p 8080 -h /www",
+        "sh", "-c", "busybox printf '%20000s\\n' started; exec httpd -f -p 8080 -h /www",
     )  # fmt: skip
 
     def state() -> str:
@@ -373,6 +373,9 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
 
     wait_until(lambda: state().startswith("Running"), seconds=45, what=state)
     (container,) = run("ps", "-q", "--filter", "name=^db").split()
+    run("restart", container)
+    release = docker("node", "inspect", "-f", "{{.Description.Engine.EngineVersion}}", "w1")
+    assert release.strip() == run("--version").split()[-1]
     assert "db.1" in lab.run("w1", "docker", "ps").stdout
     if name == "closed":
         networks = json.loads(run("inspect", container))[0]["NetworkSettings"]["Networks"]
@@ -391,7 +394,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
             what=f"{url} does not answer",
         )
     assert run("exec", container, "cat", "/data/file") == "precious"
-    assert docker("service", "logs", "--raw", "db") == "started\n"
+    assert docker("service", "logs", "--raw", "db").splitlines() == [f"{'started':>20000}"] * 2
     assert run("exec", container, "head", "-c1", "/dev/stick") == "\0"
     script = "cat; echo error >&2; exit 3"
     result = lab.run("m1", "swarm", "service", "exec", "-i", "db", "sh", "-c", script, stdin="in")
