@@ -187,6 +187,28 @@ def shims(lab) -> list[int]:
     return [pid for host in ("m1", "w1") for pid in processes_of(lab.state, host) if is_shim(pid)]
 
 
+def use_scheduling(old, file: Path) -> None:
+    """Store what changes the log to format 2: a home, a schedule and a retired config."""
+    file.write_text("first")
+    old("config", "create", "--updatable", "conf", str(file))
+    job = ("--mode", "replicated-job", "--schedule", "0 3 29 2 *", "--config", "conf")
+    old("service", "create", "--name", "job", *job, "--image", "absent")
+    file.write_text("second")
+    old("config", "update", "conf", str(file))
+    on_worker = ("--constraint", "node.role==worker")
+    old("service", "create", "--name", "db", "--sticky", *on_worker, "--", "sleep", "600")
+    await_running(old, "db", 1)
+
+
+def check_scheduling(swarm) -> None:
+    (job,) = json.loads(swarm("service", "inspect", "job"))
+    assert job["JobStatus"]["NextExecution"].endswith("-02-29T03:00:00Z")
+    for spec, content in ((job["PreviousSpec"], "first"), (job["Spec"], "second")):
+        (config,) = spec["TaskTemplate"]["ContainerSpec"]["Configs"]
+        assert content in swarm("config", "inspect", "--pretty", config["ConfigID"])
+    assert "w1" in swarm("service", "homes", "db")
+
+
 @pytest.mark.parametrize("commit", [SECOND, THIRD, LAST])
 def test_state_and_backup(commit, tmp_path):
     release = Release.extract(commit, tmp_path / commit)
@@ -196,7 +218,13 @@ def test_state_and_backup(commit, tmp_path):
         with release.daemons():
             lab.build(["m1", "w1", "new"])
             before = populate(release, lab)
-        release.swarm(lab, "m1", "backup", *backup)
+        old = partial(release.swarm, lab, "m1")
+        if commit == LAST:
+            use_scheduling(old, tmp_path / "config")
+        else:  # these labels meant nothing yet
+            labels = ("-l", "overswarm.sticky=perhaps", "-l", "overswarm.schedule=never")
+            old("service", "create", "--name", "db", "--replicas", "0", *labels, "sleep", "600")
+        old("backup", *backup)
         cluster = Cluster(lab)
         for host in ("m1", "w1", "new"):
             upgrade(lab, host)
@@ -205,6 +233,9 @@ def test_state_and_backup(commit, tmp_path):
         assert stored(partial(cluster.swarm, "m1")) == before
         if commit == SECOND:  # it has no fast path, and starting one could drop packets
             assert "that ran before the upgrade" in cluster.swarm("w1", "info")
+        cluster.swarm("m1", "service", "scale", "db=1")
+        if commit == LAST:
+            check_scheduling(partial(cluster.swarm, "m1"))
 
         lab.kill("m1")
         cluster.swarm("new", "restore", *backup)
@@ -212,3 +243,5 @@ def test_state_and_backup(commit, tmp_path):
         assert restored | {"tasks": []} == before | {
             "tasks": []
         }  # that of the lost manager is replaced
+        if commit == LAST:
+            check_scheduling(partial(cluster.swarm, "new"))
