@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import inspect
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,7 +36,7 @@ def page(context: click.Context) -> str:
         escape(synopsis),
         ".SH DESCRIPTION",
     ]
-    for paragraph in (command.help or "").split("\n\n"):
+    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         verbatim = paragraph.startswith("\b")
         body = escape(paragraph.removeprefix("\b\n"))
         text += [".PP", *([".nf", body, ".fi"] if verbatim else [" ".join(body.split())])]

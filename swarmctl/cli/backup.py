@@ -46,9 +46,13 @@ _PASSPHRASE_FILE: Final = option(
 def backup(client: Client, file: Path, passphrase_file: Any) -> None:
     """Write the state of the swarm to FILE, encrypted with a passphrase.
 
-    It contains networks, services, addresses, tokens, keys and the root CA. Everything keeps running. Run this on a
-    manager, and 'swarm restore' on a new host if all managers are lost.
-    """
+    It contains networks, services, secrets, configs, tokens, keys and the root CA, but no volumes.
+    Everything keeps running. Run this on a manager, and 'swarm restore' on a new host if all managers are lost.
+
+    \b
+    Example:
+      swarm backup --passphrase-file /root/passphrase swarm.backup
+    """  # noqa: D301
     passphrase = _passphrase(passphrase_file, confirm=True)
     with spinner("Backing up the swarm"):
         answer = client.local.Backup(

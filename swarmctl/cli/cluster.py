@@ -80,7 +80,12 @@ def availability_value(text: str) -> types_pb2.NodeAvailability.ValueType:
 @add_options(option(name, text, type=kind, default=value) for name, text, kind, value in SETTINGS)
 @pass_client
 def init(client: Client, availability: str, data_path_port: int, **flags: Any) -> None:
-    """Initialize a swarm."""
+    """Initialize a swarm.
+
+    \b
+    Example:
+      swarm init --advertise-addr 192.0.2.10
+    """  # noqa: D301
     if data_path_port and not 1024 <= data_path_port <= 49151:
         raise click.BadParameter(
             f"{data_path_port} is not between 1024 and 49151", param_hint="--data-path-port"
@@ -119,7 +124,14 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
 )
 @pass_client
 def join(client: Client, remote: tuple[str, ...], availability: str, **flags: Any) -> None:
-    """Join a swarm as a node and/or manager."""
+    """Join a swarm as a node and/or manager.
+
+    On a manager, 'swarm join-token worker' prints the whole command.
+
+    \b
+    Example:
+      swarm join --token SWMTKN-1-... 192.0.2.10:2377
+    """  # noqa: D301
     if flags["token"] == "-":  # noqa: S105  # other users of the host can read command lines
         flags["token"] = first_line(sys.stdin.buffer, "the token on standard input")
     request = local_pb2.JoinRequest(

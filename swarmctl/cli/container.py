@@ -17,6 +17,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import CALL_TIMEOUT, Client, CommandNotStartedError
 from swarm.errors import SwarmError
 from swarmctl.cli.groups import for_each
+from swarmctl.cli.image_hint import looks_like_image
 from swarmctl.cli.inputs import environment
 from swarmctl.cli.options import (
     COUNT,
@@ -103,7 +104,22 @@ def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
 
     The container runs a program of this host, with its own writable files, network and hostname. To run an image, use
     'docker run --network NAME IMAGE'.
-    """
+
+    \b
+    Example:
+      swarm run -d --name web --network blue -- python3 -m http.server
+    """  # noqa: D301
+    try:
+        return _run(client, argv, flags)
+    except CommandNotStartedError as error:
+        if not looks_like_image(argv[0]):
+            raise
+        networks = [f"--network={name}" for name in flags["networks"]]
+        hint = f"To run an image, use: {shlex.join(['docker', 'run', *networks, *argv])}"
+        raise CommandNotStartedError(f"{error}. {hint}", error.exit_code) from error
+
+
+def _run(client: Client, argv: tuple[str, ...], flags: dict[str, Any]) -> int:
     request = local_pb2.CreateContainerRequest(
         name=flags["name"],
         argv=argv,
@@ -231,7 +247,7 @@ def exec_(
 )
 @pass_client
 def ps(client: Client, show_all: bool, options: ListOptions) -> None:
-    """List containers."""
+    """List the containers without an image; 'docker ps' lists the others."""
     request = local_pb2.ListContainersRequest(all=show_all or "status" in options.filters)
     rows = [
         _row(each, options)

@@ -50,16 +50,16 @@ _UNIT: Final = "swarm.service"
     metavar="CIDR",
 )
 @option("--outbound-pool6", "IPv6 addresses for containers' outbound interfaces", metavar="CIDR")
-@flag("--fast-path/--no-fast-path", "Carry established connections on the fast path (default: on)")
-@flag("--service-exec/--no-service-exec", "Accept 'swarm service exec' for its tasks (default: on)")
+@flag("--fast-path/--no-fast-path", "Carry established connections on the fast path", default=True)
+@flag("--service-exec/--no-service-exec", "Accept 'swarm service exec' for its tasks", default=True)
 @repeatable("--allow-devices", "Device, directory or pattern below /dev that tasks may use", "PATH")
-@flag("--allow-privileged/--no-allow-privileged", "Run privileged tasks (default: off)")
+@flag("--allow-privileged/--no-allow-privileged", "Run privileged tasks")
 @option("--log-level", "Log level", type=click.Choice(LEVELS), default="info")
 @click.pass_context
 def daemon(ctx: click.Context, /, **flags: Any) -> None:
     """Run the node on this host until SIGTERM.
 
-    Every option is also a key in the configuration file; flags take precedence. Containers and their network traffic
+    The packages run it as swarm.service. Every option is also a key in the configuration file; flags take precedence. Containers and their network traffic
     continue while the daemon is restarted.
     """
     words = []

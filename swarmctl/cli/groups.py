@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
@@ -11,6 +12,7 @@ from typing import Any, Final
 import click
 
 from swarm.errors import SwarmError
+from swarmctl.cli.help import Headings, write_sections
 from swarmctl.cli.options import BOOLEANS, TURNED_OFF
 from swarmctl.cli.output import print_error
 
@@ -23,12 +25,29 @@ class Group(click.Group):
     Args:
         lazy: names of additional commands and where they are, such as ``swarmctl.cli.node:node``. They are imported
             only when they are used, so that the others start fast.
+        headings: the sections in which the help lists the commands.
         settings: as :class:`click.Group`.
     """
 
-    def __init__(self, *, lazy: Mapping[str, str] | None = None, **settings: Any) -> None:
+    def __init__(
+        self,
+        *,
+        lazy: Mapping[str, str] | None = None,
+        headings: Headings | None = None,
+        **settings: Any,
+    ) -> None:
         super().__init__(**settings)
         self._lazy = lazy or {}
+        self._headings = {**headings, "Other commands": "*"} if headings else {"Commands": "*"}
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands with their whole summaries, which click would cut short."""
+        rows = (
+            (name, (name, command.get_short_help_str(sys.maxsize)))
+            for name in self.list_commands(ctx)
+            if (command := self.get_command(ctx, name)) and not command.hidden
+        )
+        write_sections(formatter, rows, self._headings)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted({*super().list_commands(ctx), *self._lazy})

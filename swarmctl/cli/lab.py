@@ -13,6 +13,7 @@ import click
 
 from swarm.contract import SWARM_LAB
 from swarm.errors import SwarmError
+from swarmctl.cli.groups import Group
 from swarmctl.cli.options import command_argument, flag, option
 from swarmctl.cli.output import columns, print_list
 from swarmctl.cli.progress import ProgressLine
@@ -46,7 +47,7 @@ def _interruptible() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-@click.group()
+@click.group(cls=Group)
 @option("--name", "Name of the lab, if you need several", envvar=SWARM_LAB)
 @click.pass_context
 def lab(ctx: click.Context, name: str) -> None:
@@ -251,7 +252,7 @@ def readdress(name: str, host: str, number: int | None) -> None:
     click.echo(f"{host} now has the address {Lab(name).readdress(host, number).address}.")
 
 
-@lab.group()
+@lab.group(cls=Group)
 def host() -> None:
     """Manage hosts without a daemon, for a Docker engine or an external client."""
 

@@ -79,7 +79,13 @@ def network() -> None:
 @repeatable("--route", "Route a prefix through a container or service", "'PREFIX via NAME'")
 @pass_api
 def create(api: Api, name: str, **flags: Any) -> None:
-    """Create a network."""
+    """Create a network.
+
+    \b
+    Examples:
+      swarm network create --attachable blue
+      swarm network create --opt encrypted --subnet 10.9.0.0/24 private
+    """  # noqa: D301
     options = _driver_options(flags)
     policy = {"overswarm.policy": flags["policy"]} if flags["policy"] else {}
     spec = {

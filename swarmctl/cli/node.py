@@ -85,7 +85,12 @@ def update(api: Api, name: str, dry_run: bool, yes: bool, **changes: Any) -> Non
     """Update a node.
 
     A drain first warns about the services that have data on the node.
-    """
+
+    \b
+    Examples:
+      swarm node update --availability drain --dry-run w1
+      swarm node update --label-add zone=a w1
+    """  # noqa: D301
     if changes["availability"] == "drain":
         node_id = find_node(api, name)["ID"]
         node_drain.warn(api, node_id, pauses=not (yes or dry_run))

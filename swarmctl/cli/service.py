@@ -72,7 +72,12 @@ def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool)
 @wait_options
 @pass_api
 def scale(api: Api, targets: tuple[str, ...], wait: bool, quiet: bool) -> int:
-    """Scale one or more replicated services."""
+    """Scale one or more replicated services.
+
+    \b
+    Example:
+      swarm service scale shop_web=5
+    """  # noqa: D301
     for target in targets:
         replicas = target.partition("=")[2]
         if not replicas.isascii() or not replicas.isdigit():

@@ -11,6 +11,8 @@ import click
 from swarm.errors import NotFoundError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.device_flags import device_options
+from swarmctl.cli.help import SectionedCommand
+from swarmctl.cli.image_hint import looks_like_image
 from swarmctl.cli.label_flags import label_options
 from swarmctl.cli.options import (
     COUNT,
@@ -33,6 +35,18 @@ from swarmctl.cli.service_values import Json, words
 from swarmctl.cli.service_wait import wait_options, wait_until_converged
 
 _LOCAL_NETWORKS: Final = frozenset({"host", "bridge"})
+_HEADINGS: Final = {
+    "Service": "name image args mode replicas label* with-registry-auth force rollback detach quiet",
+    "Container": "env* entrypoint workdir hostname container-label* init tty stop-* log-*",
+    "Networking": "publish* network* endpoint-mode vip slot-address* srv* discovery dns* host*",
+    "Storage": "mount* sticky secret* config*",
+    "Placement": "constraint* placement-pref* replicas-max-per-node",
+    "Resources": "limit-* reserve-* generic-resource* device* ulimit* oom-score-adj sysctl*",
+    "Health and restarts": "health-* no-healthcheck restart-*",
+    "Updates and rollbacks": "update-* rollback-*",
+    "Jobs": "schedule* max-concurrent",
+    "Security": "allow* outbound* user group* read-only cap-* privileged",
+}
 
 
 def _options(*, for_update: bool) -> list[Any]:
@@ -83,7 +97,7 @@ def _collection_options(*, for_update: bool) -> Iterator[Any]:
             yield repeatable(collection.names, f"Add {noun}", metavar)
 
 
-@click.command()
+@click.command(cls=SectionedCommand, headings=_HEADINGS)
 @click.argument("command", metavar="[--] [COMMAND [ARG...]]", nargs=-1)
 @option("--name", "Service name (default: the name of the command or image)")
 @option("--image", "Image to run")
@@ -97,18 +111,29 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
 
     With --image, tasks are containers of Docker or Podman, and COMMAND replaces the command of the image. Without it,
     tasks run COMMAND from the files of their node.
-    """
+
+    \b
+    Examples:
+      swarm service create --name web --replicas 3 -p 8080:80 --image nginx
+      swarm service create --name files -p 8000:8000 -- python3 -m http.server
+    """  # noqa: D301
     flags = _by_option(values)
     spec = new_spec(command, flags, partial(_resolve, api))
     answer = api.call("POST", "/services/create", spec, _credentials(spec, flags))
     print_warnings(answer)
     service_id = answer["ID"]
+    if not flags["--image"] and looks_like_image(command[0]):
+        print_warning(
+            f"the service runs the nodes' program {command[0]}, which this host does not have."
+            f" If you meant the image, run 'swarm service rm {spec['Name']}',"
+            f" and create it again with --image {command[0]}"
+        )
     click.echo(service_id)
     if wait:
         wait_until_converged(api, service_id, quiet=quiet)
 
 
-@click.command()
+@click.command(cls=SectionedCommand, headings=_HEADINGS)
 @click.argument("name", metavar="SERVICE")
 @option("--image", "Image to run", callback=lambda _ctx, _param, image: image or None)
 @option(
@@ -128,7 +153,11 @@ def update(
     """Update a service.
 
     Without options, it resumes a paused update, or runs a job again.
-    """
+
+    \b
+    Example:
+      swarm service update --image nginx:1.28 --update-order start-first web
+    """  # noqa: D301
     flags = _by_option(values)
     if rollback:
         for each in (key for key, value in flags.items() if is_given(value)):

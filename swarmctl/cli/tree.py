@@ -55,6 +55,14 @@ _COMMANDS: Final = {
     "update": "swarmctl.cli.settings:update",
 }
 
+_HEADINGS: Final = {
+    "Common commands": "stack service migrate init join doctor",
+    "Management commands": "node network secret config policy",
+    "Troubleshooting commands": "info ui trace connectivity flows endpoints gossip",
+    "Swarm commands": "join-token leave update backup restore unlock* ca client-cert rotate-keys",
+    "Commands for containers without an image": "run exec ps logs stop rm attach detach",
+}
+
 _CONTEXT_SETTINGS: Final = {
     "help_option_names": ["-h", "--help"],
     "show_default": True,
@@ -138,7 +146,7 @@ def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
         ctx.exit()
 
 
-@click.command(cls=_Root, lazy=_COMMANDS, context_settings=_CONTEXT_SETTINGS)
+@click.command(cls=_Root, lazy=_COMMANDS, headings=_HEADINGS, context_settings=_CONTEXT_SETTINGS)
 @option(
     "--host",
     "Daemon socket to connect to (default: $SWARM_HOST)",
@@ -154,16 +162,18 @@ def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
 )
 @click.pass_context
 def swarm(ctx: click.Context, host: str | None) -> None:
-    """Connect containers on several hosts through private networks.
+    """Overswarm runs services on a cluster of hosts, and connects their containers.
 
-    To get started, run 'swarm daemon' on every host, 'swarm init' on the first one, and the 'swarm join'
-    command that it prints on the others. Then create a network with 'swarm network create --attachable NAME'
-    and run containers on any host with 'swarm run --network NAME -- COMMAND'.
-
-    To try it on one machine, run 'swarm lab up'.
+    \b
+    To get started:
+      swarm init                            # prints the join command
+      swarm stack deploy -c stack.yml shop  # deploys an application
+      swarm migrate check                   # if you run Docker Swarm today
+      swarm lab up                          # a trial cluster on this machine
 
     Commands for the swarm follow Docker's names and options. For images, volumes and everything else, use the docker command.
-    """
+    The packages install the manual in /usr/share/doc/overswarm/docs.
+    """  # noqa: D301
     ctx.obj = host
 
 
