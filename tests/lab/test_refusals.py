@@ -166,6 +166,8 @@ def test_container_refusals(cluster: Cluster) -> None:
     missing = cluster.attempt("w1", "run", "--rm", "--", "/no/such/command")
     assert missing.returncode == 127
     assert "/no/such/command" in missing.stderr
+    image = cluster.attempt("w1", "run", "--rm", "nginx:1")
+    assert (image.returncode, "use: docker run nginx:1" in image.stderr) == (127, True)
     assert cluster.attempt("w1", "run", "--rm", "--", "sh", "-c", "exit 7").returncode == 7
     assert "ghost" in cluster.refused("w1", "exec", "ghost", "true", status=125)
     assert "ghost" in cluster.refused("w1", "rm", "ghost")

@@ -214,6 +214,7 @@ async def test_refusals_are_one_line(
 
 IDLE = "service create --replicas 0"
 ACCEPTED = (
+    (f"{IDLE} nginx:1", "create it again with --image nginx:1"),
     (f"{IDLE} --constraint node.labels.city==München true", ""),
     (f"{IDLE} --constraint node.labels.example.org/a==b@c true", ""),
     (f"{IDLE} --reserve-memory 1m --reserve-cpu 0.0001 --limit-cpu 0.0001 true", ""),
