@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # package.sh [DIRECTORY]: build the packages, and print their paths. All have the same files, which include a Python.
+# SHA256SUMS in that directory lists all its packages of this version.
 #
 # FORMATS      some of "deb rpm tar" (default: deb, so that scripts get one path)
 # ARCH         x86_64 or aarch64 (default: this machine's); nothing that is built for it runs during the build
@@ -99,7 +100,9 @@ add_shared_files() {
   ln -s ../lib/overswarm/bin/swarm "$root/usr/bin/swarm"
   install -Dm644 -t "$root/usr/lib/systemd/system" deploy/systemd/*
   sed -i "s#/usr/local/bin/swarm#/usr/bin/swarm#" "$root/usr/lib/systemd/system/swarm.service"
-  install -Dm644 -t "$share/doc/overswarm" README.md CHANGELOG.md LICENSE
+  # With the paths of the source tree, so that the links between the pages work.
+  find ./*.md LICENSE docs deploy/{examples,monitoring} -name __pycache__ -prune \
+    -o -type f -exec install -Dm644 {} "$share/doc/overswarm/{}" \;
   "${with_overswarm[@]}" -m swarmctl.cli.main completion bash > "$share/bash-completion/completions/swarm"
   "${with_overswarm[@]}" -m swarmctl.cli.main completion fish > "$share/fish/vendor_completions.d/swarm.fish"
   "${with_overswarm[@]}" -m swarmctl.cli.main completion zsh | tee "$share/zsh/site-functions/_swarm" > "$share/zsh/vendor-completions/_swarm"
@@ -125,7 +128,7 @@ build_deb() {
 }
 
 build_rpm() {
-  { cat "$tree/FILES"; echo "%dir /usr/share/doc/overswarm"; echo $home; } > "$work/files"
+  { cat "$tree/FILES"; find "$root/usr/share/doc" -mindepth 1 -type d -printf '%%dir /usr/share/doc/%P\n'; echo $home; } > "$work/files"
   cp -al "$root" "$work/buildroot"  # rpmbuild deletes it
   rpmbuild -bb --quiet --target "$arch-linux" --buildroot "$work/buildroot" --dbpath "$work/rpmdb" --define "_topdir $work/rpm" \
     --define "_rpmdir $output" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' \
@@ -151,3 +154,4 @@ add_shared_files
 "$python" -B deploy/packaging/portability.py "$tree"
 mkdir -p "$output"
 for format in $formats; do "build_$format"; done
+(cd "$output" && sha256sum overswarm[-_]"$version"[-_]*.* > SHA256SUMS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import re
 from dataclasses import dataclass
 
@@ -102,6 +103,8 @@ def test_the_image_is_built_and_restarts_under_traffic(image_run):
 def test_a_package_is_installed_upgraded_and_removed(kind, package, host):
     (file,) = package.parent.glob(f"*.{kind.suffix}")
     assert file.stat().st_size < 60_000_000
+    checksum = hashlib.sha256(file.read_bytes()).hexdigest()
+    assert f"{checksum}  {file.name}\n" in package.with_name("SHA256SUMS").read_text()
     with contextlib.ExitStack() as stack:
         stack.callback(host.attempt, kind.purge)
         stack.callback(host.attempt, kind.remove)
@@ -133,6 +136,8 @@ def assert_started(host):
 def assert_documented(host):
     host.run("systemd-analyze verify swarm.service swarm.socket")
     assert "Initialize a swarm" in host.run("man -P cat swarm-init")
+    documents = "docs/README.md deploy/examples/shop/stack.yml deploy/monitoring/alerts.yml"
+    host.run(f"cd /usr/share/doc/overswarm && ls {documents}")
     bash = r"""
         . /usr/share/bash-completion/completions/swarm; COMP_WORDS=(swarm netw); COMP_CWORD=1
         $(complete -p swarm | sed "s/.*-F \([^ ]*\).*/\1/") swarm; echo ${COMPREPLY[*]}"""
