@@ -30,6 +30,7 @@ from manager.store import StoreObject, TableId, View, holds_addresses, vnis_of
 from manager.store.log_format import FORMAT, read_object
 from manager.store.state import StoreState
 from manager.store.undo import UndoLog
+from swarm import policy
 from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import backup_pb2, store_pb2
@@ -236,6 +237,7 @@ class _Conversion:
             for config in message.ipam.configs:  # Docker keeps host bits, as in 10.5.0.1/24
                 masked = canonical_subnet(IPAMConfig(subnet=config.subnet, range=config.range))
                 config.subnet, config.range = masked.subnet, masked.range
+            self._postpone_policy(message)
             self._add(TableId.NETWORK, message, self._check_network)
             return
         self._note(
@@ -246,6 +248,26 @@ class _Conversion:
             "Docker has not allocated it, usually because its subnet overlaps another; it is left out",
             "create it again with a free subnet",
         )
+
+    def _postpone_policy(self, message: objects_pb2.Network) -> None:
+        """Docker has ignored the label. Enforcing it would cut off the containers on its nodes."""
+        annotations = message.spec.annotations
+        if policy.mode_of(annotations.labels) is policy.Mode.ENFORCE and any(
+            attachment.network.id == message.id
+            for task in self._messages(TableId.TASK)
+            if task.node_id != self._docker.node_id and not _is_stopping(task)
+            for attachment in task.networks
+        ):
+            annotations.labels[policy.MODE] = policy.Mode.AUDIT.value
+            self._note(
+                Code.DIFFERENT,
+                "network",
+                message.id,
+                annotations.name,
+                "Docker's nodes cannot enforce its policy, so it is only audited",
+                "once all nodes are migrated:"
+                f" swarm network update --policy enforce {annotations.name}",
+            )
 
     def _check_network(self, network: Network) -> None:
         spec, driver = network.spec, network.spec.driver_config

@@ -50,6 +50,15 @@ def test_objects_keep_their_ids_versions_and_addresses():
     assert view.nodes.require("w1").status.state is NodeState.UNKNOWN
 
 
+@pytest.mark.parametrize(("node_id", "mode"), [("m1", "enforce"), ("w1", "audit")])
+def test_a_policy_does_not_cut_off_the_tasks_on_dockers_nodes(node_id, mode):
+    blue, web = network("blue", 5), service("web", "blue")
+    blue.spec.annotations.labels["overswarm.policy"] = "enforce"
+    result = converted(blue, web, task(web, node_id=node_id, on=(blue, "10.5.0.9/16")))
+    assert result.view.networks.require("blue").spec.annotations.labels["overswarm.policy"] == mode
+    assert any(finding.kind == "network" for finding in result.findings) == (mode == "audit")
+
+
 def test_running_tasks_stay_although_their_slots_have_gaps_and_their_spec_is_older():
     web = service("web", replicated={"replicas": 2})
     tasks = [task(web, 2), task(web, 5)]
