@@ -7,19 +7,26 @@ The old one is deleted last, because only it knows the names of the task's anony
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from functools import cached_property
+from typing import Any, Final
 
 from agent.runtime.spec import State
-from agent.tasks.container import Observed
+from agent.supervision import first_of
+from agent.tasks.container import Observed, ResumeAgainError
 from agent.tasks.image import CREATE_TIMEOUT, NOT_FOUND, ImageContainer
 from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.task import TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import REPLACE_SUFFIX
-from swarm.docker.client import EngineError
-from swarm.model import TaskState
+from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX
+from swarm.docker.client import Engine, EngineError
+from swarm.errors import SwarmError
+from swarm.model import NodeRole, TaskState
+
+ROLE_POLL: Final = 0.5
+"""Seconds between attempts to reach the manager of a node that has just been promoted."""
 
 
 class AdoptedContainer(ImageContainer):
@@ -28,6 +35,10 @@ class AdoptedContainer(ImageContainer):
     _was_healthy = False
     _is_outdated = False
     _spare_id = ""  # during a replacement: the new container until it has run, then the old one
+
+    @cached_property
+    def _postponed(self) -> asyncio.Event:
+        return asyncio.Event()
 
     def _recognize(self, containers: Sequence[Mapping[str, Any]]) -> None:
         outdated = [listed for listed in containers if listed["Names"][0].endswith(REPLACE_SUFFIX)]
@@ -54,9 +65,40 @@ class AdoptedContainer(ImageContainer):
             await self._reconnect()
         elif is_running:
             await super().resume()
-        if self._is_outdated:
-            await self._replace()
+        if self._is_outdated and self._task.desired_state <= TaskState.RUNNING:
+            if self._spare_id or await self._has_final_role():
+                await self._replace()
+            else:
+                self._postponed.set()
         await self._delete_spare()
+
+    async def guard(self) -> None:
+        await first_of(super().guard(), self._await_replacement())
+        raise ResumeAgainError
+
+    async def _await_replacement(self) -> None:
+        await self._postponed.wait()
+        while not await self._has_final_role():
+            await self._host.session.changes.changed(ROLE_POLL)
+
+    async def _has_final_role(self) -> bool:
+        """Return whether our socket serves what it is going to.
+
+        A proxy on a demoted manager keeps the routes that it has, but a new one would have none.
+        """
+        node = self._host.session.node
+        if node is None or FORMER_MANAGER_LABEL in node.spec.annotations.labels:
+            return False
+        if node.spec.desired_role is NodeRole.WORKER:
+            return True
+        api = Engine(self._host.settings.run_dir / DOCKER_SOCKET)
+        try:
+            await api.call("GET", f"/nodes/{node.id}")
+        except SwarmError:
+            return False
+        finally:
+            await api.close()
+        return True
 
     async def _reconnect(self) -> None:
         self._wiring.is_adopted = True

@@ -16,7 +16,8 @@ from manager.rpc.requests import StoreClient
 from manager.store import Transaction
 from swarm.api import codec
 from swarm.api.overswarm.v1 import migration_pb2 as pb
-from swarm.model import EncryptionKey
+from swarm.contract import FORMER_MANAGER_LABEL
+from swarm.model import EncryptionKey, NodeRole
 
 
 class NodeMove:
@@ -30,7 +31,11 @@ class NodeMove:
         self, request: pb.InspectSelfRequest, caller: Caller
     ) -> pb.InspectSelfResponse:
         view, node_id = await self._client.read(), caller.node_id
+        spec = view.nodes.require(node_id).spec
+        is_promoted = spec.desired_role is NodeRole.MANAGER
         return pb.InspectSelfResponse(
+            awaits_promotion=FORMER_MANAGER_LABEL in spec.annotations.labels and not is_promoted,
+            is_promoted=is_promoted,
             running=running_counts(view, node_id, request.service_ids),
             drain_risks=[*stranded_data(view, node_id), *never_replaced(view, node_id)],
         )

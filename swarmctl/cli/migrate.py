@@ -1,4 +1,4 @@
-"""``swarm migrate``, ``swarm migrate check`` and ``swarm migrate undo``."""
+"""``swarm migrate``, with ``check``, ``status`` and ``undo``."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Journal, Record
 from swarmctl.migrate.plan import announce, make_plan
+from swarmctl.migrate.status import host_status
 from swarmctl.migrate.undo import undo as undo_migration
 from swarmctl.migrate.verify import DiffersError
 
@@ -42,8 +43,11 @@ DIFFERS: Final = 4
 
 SHOWN_STEPS: Final = 12
 
+_ENGINE: Final = option(
+    "--engine", "Docker socket (default: the one that the daemon uses)", metavar="PATH"
+)
 _COMMON: Final = (
-    option("--engine", "Docker socket (default: the one that the daemon uses)", metavar="PATH"),
+    _ENGINE,
     option(
         "--unlock-key-file, key_file",
         "File with the unlock key of a swarm with autolock, or '-' (default: ask for it)",
@@ -55,6 +59,9 @@ _COMMON: Final = (
 _DRAIN: Final = flag("--drain", "Replace this host's tasks instead of keeping them running")
 _FORCE: Final = flag("--force", "Drain although tasks may lose their data or have no replacement")
 _ACCEPT: Final = flag("--accept", "Finish although containers or services differ from before")
+_FORMAT: Final = option(
+    "-f, --format, form", "Output format", type=click.Choice(["text", "json"]), default="text"
+)
 _TIMEOUT: Final = option(
     "--timeout",
     "Seconds that each step may take",
@@ -96,6 +103,12 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **fla
                 f"This node ({record.node_id}) now runs on the Swarm daemon.\n"
                 "To see which steps are left, run 'swarm migrate' on the host that took the swarm over."
             )
+            if host.journal.load_plan().awaits_promotion:
+                click.echo(
+                    "\nContainers with Docker's socket see no changes until this node is a manager"
+                    f" again. Next:\n\n  on a manager: swarm node promote {record.node_id}\n"
+                    "  on this host: swarm migrate"
+                )
             return 0
         click.echo(f"The swarm runs on Overswarm, with this node ({record.node_id}) as a manager.")
         _print_steps(forward.next_steps(host.daemon.nodes(), record))
@@ -111,7 +124,7 @@ def migrate(ctx: click.Context, /, drain: bool, force: bool, accept: bool, **fla
     default=None,
     show_default=False,
 )
-@option("-f, --format, form", "Output format", type=click.Choice(["text", "json"]), default="text")
+@_FORMAT
 @click.pass_obj
 def check(
     daemon: str | None,
@@ -132,17 +145,16 @@ def check(
     else:
         _require_root()
         docker = Docker(engine or _engine_of(daemon))
-
-        def fetch_key() -> str:
-            return str(docker.call("GET", "/swarm/unlockkey")["UnlockKey"])
-
         journal, swarm = Journal(docker.root()), docker.swarm()
-        if (record := journal.load()) is not None and (record.undoing or journal.aside.exists()):
+        record = journal.load()
+        if record and not record.is_obsolete(swarm) and (record.undoing or journal.aside.exists()):
             raise PreconditionError(_progress_of(record))
         require_active(swarm)
         plan = make_plan(docker, drain=drain)
         if swarm["ControlAvailable"]:
-            report = check_swarm(docker, ask_key if key_file else fetch_key, plan, force=force)
+            report = check_swarm(
+                docker, ask_key if key_file else docker.unlock_key, plan, force=force
+            )
         else:
             risks = worker.check(journal, worker.manager_addresses(swarm), plan, force=force)
             report = {"Ready": True, "Findings": [], "Plan": [*announce(plan), *risks]}
@@ -150,6 +162,26 @@ def check(
         click.echo(json.dumps(report, indent=2))
     else:
         _print_report(report, drain=drain)
+    return 0 if report["Ready"] else NOT_READY
+
+
+@migrate.command()
+@add_options((_ENGINE, _DRAIN, _FORMAT))
+@click.pass_obj
+def status(daemon: str | None, engine: str, drain: bool, form: str) -> int:
+    """Show how far this host's migration is, and what would stop it. Nothing is changed.
+
+    Unlike 'check', this works on every node before the takeover, and after a migration.
+    The exit status is 2 if there are errors to resolve.
+    """
+    _require_root()
+    report = host_status(Docker(engine or _engine_of(daemon)), drain=drain)
+    if form == "json":
+        click.echo(json.dumps(report, indent=2))
+    else:
+        _print_findings(report)
+        for key in ("NodeID", "TakesOver", "Ready", "Started", "Finished"):
+            click.echo(printable(f"{key}: {str(report[key]).lower()}"))
     return 0 if report["Ready"] else NOT_READY
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from swarm.contract import REPLACE_SUFFIX
 from swarm.docker.client import EngineError
+from swarm.errors import DeadlineError
 from swarmctl.migrate import leftovers
 from swarmctl.migrate.dockerd import Config, Dockerd
 from swarmctl.migrate.host import Host
@@ -15,24 +18,22 @@ from swarmctl.migrate.journal import Plan, Record
 POLL_SECONDS: Final = 0.02
 """The containers are off their networks meanwhile."""
 
+SETTLE_SECONDS: Final = 3.0
+"""The gateway endpoint of a container that starts or stops is briefly without an owner, too."""
+
 
 def kill_engine(host: Host, record: Record, config: Config) -> None:
     """End Docker's swarm mode, unless that is done. Its files do not change after this."""
     # In this order, because Docker does not start with both live-restore and a swarm.
     if host.move_files_aside(record):
-        dockerd = Dockerd(host.docker)
         config.set_live_restore(value=True)
-        dockerd.restart(lambda pending: host.wait(pending, pause=POLL_SECONDS))
+        _restart_engine(host)
 
 
 def release_containers(host: Host, plan: Plan) -> None:
     """Wait for Docker, and free the tasks' containers from what is left of its overlay networks."""
     docker = host.docker
-
-    def starting() -> str:
-        return "" if docker.answers() else "Docker to start"
-
-    host.wait(starting, pause=POLL_SECONDS)
+    _await_engine(host)
     dockerd = Dockerd(docker)
     known = {each["Name"] for each in docker.call("GET", "/networks") if each["Scope"] == "local"}
     running = docker.call("GET", "/containers/json")
@@ -51,6 +52,51 @@ def release_containers(host: Host, plan: Plan) -> None:
         if task.has_socket and f"/{task.name}" in names.get(task.id, ()):
             query = {"name": task.name + REPLACE_SUFFIX}
             docker.call("POST", f"/containers/{task.id}/rename", query=query)
+
+
+def free_leaked_ports(host: Host, plan: Plan, config: Config) -> None:
+    """Restart Docker once more if a container with host ports ended while it had no network.
+
+    Docker then keeps the container's gateway endpoint, and nothing else frees its ports.
+    """
+    publishers = {container.id for container in plan.before.containers if container.ports}
+
+    def unconnected() -> str:
+        names = [
+            container["Names"][0].lstrip("/")
+            for container in host.docker.call("GET", "/containers/json")
+            if container["Id"] in publishers and not container["NetworkSettings"]["Networks"]
+        ]
+        return f"{', '.join(sorted(names))} to be connected" if names else ""
+
+    with contextlib.suppress(DeadlineError):  # the comparison reports it
+        host.wait(unconnected)
+    if publishers and (leaked := _unowned_gateways(host)):
+        time.sleep(SETTLE_SECONDS)
+        if leaked := leaked & _unowned_gateways(host):
+            host.progress.step("Restarting Docker, which has kept the ports of a stopped container")
+            for name in leaked:  # else the new engine would bind their ports again
+                host.docker.disconnect(name, "docker_gwbridge")
+            config.set_live_restore(value=True)
+            _restart_engine(host)
+            _await_engine(host)
+
+
+def _unowned_gateways(host: Host) -> set[str]:
+    with contextlib.suppress(EngineError):  # there is no such network
+        endpoints = host.docker.call("GET", "/networks/docker_gwbridge")["Containers"]
+        return {
+            endpoint["Name"] for owner, endpoint in endpoints.items() if owner.startswith("ep-")
+        }
+    return set()
+
+
+def _restart_engine(host: Host) -> None:
+    Dockerd(host.docker).restart(lambda pending: host.wait(pending, pause=POLL_SECONDS))
+
+
+def _await_engine(host: Host) -> None:
+    host.wait(lambda: "" if host.docker.answers() else "Docker to start", pause=POLL_SECONDS)
 
 
 def restore_config(host: Host, config: Config) -> None:

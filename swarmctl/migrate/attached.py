@@ -1,16 +1,19 @@
-"""Standalone containers on overlay networks, which are connected again after a migration or an undo."""
+"""Connects standalone containers again to the networks that a migration or an undo takes away."""
 
 from __future__ import annotations
 
+import ipaddress
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import DERIVED_MAC_OPTION
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, HostError
 from swarm.files import read_json
+from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import TASK_LABEL
 from swarmctl.migrate.journal import Record
@@ -24,26 +27,46 @@ _SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority"
 _OVERLAY_DRIVERS: Final = frozenset({"overlay", "overswarm"})
 
 
+def dropped_on_leave(docker: Docker) -> set[str]:
+    """Name the local networks from which ``docker swarm leave`` disconnects all containers.
+
+    It takes every attachable network for a swarm's, and Compose 1 makes its bridges attachable.
+    """
+    return {
+        network["Name"]
+        for network in docker.call("GET", "/networks")
+        if network["Attachable"]
+        and network["Scope"] == "local"
+        and network["Driver"] not in _OVERLAY_DRIVERS
+    }
+
+
 def remember(host: Host, record: Record) -> None:
     """Add the connections of running and stopped containers to the record."""
     networks = host.docker.call("GET", "/networks")
     others = {each["Name"] for each in networks if each["Driver"] not in _OVERLAY_DRIVERS}
+    overlays = {network["Name"] for network in networks if network["Driver"] == "overlay"}
+    dropped = dropped_on_leave(host.docker)
     found = {(each["Container"], each["Network"]): each for each in record.attached}
     for container in host.docker.containers(stopped=True):
         if TASK_LABEL in (container["Config"]["Labels"] or {}):
             continue
         name = container["Name"].lstrip("/")
         for network, endpoint in (container["NetworkSettings"]["Networks"] or {}).items():
-            if network in others or network == "default":
+            is_dropped = network in dropped and container["State"]["Running"]
+            if (network in others and not is_dropped) or network == "default":
                 continue
             settings = {key: endpoint.get(key) for key in _SETTINGS}
             if _is_dynamic(host, container["Id"], network):
                 settings["IPAMConfig"] = None
+            if network in overlays and endpoint["IPAddress"]:
+                _keep_mac(settings, endpoint)
             found[name, network] = {
                 "Network": network,
                 "Container": name,
                 "EndpointConfig": settings,
                 "NetworkID": endpoint["NetworkID"],
+                "IsLocal": is_dropped,
                 "Addresses": list(
                     filter(None, map(endpoint.get, ("IPAddress", "GlobalIPv6Address")))
                 ),
@@ -57,8 +80,8 @@ def reconnect(host: Host, record: Record) -> None:
     Those that fail stay in the record, for the next run.
     """
     by_network = defaultdict(list)
-    for each in record.attached:
-        by_network[each["Network"]].append(each)
+    for connection in sorted(record.attached, key=_address_order):
+        by_network[connection["Network"]].append(connection)
 
     def connect_all(connections: list[dict[str, Any]]) -> list[dict[str, Any]]:
         failed = []
@@ -79,6 +102,20 @@ def reconnect(host: Host, record: Record) -> None:
     host.journal.save(record)
 
 
+def _keep_mac(settings: dict[str, Any], endpoint: dict[str, Any]) -> None:
+    """A derived address must not be fixed: the IP address may go to another container later."""
+    derived = "02:42:" + ipaddress.ip_address(endpoint["IPAddress"]).packed.hex(":")
+    if endpoint["MacAddress"] == derived:
+        settings["DriverOpts"] = {**(settings["DriverOpts"] or {}), DERIVED_MAC_OPTION: "true"}
+    else:
+        settings["MacAddress"] = endpoint["MacAddress"]
+
+
+def _address_order(connection: dict[str, Any]) -> list[int]:
+    """Docker gives out the lowest free address of a local network."""
+    return [int(ipaddress.ip_address(address)) for address in connection.get("Addresses", ())]
+
+
 def _is_dynamic(host: Host, container_id: str, network: str) -> bool:
     """In swarm mode, Docker's API shows an address that the managers chose like one from ``--ip``."""
     try:
@@ -90,7 +127,7 @@ def _is_dynamic(host: Host, container_id: str, network: str) -> bool:
 
 def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
     docker, network, name = host.docker, connection["Network"], connection["Container"]
-    settings = connection["EndpointConfig"]
+    settings, is_local = connection["EndpointConfig"], connection.get("IsLocal", False)
     try:
         container = docker.call("GET", f"/containers/{name}/json")
     except EngineError as error:
@@ -100,10 +137,10 @@ def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
     if endpoint := (container["NetworkSettings"]["Networks"] or {}).get(network):
         has_aliases = set(settings["Aliases"] or ()) <= set(endpoint.get("Aliases") or ())
         is_current = endpoint["NetworkID"] != connection.get("NetworkID")
-        if endpoint["EndpointID"] and has_aliases and is_current:
+        if is_local or (endpoint["EndpointID"] and has_aliases and is_current):
             return ""
         docker.disconnect(name, network)
-    if is_ours and container["State"]["Running"]:
+    if is_ours and not is_local and container["State"]["Running"]:
         if all(each["Name"] != network for each in docker.call("GET", "/networks")):
             return f"the network {network}"
         if addresses := connection.get("Addresses"):

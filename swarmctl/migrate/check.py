@@ -50,17 +50,28 @@ def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force
     findings = [each for each in report["Findings"] if each["Code"] != LOCAL_TASKS]
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
-    if plan.obstacles:
-        problem = f"this host's tasks cannot keep running, because {'; '.join(plan.obstacles)}"
-        advice = "change that, use another manager, or add --drain to restart them"
-        findings.append(_finding(LOCAL_TASKS, own, problem, advice))
+    findings += _host_findings(own, plan, directory)
     for problem in report["StrandedByDrain"] if plan.drains else ():
         advice = "leave out --drain, or constrain the service to this node; --force accepts it"
         severity = "warning" if force else "error"
         findings.append(_finding("local-data", own, problem, advice) | {"Severity": severity})
-    if problem := immovable(directory):
-        findings.append(_finding("mount-point", own, problem, MOUNT_ADVICE))
     return _concluded(report | {"Findings": findings, "Plan": list(announce(plan))})
+
+
+def check_host(docker: Docker, plan: Plan) -> Report:
+    """Check only what concerns this host, which needs no manager."""
+    info = docker.call("GET", "/info")
+    own = {"ID": info["Swarm"]["NodeID"], "Description": {"Hostname": info["Name"]}}
+    findings = list(_host_findings(own, plan, docker.root() / SWARM_DIR))
+    return _concluded({"Findings": findings, "Plan": list(announce(plan))})
+
+
+def _host_findings(own: dict[str, Any], plan: Plan, directory: Path) -> Iterator[dict[str, str]]:
+    if plan.obstacles:
+        problem = f"this host's tasks cannot keep running, because {'; '.join(plan.obstacles)}"
+        yield _finding(LOCAL_TASKS, own, problem, "change that, or add --drain to restart them")
+    if problem := immovable(directory):
+        yield _finding("mount-point", own, problem, MOUNT_ADVICE)
 
 
 def immovable(directory: Path) -> str:

@@ -87,6 +87,9 @@ class Docker:
         swarm: dict[str, Any] = self.call("GET", "/info").get("Swarm") or {}
         return {"LocalNodeState": "inactive", "NodeID": "", "ControlAvailable": False, **swarm}
 
+    def unlock_key(self) -> str:
+        return str(self.call("GET", "/swarm/unlockkey")["UnlockKey"])
+
     def nodes(self) -> list[dict[str, Any]]:
         nodes: list[dict[str, Any]] = self.call("GET", "/nodes")
         return nodes

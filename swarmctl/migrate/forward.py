@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -14,7 +15,7 @@ from swarmctl.migrate.check import require_active
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import Promise
 from swarmctl.migrate.journal import Plan, Record
-from swarmctl.migrate.plan import announce, make_plan, with_open_ports
+from swarmctl.migrate.plan import announce, make_plan, with_answers
 from swarmctl.migrate.verify import verify
 
 UNFINISHED: Final = (
@@ -37,6 +38,12 @@ def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Re
         DiffersError: the host is migrated, but not everything runs as before.
     """
     record = host.journal.load()
+    if record and record.is_obsolete(host.docker.swarm()) and not host.daemon.info().node_id:
+        if kept := host.journal.retire():
+            host.progress.warn(
+                f"{kept} has the keys of an earlier swarm: delete it if that is gone"
+            )
+        record = None
     if record is not None and record.undoing:
         raise PreconditionError(UNDOING)
     if record is None or not host.journal.aside.exists():
@@ -53,11 +60,15 @@ def migrate(host: Host, *, drain: bool, force: bool, accept: bool = False) -> Re
         _finish(host, record, plan)
         if not accept:
             promise = Promise.ADOPT if plan.adopts else Promise.DRAIN
+            if plan.awaits_promotion:
+                promise = Promise.AWAIT_PROMOTION
             ask_manager = partial(takeover.tasks, host, record)
             ask_as_worker = partial(worker.tasks, host.journal, record, plan.before)
             verify(host, plan.before, promise, ask_manager if record.manager else ask_as_worker)
         record.finished = True
         host.journal.save(record)
+    if plan.awaits_promotion and not worker.awaits_promotion(host, record):
+        _renew_socket_holders(host, plan, accept=accept)
     return record
 
 
@@ -100,7 +111,7 @@ def _prepare(host: Host, earlier: Record | None, *, drain: bool, force: bool) ->
         record.managers = worker.manager_addresses(swarm)
         for risk in worker.check(host.journal, record.managers, plan, force=force):
             host.progress.warn(risk)
-    plan.before = with_open_ports(plan, swarm)
+    plan.before = with_answers(host.docker, plan, swarm["NodeAddr"])
     if earlier is not None and earlier.node_id == record.node_id:
         # Docker no longer knows what an interrupted attempt has changed.
         record.availability, record.demoted = earlier.availability, earlier.demoted
@@ -162,7 +173,20 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
     attached.reconnect(host, record)
     host.set_notice("")
     if plan.config is not None:
+        adoption.free_leaked_ports(host, plan, plan.config)
         adoption.restore_config(host, plan.config)
-        adoption.restart_socket_holders(host, plan)
+        if not plan.awaits_promotion:
+            adoption.restart_socket_holders(host, plan)
     if record.manager:
         takeover.finish(host, record)
+
+
+def _renew_socket_holders(host: Host, plan: Plan, *, accept: bool) -> None:
+    """Finish after the promotion. The agent replaces the tasks among them by itself."""
+    adoption.restart_socket_holders(host, plan)
+    if not accept:
+        holders = tuple(container for container in plan.before.containers if container.has_socket)
+        before = replace(plan.before, containers=holders, running={})
+        verify(host, before, Promise.ADOPT, lambda: ({}, {}))
+    plan.awaits_promotion = False
+    host.journal.save_plan(plan)

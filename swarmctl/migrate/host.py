@@ -145,7 +145,8 @@ class Host:
         ):
             raise PreconditionError(
                 "Docker on this host has joined a swarm again since the migration began:"
-                " run 'docker swarm leave' first"
+                " run 'docker swarm leave' first to continue that migration, or move"
+                f" {self.journal.aside} away to migrate the new swarm"
             )
         self.journal.move_aside()
         return active

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import socket
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from swarm.model import Service, Task, TaskState
-from swarm.net.sockets import split_target
 from swarmctl.migrate.docker import Docker
 
 SERVICE_ID_LABEL: Final = "com.docker.swarm.service.id"
 TASK_LABEL: Final = "com.docker.swarm.task.id"
-PROBE_SECONDS: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +26,7 @@ class Container:
         listens: where the fixed TCP ports among them can be reached; without a host, on any address.
         volumes: names of volumes, and sources of other mounts.
         has_socket: it has mounted the engine's socket.
+        netns: the path of its network namespace, below the engine's root.
     """
 
     id: str
@@ -45,6 +42,12 @@ class Container:
     volumes: tuple[str, ...] = ()
     named_volumes: tuple[str, ...] = ()
     has_socket: bool = False
+    netns: str = ""
+
+    @property
+    def key(self) -> str:
+        """Stays the same when a task gets a new container."""
+        return self.task_id or self.id
 
     @property
     def service(self) -> str:
@@ -53,11 +56,22 @@ class Container:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OverlayPath:
+    """From the container with the key ``source`` to the addresses ``peers`` on another node."""
+
+    source: str
+    network: str
+    node: str
+    peers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Inventory:
     """One host and, as far as it may know, its swarm.
 
     Attributes:
-        open_ports: published TCP ports of this host that accept connections.
+        open_ports: published TCP ports that answer: this host's, and the mesh's on other nodes.
+        open_paths: those on which containers on other nodes answer.
         running: the number of running tasks by the name of their service.
         elsewhere: the names of the services of the tasks on other nodes, by task id.
         plain_docker: what ``docker`` without options sees: ``manager``, ``worker`` or nothing.
@@ -65,6 +79,7 @@ class Inventory:
 
     containers: tuple[Container, ...] = ()
     open_ports: tuple[str, ...] = ()
+    open_paths: tuple[OverlayPath, ...] = ()
     running: Mapping[str, int] = field(default_factory=dict)
     elsewhere: Mapping[str, str] = field(default_factory=dict)
     plain_docker: str = ""
@@ -79,6 +94,8 @@ class Promise(Enum):
 
     ADOPT = auto()
     """They keep running, except for those with the engine's socket."""
+    AWAIT_PROMOTION = auto()
+    """Those with the socket keep running, too, until the node is a manager again."""
     DRAIN = auto()
     """Tasks are replaced, and the others keep running."""
     RESTART = auto()
@@ -97,21 +114,6 @@ def read_containers(docker: Docker) -> tuple[Container, ...]:
     """Describe the running containers."""
     ingress = {each["Name"] for each in docker.call("GET", "/networks") if each.get("Ingress")}
     return tuple(_container(each, docker, ingress) for each in docker.containers())
-
-
-def open_ports(targets: Iterable[str]) -> tuple[str, ...]:
-    """Return those of this host's ``address:port`` that accept a connection."""
-
-    def is_open(target: str) -> bool:
-        try:
-            socket.create_connection(split_target(target), PROBE_SECONDS).close()
-        except OSError:
-            return False
-        return True
-
-    wanted = sorted(set(targets))
-    with ThreadPoolExecutor(32) as pool:
-        return tuple(each for each, ok in zip(wanted, pool.map(is_open, wanted), strict=True) if ok)
 
 
 def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str, str]]:
@@ -146,10 +148,10 @@ def our_tasks(
 def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Difference]:
     """Return what breaks a promise. Anything additional is no difference."""
     found: list[Difference] = []
-    current = {each.task_id or each.id: each for each in now.containers}
+    current = {container.key: container for container in now.containers}
     for old in before.containers:
-        if not old.task_id or promise is Promise.ADOPT:
-            found += _compare(old, current.get(old.task_id or old.id), promise)
+        if not old.task_id or promise in {Promise.ADOPT, Promise.AWAIT_PROMOTION}:
+            found += _compare(old, current.get(old.key), promise)
     if promise is Promise.RESTART:
         found += _stranded(before, now)
     found += [
@@ -174,6 +176,15 @@ def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Dif
         for target in before.open_ports
         if target not in now.open_ports
     ]
+    found += [
+        Difference(
+            f"{current[path.source].name} no longer reaches {path.network} on the node {path.node}"
+            f" ({', '.join(path.peers)})",
+            "see 'swarm doctor' on a manager, and the firewall between the two hosts",
+        )
+        for path in before.open_paths
+        if path.source in current and path not in now.open_paths
+    ]
     if before.plain_docker and not now.plain_docker:
         repair = "run 'swarm docker-socket on', and restart the daemon"
         found.append(Difference("plain 'docker' does not see the swarm", repair))
@@ -189,7 +200,8 @@ def _compare(old: Container, new: Container | None, promise: Promise) -> Iterato
     restarts = promise is Promise.RESTART or old.has_socket
     if not restarts and (new.id, new.started_at) != (old.id, old.started_at):
         yield Difference(f"{name} has restarted", f"see 'docker logs {name}'", is_final=True)
-    if old.task_id and old.has_socket and (new.id == old.id or not new.is_healthy):
+    is_replaced = old.task_id and old.has_socket and promise is Promise.ADOPT
+    if is_replaced and (new.id == old.id or not new.is_healthy):
         yield Difference(f"{name} has no working replacement yet", start)
     for network, addresses in sorted(old.networks.items()):
         repair = start if old.task_id else f"docker network connect {network} {name}"
@@ -262,6 +274,8 @@ def _container(found: Mapping[str, Any], docker: Docker, ingress: set[str]) -> C
             if each.get("Type") == "volume" and each.get("Source")
         ),
         has_socket=bool(sockets),
+        # Below another root, /var/run would lead back to ours.
+        netns=settings["SandboxKey"].replace("/var/run/", "/run/", 1),
     )
 
 

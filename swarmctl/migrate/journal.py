@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import fcntl
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -58,6 +59,11 @@ class Record:
     inventory: dict[str, Any] = field(default_factory=dict)
     undoing: bool = False
 
+    def is_obsolete(self, swarm: dict[str, Any]) -> bool:
+        """Return whether Docker has entered a swarm since; ``swarm`` is :meth:`Docker.swarm`."""
+        is_going_back = self.undoing and swarm["NodeID"] == self.node_id
+        return self.joined and swarm["LocalNodeState"] == "active" and not is_going_back
+
 
 @dataclass(slots=True, kw_only=True)
 class Plan:
@@ -71,6 +77,7 @@ class Plan:
         obstacles: why they cannot be adopted.
         dependents: units that systemd may restart with Docker.
         redirects_socket: the migration gives Docker's socket to our daemon.
+        awaits_promotion: containers with Docker's socket stay until the node is a manager again.
     """
 
     before: Inventory = field(default_factory=Inventory)
@@ -80,6 +87,7 @@ class Plan:
     obstacles: tuple[str, ...] = ()
     dependents: tuple[str, ...] = ()
     redirects_socket: bool = False
+    awaits_promotion: bool = False
 
     @property
     def adopts(self) -> bool:
@@ -133,6 +141,15 @@ class Journal:
         with _errors(f"remove {self._path}"):
             (self.root / PLAN_FILE).unlink(missing_ok=True)
             self._path.unlink(missing_ok=True)
+
+    def retire(self) -> Path | None:
+        """Make way for another migration; return where the earlier swarm's files are now."""
+        kept = None
+        with _errors(f"rename {self.aside}"):
+            if self.aside.exists():
+                kept = self.aside.rename(f"{self.aside}.{time.strftime('%Y%m%dT%H%M%S')}")
+        self.remove()
+        return kept
 
     def move_aside(self) -> None:
         """Give Docker an empty directory instead of its own, unless that has been done."""

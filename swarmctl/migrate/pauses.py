@@ -30,16 +30,16 @@ def role_bound_services(docker: Docker) -> list[dict[str, Any]]:
 
 
 def pause(host: Host, record: Record, *, everyone: bool) -> None:
-    """Pause the managers that will be demoted if their role matters, or ``everyone`` else."""
-    managers = record.demoted if role_bound_services(host.docker) else []
+    """Mark the managers that will be demoted; pause them if their role matters, or ``everyone``."""
+    role_matters = bool(role_bound_services(host.docker))
     for node in host.docker.nodes():
-        is_manager = node["ID"] in managers
+        is_manager = node["ID"] in record.demoted
         if node["ID"] == record.node_id or not (everyone or is_manager):
             continue
         labels, availability = dict(node["Spec"].get("Labels") or {}), node["Spec"]["Availability"]
         if is_manager:
             labels[FORMER_MANAGER_LABEL] = "true"
-        if availability == "active":
+        if availability == "active" and (everyone or role_matters):
             labels[AVAILABILITY_LABEL], availability = availability, "pause"
         host.wait(partial(_update, host, node["ID"], labels, availability))
 

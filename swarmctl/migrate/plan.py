@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from swarm.errors import HostError
-from swarmctl.migrate import inventory, leftovers, plain_docker
+from swarmctl.migrate import attached, inventory, leftovers, plain_docker, probes
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.dockerd import Dockerd
-from swarmctl.migrate.inventory import Container, Inventory
+from swarmctl.migrate.inventory import Container, Inventory, OverlayPath
 from swarmctl.migrate.journal import Plan
 
 OLDEST_ADOPTED: Final = (20, 10)
@@ -24,7 +25,9 @@ def make_plan(docker: Docker, *, drain: bool) -> Plan:
     containers = inventory.read_containers(docker)
     before = Inventory(containers=containers, plain_docker=plain_docker.sees(docker))
     plan = Plan(before=before, drains=drain, redirects_socket=plain_docker.can_redirect(docker))
-    if before.tasks and not drain:
+    dropped = attached.dropped_on_leave(docker)
+    is_affected = any(dropped & container.networks.keys() for container in containers)
+    if (before.tasks or is_affected) and not drain:
         try:
             dockerd = Dockerd(docker)
             plan.obstacles = (*_obstacles(docker, before), *dockerd.obstacles())
@@ -32,18 +35,27 @@ def make_plan(docker: Docker, *, drain: bool) -> Plan:
                 plan.config, plan.dependents = dockerd.config(), tuple(dockerd.dependents())
         except HostError as error:
             plan.obstacles = (str(error),)
+    if not before.tasks:
+        plan.obstacles = ()  # Docker leaves the swarm instead, and containers are connected again
     return plan
 
 
-def with_open_ports(plan: Plan, swarm: dict[str, Any]) -> Inventory:
-    """Return the plan's inventory with the ports that work now and are meant to stay; ``swarm`` is :meth:`Docker.swarm`."""
-    address = swarm["NodeAddr"]
-    kept = [each for each in plan.before.containers if plan.adopts or not each.task_id]
-    targets = [target for each in kept for target in each.listens]
-    targets += [f":{port}" for port in leftovers.mesh_ports()]
-    host = f"[{address}]" if ":" in address else address
-    targets = [host + each if each.startswith(":") else each for each in targets]
-    return replace(plan.before, open_ports=inventory.open_ports(targets))
+def with_answers(docker: Docker, plan: Plan, address: str) -> Inventory:
+    """Return the plan's inventory with what answers now and is meant to stay."""
+    kept = [
+        container for container in plan.before.containers if plan.adopts or not container.task_id
+    ]
+    own, *others = (f"[{ip}]" if ":" in ip else ip for ip in (address, *probes.mesh_nodes(docker)))
+    targets = [
+        own + target if target.startswith(":") else target
+        for container in kept
+        for target in container.listens
+    ]
+    targets += [f"{node}:{port}" for port in leftovers.mesh_ports() for node in (own, *others)]
+    paths: tuple[OverlayPath, ...] = ()
+    with contextlib.suppress(HostError):  # dockerd is not visible, which the plan has reported
+        paths = probes.open_paths(docker, kept, probes.overlay_paths(docker, kept))
+    return replace(plan.before, open_ports=probes.open_ports(targets), open_paths=paths)
 
 
 def announce(plan: Plan) -> Iterator[str]:
@@ -62,6 +74,8 @@ def announce(plan: Plan) -> Iterator[str]:
             yield f"These tasks hold Docker's socket, and get a new container on this host: {names}."
         if names := _names(each for each in containers if each.has_socket and not each.task_id):
             yield f"These containers hold Docker's socket, and are restarted: {names}."
+        if plan.awaits_promotion:
+            yield "That waits until this node is a manager again, so that proxies keep their routes."
         if plan.dependents:
             yield f"systemd may restart these together with Docker: {', '.join(plan.dependents)}."
     else:
@@ -73,7 +87,7 @@ def announce(plan: Plan) -> Iterator[str]:
                 " They lose volumes without a name."
             )
         yield (
-            "Standalone containers keep running. They are off their overlay networks, and this"
+            "Standalone containers keep running. They are off their attachable networks, and this"
             " host's published ports are away, for about 10 s. Docker is not restarted."
         )
     if plan.redirects_socket:

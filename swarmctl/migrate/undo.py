@@ -102,7 +102,7 @@ def undo(
 def _inventory(host: Host, record: Record, plan: Plan) -> Inventory:
     """Return what runs now and is to run again; services return to their size at the takeover."""
     if not record.joined:
-        return replace(plan.before, elsewhere={})
+        return replace(plan.before, elsewhere={}, open_paths=())
     now = Inventory(containers=read_containers(host.docker))
     running: Mapping[str, int] = {}
     with contextlib.suppress(SwarmError):  # the managers are unreachable or Docker's

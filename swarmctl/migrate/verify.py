@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from swarm.errors import DeadlineError, PreconditionError
-from swarmctl.migrate import inventory, plain_docker
+from swarmctl.migrate import inventory, plain_docker, probes
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import Difference, Inventory, Promise
 
@@ -33,9 +33,11 @@ def verify(
 
     def pending() -> str:
         running, elsewhere = tasks()
+        containers = inventory.read_containers(host.docker)
         now = Inventory(
-            containers=inventory.read_containers(host.docker),
-            open_ports=inventory.open_ports(before.open_ports),
+            containers=containers,
+            open_ports=probes.open_ports(before.open_ports),
+            open_paths=probes.open_paths(host.docker, containers, before.open_paths),
             running=running,
             elsewhere=elsewhere,
             plain_docker=plain_docker.sees(host.docker),

@@ -36,6 +36,8 @@ def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> 
             f" on one of them first ({', '.join(managers)}). If that is done, upgrade Overswarm there"
         ) from None
     plan.drains = not plan.adopts
+    holds_socket = any(container.has_socket for container in plan.before.containers)
+    plan.awaits_promotion = plan.adopts and holds_socket and answer.awaits_promotion
     plan.before = replace(plan.before, running=dict(answer.running))
     risks = list(answer.drain_risks) if plan.drains else []
     if risks and not force:
@@ -79,6 +81,21 @@ def join(host: Host, record: Record) -> None:
         key=credentials.key_pem or b"",
     )
     host.daemon.local.Join(request, timeout=host.enter_timeout)
+
+
+def awaits_promotion(host: Host, record: Record) -> bool:
+    """Return whether this former manager is still to be promoted; wait for a promotion under way."""
+    if not (info := host.daemon.info()).manager:
+        managers = [peer.addr for peer in info.managers] or record.managers
+        answer = inspect(managers, worker_credentials(host.journal.aside), ())
+        if not answer.is_promoted:
+            return answer.awaits_promotion
+
+    def pending() -> str:
+        return "" if host.daemon.info().manager and host.daemon.nodes() else "the manager to start"
+
+    host.wait(pending)
+    return False
 
 
 def make_available(host: Host, record: Record) -> None:

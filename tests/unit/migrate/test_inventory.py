@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from swarm.errors import HostError
+from swarmctl.migrate import probes
 from swarmctl.migrate.check import immovable
 from swarmctl.migrate.dockerd import Config
-from swarmctl.migrate.inventory import Container, Inventory, Promise, differences
+from swarmctl.migrate.inventory import Container, Inventory, OverlayPath, Promise, differences
 from swarmctl.migrate.journal import Journal, Plan
 
 SOLO = Container(
@@ -26,6 +30,7 @@ DB = Container(id="2", name="db.1.t", task_id="t", volumes=("data",), named_volu
 BEFORE = Inventory(
     containers=(SOLO, DB),
     open_ports=("192.0.2.1:80",),
+    open_paths=(OverlayPath(source="t", network="blue", node="192.0.2.2", peers=("10.0.1.9",)),),
     running={"db": 1, "web": 2},
     elsewhere={"w": "web"},
     plain_docker="manager",
@@ -58,6 +63,7 @@ def test_each_change_of_a_container_is_a_difference(change, problem):
     [
         ({"containers": (SOLO,)}, "db.1.t does not run"),
         ({"open_ports": ()}, "port 192.0.2.1:80 does not accept connections"),
+        ({"open_paths": ()}, "db.1.t no longer reaches blue on the node 192.0.2.2 (10.0.1.9)"),
         ({"running": {"db": 1, "web": 1}}, "service web runs 1 of its 2 tasks"),
         ({"elsewhere": {"other": "web"}}, "service web has lost a task on another node"),
         ({"plain_docker": ""}, "plain 'docker' does not see the swarm"),
@@ -84,6 +90,38 @@ def test_a_task_with_the_socket_needs_a_healthy_replacement():
             "db.1.t has no working replacement yet"
         ]
     assert problems(before=before, containers=(replace(proxy, id="3"),)) == []
+    assert problems(Promise.AWAIT_PROMOTION, before) == []
+
+
+def test_a_port_that_hangs_up_does_not_count_as_open(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        target = f"127.0.0.1:{server.getsockname()[1]}"
+        assert probes.open_ports([target]) == (target,)
+        server.accept()[0].close()
+        monkeypatch.setattr(probes, "HANGUP_SECONDS", 60)
+        pool.submit(server.accept).add_done_callback(lambda done: done.result()[0].close())
+        assert probes.open_ports([target]) == ()
+
+
+def test_the_probes_of_a_large_swarm_are_limited():
+    nodes = [f"192.0.2.{number}" for number in range(probes.MAX_NODES + 1)]
+    tasks = [
+        {
+            "Name": "web",
+            "EndpointID": "e",
+            "EndpointIP": f"10.0.1.{peer}",
+            "Info": {"Host IP": node},
+        }
+        for node in nodes
+        for peer in range(probes.MAX_PEERS + 1)
+    ]
+    answers = {
+        "/networks": [{"Id": "b", "Name": "blue", "Driver": "overlay"}],
+        "/networks/b": {"Containers": {}, "Services": {"web": {"Tasks": tasks}}},
+    }
+    docker = SimpleNamespace(call=lambda _, path, **__: answers[path])
+    paths = probes.overlay_paths(docker, [SOLO, DB])
+    assert [len(path.peers) for path in paths] == [probes.MAX_PEERS] * probes.MAX_NODES
 
 
 def test_the_plan_outlasts_an_interruption(tmp_path):

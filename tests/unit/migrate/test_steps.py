@@ -83,6 +83,23 @@ def test_files_without_their_journal_are_never_overwritten_or_used(tmp_path):
         journal.load()
 
 
+@pytest.mark.parametrize(
+    ("progress", "docker_node", "is_obsolete"),
+    [
+        ({"joined": True}, "new", True),
+        ({"joined": True}, "", False),
+        ({"joined": True, "undoing": True}, "old", False),
+        ({"joined": True, "undoing": True}, "new", True),
+        ({}, "old", False),
+    ],
+)
+def test_a_migration_is_obsolete_once_docker_is_in_a_swarm_again(
+    progress, docker_node, is_obsolete
+):
+    swarm = {"NodeID": docker_node, "LocalNodeState": "active" if docker_node else "inactive"}
+    assert Record(node_id="old", manager=True, **progress).is_obsolete(swarm) == is_obsolete
+
+
 def test_only_one_migration_runs_on_a_host(tmp_path):
     with Journal(tmp_path).locked(), pytest.raises(PreconditionError, match="already running"):
         Journal(tmp_path).locked().__enter__()

@@ -1,0 +1,123 @@
+"""The part of the inventory that is measured: which ports and remote containers answer.
+
+No probe sends data to an application.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from swarm.errors import SwarmError
+from swarm.linux.netns import in_netns
+from swarm.net.sockets import split_target
+from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.dockerd import Dockerd
+from swarmctl.migrate.inventory import Container, OverlayPath
+
+PROBE_SECONDS: Final = 2.0
+HANGUP_SECONDS: Final = 0.2
+"""A proxy without a backend accepts a connection, and closes it within this time."""
+
+MAX_NODES: Final = 8
+"""Other nodes that are probed on each network."""
+
+MAX_PEERS: Final = 3
+"""Containers that are probed on each of them. One answer is enough: the others may have ended."""
+
+_THREADS: Final = 32
+_ECHO_REQUEST: Final = struct.pack("!BBHHH", 8, 0, 0xF7FE, 0, 1)  # with its checksum
+_ECHO_REPLY: Final = 0
+
+
+def open_ports(targets: Iterable[str]) -> tuple[str, ...]:
+    """Return each ``address:port`` that accepts a connection and does not hang up at once."""
+    with ThreadPoolExecutor(_THREADS) as pool:
+        probes = {target: pool.submit(_is_open, target) for target in sorted(set(targets))}
+    return tuple(target for target, probe in probes.items() if probe.result())
+
+
+def mesh_nodes(docker: Docker) -> list[str]:
+    """Return addresses of nodes in Docker's routing mesh."""
+    return [
+        peer["IP"]
+        for network in docker.call("GET", "/networks")
+        if network.get("Ingress")
+        for peer in docker.call("GET", f"/networks/{network['Id']}").get("Peers") or ()
+    ][:MAX_NODES]
+
+
+def overlay_paths(docker: Docker, containers: Collection[Container]) -> list[OverlayPath]:
+    """Return the paths from containers to the other nodes that Docker's swarm mode knows."""
+    paths = []
+    for network in docker.call("GET", "/networks"):
+        name = network["Name"]
+        members = [container for container in containers if name in container.networks]
+        if not members or network["Driver"] != "overlay":
+            continue
+        details = docker.call("GET", f"/networks/{network['Id']}", query={"verbose": "true"})
+        local = {endpoint["EndpointID"] for endpoint in details["Containers"].values()}
+        peers = defaultdict(list)
+        for service in (details.get("Services") or {}).values():
+            for task in service["Tasks"] or ():
+                node = (task.get("Info") or {}).get("Host IP")
+                is_balancer = task["Name"] == f"{name}-endpoint"
+                if node and not is_balancer and task["EndpointID"] not in local:
+                    peers[node].append(task["EndpointIP"])
+        paths += [
+            OverlayPath(source=member.key, network=name, node=node, peers=tuple(ips[:MAX_PEERS]))
+            for member in members
+            for node, ips in sorted(peers.items())[:MAX_NODES]
+        ]
+    return paths
+
+
+def open_paths(
+    docker: Docker, containers: Iterable[Container], paths: Collection[OverlayPath]
+) -> tuple[OverlayPath, ...]:
+    """Return the paths on which a ping is answered, which shows that both directions work."""
+    if not paths:
+        return ()
+    root = Dockerd(docker).root
+    namespaces = {container.key: root / container.netns.lstrip("/") for container in containers}
+
+    def is_open(path: OverlayPath) -> bool:
+        with contextlib.suppress(KeyError, OSError, SwarmError), in_netns(namespaces[path.source]):
+            return _answers_ping(path.peers)
+        return False  # also if the container has ended
+
+    with ThreadPoolExecutor(_THREADS) as pool:
+        probes = {path: pool.submit(is_open, path) for path in paths}
+    return tuple(path for path, probe in probes.items() if probe.result())
+
+
+def _is_open(target: str) -> bool:
+    try:
+        with socket.create_connection(split_target(target), PROBE_SECONDS) as connection:
+            connection.settimeout(HANGUP_SECONDS)
+            with contextlib.suppress(TimeoutError):  # it waits for a request
+                return bool(connection.recv(1))
+    except OSError:
+        return False
+    return True
+
+
+def _answers_ping(addresses: Collection[str]) -> bool:
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as icmp:
+        for address in addresses:
+            with contextlib.suppress(OSError):
+                icmp.sendto(_ECHO_REQUEST, (address, 0))
+        deadline = time.monotonic() + PROBE_SECONDS
+        while (remaining := deadline - time.monotonic()) > 0:
+            icmp.settimeout(remaining)
+            packet, (sender, _) = icmp.recvfrom(128)
+            header_size = (packet[0] & 0xF) * 4
+            if sender in addresses and packet[header_size:].startswith(bytes([_ECHO_REPLY])):
+                return True
+    return False

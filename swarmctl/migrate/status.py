@@ -1,0 +1,43 @@
+"""``swarm migrate status``: one answer for any host at any stage, for tools that migrate them all."""
+
+from __future__ import annotations
+
+from swarm.errors import PreconditionError
+from swarmctl.migrate.check import check_host, check_swarm, require_active
+from swarmctl.migrate.converter import Report
+from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.forward import UNDOING
+from swarmctl.migrate.journal import Journal
+from swarmctl.migrate.plan import make_plan
+
+
+def host_status(docker: Docker, *, drain: bool) -> Report:
+    """Say how far this host is. Check it while it is Docker's, and on the leader the swarm too."""
+    journal, swarm = Journal(docker.root()), docker.swarm()
+    record = journal.load()
+    if record is not None and record.is_obsolete(swarm):
+        record = None
+    if record is not None and record.undoing:
+        raise PreconditionError(UNDOING)
+    if record is not None and (record.joined or journal.aside.exists()):
+        return {
+            "NodeID": record.node_id,
+            "TakesOver": record.manager,
+            "Started": True,
+            "Finished": record.finished and not journal.load_plan().awaits_promotion,
+            "Ready": True,
+            "Findings": [],
+            "Plan": [],
+        }
+    require_active(swarm)
+    node_id, plan = swarm["NodeID"], make_plan(docker, drain=drain)
+    started = record is not None and record.node_id == node_id
+    takes_over = swarm["ControlAvailable"] and (
+        started or docker.call("GET", f"/nodes/{node_id}")["ManagerStatus"].get("Leader", False)
+    )
+    if takes_over:
+        report = check_swarm(docker, docker.unlock_key, plan, force=False)
+    else:
+        report = check_host(docker, plan)
+    progress = {"NodeID": node_id, "TakesOver": takes_over, "Started": started, "Finished": False}
+    return report | progress
