@@ -16,6 +16,7 @@ from support.docker_swarm import SECONDS, DockerSwarm, docker_swarm, stack_files
 from swarmctl.lab.demo_migrate import lossless_ping
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
+from swarmctl.migrate.journal import Journal
 
 pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -73,7 +74,7 @@ def steady_requests(swarm: DockerSwarm, host: str, client: str, url: str) -> Ite
         thread.join()
 
 
-def deploy(swarm: DockerSwarm, folder: Path, compose_on: str) -> tuple[str, ...]:
+def deploy(swarm: DockerSwarm, folder: Path) -> tuple[str, ...]:
     """Deploy the stack and the Compose project; return the command that deploys the stack."""
     socket = str(swarm["m1"].socket).replace("/m1/", "/{{.Node.Hostname}}/")
     for name, text in stack_files(socket).items():
@@ -91,7 +92,7 @@ def deploy(swarm: DockerSwarm, folder: Path, compose_on: str) -> tuple[str, ...]
     swarm.await_running(shop_web=2, shop_db=1, shop_proxy=len(swarm.mixed.engines))
     subprocess.run(
         ["docker-compose", "-p", "office", "-f", folder / "compose.yml", "up", "-d"],
-        env=os.environ | {"DOCKER_HOST": f"unix://{swarm[compose_on].socket}"},
+        env=os.environ | {"DOCKER_HOST": f"unix://{swarm['m1'].socket}"},
         check=True,
         timeout=SECONDS,
     )
@@ -125,6 +126,16 @@ def addresses(swarm: DockerSwarm, host: str, *names: str) -> str:
     return swarm[host].docker("inspect", "--format", template, *names)
 
 
+def mac_addresses(swarm: DockerSwarm, *prefixes: str) -> dict[str, set[str]]:
+    """Return them as the containers see them."""
+    script = "cat /sys/class/net/*/address"
+    return {
+        name: set(swarm.mixed.busybox(host, name, "sh", "-c", script).stdout.split())
+        for prefix in prefixes
+        for host, name in swarm.running(prefix)
+    }
+
+
 def deploy_again(swarm: DockerSwarm, command: tuple[str, ...]) -> None:
     """Deploy the unchanged stack and scale a service with a health check; nothing may restart."""
     containers = swarm.containers()
@@ -140,10 +151,10 @@ def deploy_again(swarm: DockerSwarm, command: tuple[str, ...]) -> None:
 def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
     with docker_swarm("one", managers=("m1",)) as swarm:
         engine, cluster = swarm["m1"], swarm.mixed.cluster
-        command = deploy(swarm, tmp_path, compose_on="m1")
+        command = deploy(swarm, tmp_path)
         swarm.service("mesh", "--endpoint-mode", "vip", "--network", "shop_blue", "-p", "8000:8080")
         swarm.mixed.idle("m1", "guest", "shop_blue", ("--network-alias", "visitor"))
-        swarm.mixed.idle("m1", "fixed", "shop_blue", ("--ip", "10.0.1.200"))
+        swarm.mixed.idle("m1", "fixed", "shop_blue", ("--ip", "10.0.1.200", "-p", "9000:9000/udp"))
         swarm.mixed.idle("m1", "stopped", "shop_blue")
         engine.docker("kill", "stopped")
         swarm.await_ready_to_migrate(shop_web=2, mesh=1)
@@ -164,10 +175,11 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         for words in ("swarm migrate check", "swarm init", "swarm node ls", "docker service ls"):
             assert "run 'swarm migrate' to continue" in cluster.lab.run("m1", *words.split()).stderr
 
-        # A container that stops meanwhile is not passed over.
+        # A container that stops meanwhile is not passed over, and does not keep its port.
         engine.docker("kill", "fixed")
         output = swarm.migrate("m1", "--timeout", "20", status=4)
         assert "differs: fixed does not run\n  What to do: docker start fixed" in output
+        assert "Restarting Docker" in output
         engine.docker("start", "fixed")
         output = swarm.migrate("m1", status=4)
         assert [line for line in output.splitlines() if line.startswith("differs")] == [
@@ -209,12 +221,16 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         assert read(swarm, "shop_proxy.", "/cache/rows") == ["precious\n"]
 
 
-def test_three_working_managers_are_migrated_to_the_end(tmp_path: Path) -> None:
+def test_three_working_managers_are_migrated_to_the_end() -> None:
     hosts, init = ("m1", "m2", "m3"), ("--autolock", "--snapshot-interval", "50")
-    with docker_swarm("mig", managers=hosts, daemons=hosts, init=init) as swarm:
+    with (
+        docker_swarm("mig", managers=hosts, daemons=hosts, init=init) as swarm,
+        swarm.application() as site,
+    ):
         docker, mixed = swarm["m1"].docker, swarm.mixed
         docker("node", "update", "--label-add", "zone=east", "m3")
-        command = deploy(swarm, tmp_path, compose_on="m2")
+        swarm.raise_firewalls()
+        docker("network", "create", "-d", "overlay", "--attachable", "shop_blue")
         swarm.service(
             "job", "--mode", "replicated-job", "--replicas", "2", command=["echo", "done"]
         )
@@ -242,28 +258,48 @@ def test_three_working_managers_are_migrated_to_the_end(tmp_path: Path) -> None:
             seconds=SECONDS,
             what="the jobs do not complete",
         )
-        swarm.await_ready_to_migrate(shop_web=2, shop_db=1, shop_proxy=3, store=1, pair=2)
+        site.stack.back_up()
+        swarm.await_ready_to_migrate(shop_web=3, shop_db=1, shop_proxy=3, store=1, pair=2)
         assert any(path.suffix == ".snap" for path in swarm.digests("swarm"))
         report = json.loads(swarm.migrate("m1", "check", "--format", "json"))
-        assert (report["Ready"], report["Findings"], report["Counts"]["Services"]) == (True, [], 8)
+        assert (report["Ready"], report["Counts"]["Services"]) == (True, 9)
+        (finding,) = report["Findings"]
+        assert finding["Advice"].endswith("swarm network update --policy enforce shop_back")
         assert "take the swarm over on m1" in swarm.migrate("m2", "check", status=2)
         assert "--unlock-key-file" in mixed.cluster.refused("m1", "migrate", "check", "--docker-dir", str(swarm["m1"].folder / "data/swarm"))  # fmt: skip
         before, containers = identity(docker), swarm.containers()
+        macs = mac_addresses(swarm, "left", "right", "pair.")
+        assert all(macs.values())
+
+        def replaced() -> list[str]:
+            return sorted(
+                containers[key][0] for key in containers.keys() - swarm.containers().keys()
+            )
 
         mixed.eventually_pings("m2", "left", "right")
-        with lossless_ping(swarm["m2"], "left", "right"):
-            output = swarm.migrate("m1")
-        assert "on m2: swarm migrate" in output
-        assert "on m1: swarm node promote m3" in output
-        proxy = [key for key, each in containers.items() if each[0] == "m1" and "proxy" in each[1]]
-        assert containers.keys() - swarm.containers().keys() == set(proxy)
-        files = swarm.digests("swarm.before-overswarm")
+        with site.client.writing():
+            with lossless_ping(swarm["m2"], "left", "right"):
+                output = swarm.migrate("m1")
+            assert "on m2: swarm migrate" in output
+            assert "on m1: swarm node promote m3" in output
+            assert replaced() == ["m1"]
+            paths = Journal(swarm["m1"].folder / "data").load_plan().before.open_paths
+            assert {path.node for path in paths} == {swarm[host].address for host in hosts[1:]}
+            site.client.await_service()
+            files = swarm.digests("swarm.before-overswarm")
 
-        refusal = swarm.migrate("m2", "--drain", status=1)
-        assert "store may start on another node, without its volume files" in refusal
-        for host in hosts[1:]:
-            swarm.migrate(host)
-            swarm.ours("node", "promote", host)
+            refusal = swarm.migrate("m2", "--drain", status=1)
+            assert "store may start on another node, without its volume files" in refusal
+            for host in hosts[1:]:
+                assert "on a manager: swarm node promote" in swarm.migrate(host)
+                assert host not in replaced(), "a new proxy on a worker would have no routes"
+                site.client.await_service()
+                swarm.ours("node", "promote", host)
+                assert "promote" not in swarm.migrate(host)
+                assert host in replaced()
+                site.client.await_service()
+        assert not site.client.lost()
+        assert mac_addresses(swarm, "left", "right", "pair.") == macs
         wait_until(
             lambda: (
                 swarm.ours("node", "ls").count("Reachable") == 2 and identity(swarm.ours) == before
@@ -274,10 +310,17 @@ def test_three_working_managers_are_migrated_to_the_end(tmp_path: Path) -> None:
         assert "no steps remain" in swarm.migrate("m1")
         assert swarm.ours("node", "ls", "--format", "{{.Availability}}") == "Active\n" * 3
         assert without(swarm.containers(), "shop_proxy.") == without(containers, "shop_proxy.")
-        assert read(swarm, "shop_db.", "/data/rows") == ["precious\n"]
-        assert read(swarm, "shop_proxy.", "/cache/rows") == ["precious\n"] * 3
-        await_page(swarm, "m3", "right", "web", "db", "proxy", "pair", "tool")
-        deploy_again(swarm, command)
+        await_page(swarm, "m2", "left", "pair")
+
+        running = without(swarm.containers(), "shop_backup.")
+        site.stack.operator.socket = site.socket("m1")
+        site.client.timeout = SECONDS
+        site.client.await_service(*map(site.mesh, hosts))
+        with site.client.undisturbed():
+            mixed.cluster.swarm("m1", "network", "update", "--policy", "enforce", "shop_back")
+            site.stack.deploy()
+            site.stack.back_up()
+        assert without(swarm.containers(), "shop_backup.") == running
         assert "swarm node demote m2 m3" in swarm.migrate(
             "m1", "undo", "--yes", "--force", status=1
         )
@@ -295,6 +338,9 @@ def test_a_drained_worker_keeps_its_services_reachable() -> None:
         docker("service", "update", "-d", "--no-resolve-image", "--constraint-rm", pinned, "pair")
         swarm.mixed.idle("m1", "left", "blue")
         swarm.mixed.idle("w1", "guest", "blue", ("--network-alias", "visitor"))
+        # Compose 1 makes its bridges attachable, and Docker empties those when it leaves a swarm.
+        swarm["w1"].docker("network", "create", "--attachable", "project")
+        swarm.mixed.idle("w1", "app", "project", ("--network-alias", "backend"))
         swarm.await_ready_to_migrate(pair=2)
         assert "managers are still Docker's" in swarm.migrate("w1", status=1)
         assert "Docker is not restarted" in swarm.migrate("m1")
@@ -303,6 +349,7 @@ def test_a_drained_worker_keeps_its_services_reachable() -> None:
         with steady_requests(swarm, "m1", "left", "http://pair:8080/") as pages:
             swarm.migrate("w1", "--drain")
         assert set(pages) == {PAGE}
+        swarm.mixed.eventually_pings("w1", "app", "backend")
         node = json.loads(swarm.ours("node", "inspect", "w1"))[0]
         assert node["Spec"] == {"Labels": {"zone": "east"}, "Role": "worker", "Availability": "active"}  # fmt: skip
         assert "overswarm.version" in node["Description"]["Engine"]["Labels"]

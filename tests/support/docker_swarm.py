@@ -14,6 +14,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from support.application.client import Client
+from support.application.operator import Operator
+from support.application.registry import Registry
+from support.application.site import Site
+from support.application.stack import PROXY_PORT, WITHOUT_IPVS, Stack
 from support.cluster import Cluster
 from support.mixed import Mixed, engine_lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
@@ -74,6 +79,17 @@ services:
 networks:
   shop_blue: {{external: true}}
 """
+
+
+FIREWALL = """
+iptables -w -A INPUT -i lo -j ACCEPT
+iptables -w -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+iptables -w -A INPUT -s $0 -p tcp -m multiport --dports 2377,7946 -j ACCEPT
+iptables -w -A INPUT -s $0 -p udp -m multiport --dports 4789,7946 -j ACCEPT
+iptables -w -P INPUT DROP
+iptables -w -P FORWARD DROP
+"""
+"""Admits only the swarm's own ports, and only from the nodes in ``$0``."""
 
 
 def stack_files(socket: str) -> dict[str, str]:
@@ -162,6 +178,27 @@ class DockerSwarm:
             return results[-1].returncode == 0
 
         wait_until(passes, seconds=SECONDS, what=lambda: str(results[-1]))
+
+    def raise_firewalls(self) -> None:
+        nodes = ",".join(engine.address for engine in self.mixed.engines.values())
+        for host in self.mixed.engines:
+            result = self.mixed.cluster.lab.run(host, "sh", "-ec", FIREWALL, nodes)
+            assert result.returncode == 0, result.stderr
+
+    @contextmanager
+    def application(self) -> Iterator[Site]:
+        """Deploy the example on Docker. All hosts are managers, and the client uses each proxy."""
+        lab = self.mixed.cluster.lab
+        proxies = [f"{engine.address}:{PROXY_PORT}" for engine in self.mixed.engines.values()]
+        socket = str(self["m1"].socket).replace("/m1/", "/{{.Node.Hostname}}/")
+        mount = {"type": "bind", "source": socket, "target": "/var/run/docker.sock"}
+        with Registry(lab.state) as registry, Operator(self["m1"].socket, root=True) as operator:
+            stack = Stack(operator, registry, proxy={"volumes": [mount]}, **WITHOUT_IPVS)
+            site = Site(
+                lab, stack, Client(lab.state.underlay_netns, proxies, pause=0.5, timeout=10)
+            )
+            site.install()
+            yield site
 
     def digests(self, directory: str) -> dict[Path, str]:
         """Return a digest of each file in a directory below m1's data directory."""
