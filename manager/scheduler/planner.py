@@ -192,7 +192,7 @@ class _Planner:
         if replicated is None:
             return [slot for slot in slots.values() if slot.head is not None]
         used = [slot for slot in slots.values() if slot.head is not None and slot.key.number]
-        if (unnumbered := slots.get((0, ""))) is not None:  # another scheduler's tasks
+        if (unnumbered := slots.get(SlotKey(0, ""))) is not None:  # another scheduler's tasks
             unnumbered.remove(task for task in unnumbered.tasks if self._is_lost(task))
         if has_stable_slots(self._service.spec):
             for slot in used:
@@ -273,7 +273,7 @@ class _Planner:
     def _vacate(self, slot: Slot) -> None:
         """Stop the tasks of a global service on a node that is down, drained or excluded."""
         for task in filter(is_active, slot.tasks):
-            if task.desired_state < TaskState.RUNNING or not is_assigned(task):
+            if (task.desired_state < TaskState.RUNNING and is_live(task)) or not is_assigned(task):
                 slot.remove([task])  # it never started
             elif task is not slot.head:
                 slot.retire(task)
@@ -417,7 +417,16 @@ class _Planner:
         if not outdated:
             return
         outdated.sort(key=lambda slot: (slot.is_running, not self._is_reachable(slot)))
-        for slot in outdated[: self._update.room(slots, self._plan)]:
+        # An earlier update has taken these down, and their nodes have yet to find the leader.
+        stalled = sum(
+            slot.is_outdated
+            and slot.is_occupied
+            and slot.state.paced
+            and slot.state.settled_at is None
+            and not self._may_update(slot)
+            for slot in slots
+        )
+        for slot in outdated[: max(self._update.room(slots, self._plan) - stalled, 0)]:
             may_stay = self._start_first
             for task in slot.tasks:
                 if may_stay and self._is_serving(slot.planned(task)):

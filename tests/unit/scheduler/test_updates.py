@@ -16,7 +16,7 @@ from support.managers.scheduling.services import constrained, scaled, with_token
 
 from manager.cluster.services import roll_back_service, update_service
 from manager.scheduler.executor import write_status
-from swarm.model import NodeAvailability, TaskState
+from swarm.model import NodeAvailability, NodeState, TaskState
 
 BOTH_MODES = pytest.mark.parametrize("mode", ["replicated", "global"])
 
@@ -254,3 +254,13 @@ def test_scaling_down_removes_the_slot_that_an_update_is_busy_with(world):
     world.update("web", lambda spec: scaled(spec, 1))
     world.run(20)
     assert (status(world), revisions(world)) == ("completed", [2])
+
+
+def test_a_second_update_counts_a_slot_that_is_down_on_an_unknown_node(world):
+    deploy(world, world.spec("web", "global"))
+    slow = world.spec("web", "global", behaviour="slow")
+    world.update("web", lambda _: slow)
+    world.run(0.1)
+    world.set_state("n1", NodeState.UNKNOWN)
+    deploy(world, world.spec("web", "global"))
+    assert world.checker.counts["tasks updated"] == 1

@@ -277,7 +277,7 @@ class Checker:
         record.ended, end = None, ended.status.applied_at
         if self.last_action >= end - SLACK:
             return
-        if self._spec_changed[service.id] > end:
+        if self._spec_changed[service.id] > end or ended.spec != task.spec:
             return  # an automatic rollback replaces a waiting task, like any update
         late = self._world.now() - end - revision.delay * SECOND
         self.require(late >= 0, "a restart comes too early", task.id)
@@ -324,7 +324,8 @@ class Checker:
             return  # start-first: its replacement has failed
         record.taken = True
         self.counts["tasks updated"] += 1
-        self._updated.append(service)
+        if self._world.now() - self._running_since.get(task.id, 0) >= RACE:
+            self._updated.append(service)  # else the slot was still down when the plan was made
 
     def _removed(self, service, slot, task):
         if all(it.desired_state is TaskState.REMOVE for it in self._tasks(service, slot)):
