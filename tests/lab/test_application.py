@@ -5,8 +5,11 @@ The tests share one installation, and each leaves it working.
 
 from __future__ import annotations
 
+import json
+import re
 import signal
 from contextlib import suppress
+from datetime import datetime
 
 import pytest
 from support import releases
@@ -40,6 +43,13 @@ def run_in(site, service, *command):
     task = site.stack.tasks(service, "Running")[0]
     container, socket = f"{task['Name']}.{task['ID']}", site.socket(task["Node"])
     return site.stack.operator.attempt("exec", container, *command, socket=socket)
+
+
+def container_state(site, task_id):
+    """Return what the engine says about a task of the database."""
+    socket, docker = site.socket(site.stack.node_of("db")), site.stack.operator.docker
+    container = docker("ps", "-aq", f"--filter=name={task_id}", socket=socket)
+    return json.loads(docker("inspect", "--format={{json .State}}", container, socket=socket))
 
 
 def test_a_deployment_from_a_slow_registry_fails_no_request(site):
@@ -130,6 +140,9 @@ def test_a_dump_restores_with_all_rows_from_before_it(site):
 def test_a_changed_config_reaches_the_database_and_loses_no_row(site):
     stack = site.stack
     database, web = stack.running("db"), stack.running("web")
+    # With this order, two servers would share the volume.
+    stack.override(db={"deploy": {"update_config": {"order": "start-first"}}})
+    assert "its tasks stop first" in stack.operator.attempt(*stack.prepare(stack.release)).stderr
     with site.client.writing():
         stack.configure_database("work_mem = 7MB")
         stack.deploy()
@@ -139,6 +152,36 @@ def test_a_changed_config_reaches_the_database_and_loses_no_row(site):
     assert run_in(site, "db", "psql", "-Ushop", "-Atc", "SHOW work_mem").stdout == "7MB\n"
     assert stack.running("web") == web
     assert not site.client.lost()
+    (old,), (new,) = database, stack.running("db")
+    stopped, started = (container_state(site, task) for task in (old, new))
+    assert datetime.fromisoformat(stopped["FinishedAt"]) < datetime.fromisoformat(
+        started["StartedAt"]
+    )
+
+
+@pytest.mark.release
+def test_the_database_finds_its_rows_after_its_host_has_joined_again(site):
+    def swarm(host, *words):
+        result = site.lab.run(host, "swarm", *words)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    stack = site.stack
+    stack.back_up()
+    home, database = stack.node_of("db"), stack.running("db")
+    former = stack.docker("node", "inspect", "--format={{.ID}}", home)
+    with site.client.writing():
+        swarm(home, "leave")
+        swarm(home, *re.search("join --token.*", swarm("m1", "join-token", "worker"))[0].split())
+        stack.wait(lambda: "--to" in swarm("m1", "service", "homes"), "there is no advice")
+        for command in re.findall("'swarm (.*?)'", swarm("m1", "service", "homes")):
+            swarm("m1", *command.split())
+        stack.docker("node", "rm", former)
+        site.await_replacement("db", database)
+    site.client.await_service()
+    assert not site.client.lost()
+    stack.back_up()
+    site.check_dumps()
 
 
 def test_a_crashed_database_returns_without_the_registry_and_loses_no_row(site):

@@ -117,6 +117,14 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
     assert swarm(hosts, "service", "homes", "-q") == ""
     assert "app_db writes to app_data on its node" in set_availability(hosts, "m1", "drain")
 
+    swarm(hosts, "service", "update", "--sticky", "app_db")
+    eventually(lambda: swarm(hosts, "service", "homes", "-q"), "app_db.1\n")
+    swarm(hosts, "service", "rm", "app_db")
+    options = ("--name=app_db", "--image=busybox", "--mount=src=app_data,dst=/data")
+    assert "was sticky before it was removed" in swarm(hosts, "service", "create", *options)
+    adopt = ("service", "update", "--label-add=com.docker.stack.namespace=app", "app_db")
+    swarm(hosts, *adopt)  # for the clean-up
+
 
 def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: Path) -> None:
     def command(version: int, labels: dict[str, str]) -> list[str]:
