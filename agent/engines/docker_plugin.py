@@ -63,6 +63,8 @@ class DockerPlugin:
             settled=self._settled,
             data_root=docker.data_root,
             group=self._group,
+            # Docker 28 and later do, and one that has not answered yet may.
+            checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),
         )
         self._server: asyncio.Task[None] | None = None
         self._inode = 0  # of the driver's socket

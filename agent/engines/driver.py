@@ -56,7 +56,7 @@ LEASE_SECONDS: Final = 60.0
 """Longest time from ``RequestAddress`` to ``Join``. An engine that crashes in between never releases the address."""
 
 RENAME_SECONDS: Final = 5.0
-"""How long dockerd and the renaming of an interface wait for each other."""
+"""How long dockerd and a change of an interface's name or MAC address wait for each other."""
 
 POLICY_ATTEMPTS: Final = 8
 """How often the engine is asked who joins a network that has a policy."""
@@ -136,6 +136,7 @@ class Driver:
         settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
         data_root: returns the directory of dockerd's files, below ``root``.
         group: owns the tasks that wait for interfaces.
+        checks_mac: returns whether dockerd fails if a MAC address changes while it sets a link up.
 
     Attributes:
         root: dockerd's root directory.
@@ -150,6 +151,7 @@ class Driver:
         settled: Callable[[str, str], Awaitable[None]],
         data_root: Callable[[], Awaitable[str]],
         group: asyncio.TaskGroup,
+        checks_mac: Callable[[], bool] = lambda: True,
     ) -> None:
         self.root = Path("/")
         self.turned_away = asyncio.Event()
@@ -158,6 +160,7 @@ class Driver:
         self._joining = joining
         self._settled = settled
         self._data_root = data_root
+        self._checks_mac = checks_mac
         self._group = group
         self._leases: list[_Lease] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
@@ -330,7 +333,7 @@ class Driver:
         else:
             attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
         self._leases = [each for each in self._leases if each is not lease]
-        if lease.derives_mac and attachment.mac != lease.mac:
+        if lease.derives_mac and attachment.mac != lease.mac and self._checks_mac():
             self._mac_changes[endpoint_id] = asyncio.Event()
         self.await_interface(networks, docker_network, attachment, lease.mac)
         names = {"SrcName": interface, "DstPrefix": name_prefix(lease.interface, endpoint_id)}
@@ -442,7 +445,7 @@ class Driver:
                 await networks.attach_expected(attachment.container_id)
                 name = await await_link(attachment.netns, mac or attachment.mac)
                 if may_change := self._mac_changes.get(attachment.endpoint_id):
-                    await may_change.wait()  # Docker 28 fails if the address changes earlier
+                    await wait_for(may_change, RENAME_SECONDS)
             if (rename := self._renames.get(attachment.endpoint_id)) and rename.name != name:
                 name = await _renamed(attachment, name, rename)
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)
