@@ -10,8 +10,11 @@ import os
 import shutil
 import subprocess
 import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from support.labs import clean_lab
 from swarmctl.lab import hosts
 from swarmctl.lab.processes import wait_until
 from swarmctl.lab.state import Host, LabState
@@ -43,6 +46,7 @@ class SystemdHost:
 
     def __init__(self, lab: LabState, entry: Host, image: Path, disk: Path) -> None:
         self.name, self.address = entry.name, entry.address
+        self.gateway = lab.underlay_netns
         self._lab, self._entry, self._image, self._disk = lab, entry, image, disk
         self._cgroup = _own_cgroup() / f"{lab.name}-{entry.name}"
         self._nspawn: subprocess.Popen[bytes] | None = None
@@ -196,6 +200,23 @@ def boot(*machines: SystemdHost) -> None:
         machine.power_on()
     for machine in machines:
         machine.await_boot()
+
+
+@contextmanager
+def booted_hosts(
+    purpose: str, names: Sequence[str], image: Path, disks: Path
+) -> Iterator[list[SystemdHost]]:
+    """Provide hosts on a lab of their own."""
+    with clean_lab(purpose) as lab, ExitStack() as stack:
+        state = LabState(lab.name)
+        hosts.create_underlay(state)
+        machines = []
+        for number, name in enumerate(names, start=1):
+            entry = Host(name=name, role="bare", number=number)
+            machines.append(SystemdHost(state, entry, image, disks / name))
+            stack.callback(machines[-1].destroy)
+        boot(*machines)
+        yield machines
 
 
 def shut_down(*machines: SystemdHost) -> None:

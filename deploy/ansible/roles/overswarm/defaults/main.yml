@@ -1,0 +1,40 @@
+# The directory on this machine with the output of "make package", and the version to take from it.
+overswarm_packages: "{{ role_path }}/../../../../dist"
+overswarm_version: >-
+  {{ lookup('ansible.builtin.file', role_path ~ '/../../../../swarm/release.py')
+     | regex_findall('(?m)^VERSION\b.*"(.+)"') | first }}
+# deb, rpm or tar.
+overswarm_format: >-
+  {{ {'apt': 'deb', 'dnf': 'rpm', 'dnf5': 'rpm'}.get(ansible_facts.pkg_mgr, 'tar') }}
+
+# The keys and values of daemon.toml. With null, the file is left alone.
+overswarm_config: null
+# Seconds for a node to become healthy, and for each step of a migration.
+overswarm_timeout: 300
+# Needed with autolock. Keep it in a vault.
+overswarm_unlock_key: ""
+
+# install.yml
+# The IP address at which the other nodes reach a host.
+overswarm_address: "{{ ansible_facts.default_ipv4.address }}"
+# More arguments for "swarm init" and "swarm join".
+overswarm_init_options: []
+overswarm_join_options: []
+overswarm_install_docker: false
+overswarm_docker_packages: "{{ ['docker.io' if ansible_facts.pkg_mgr == 'apt' else 'moby-engine'] }}"
+# ufw or firewalld: the firewall in which to open these ports, and ESP, to the other nodes.
+overswarm_firewall: ""
+overswarm_ports: {tcp: [2377, 7946], udp: [4789, 7946]}
+
+# migrate.yml
+# Replace a host's tasks instead of keeping them running.
+overswarm_drain: false
+
+# upgrade.yml
+# Required. Keep it in a vault.
+overswarm_backup_passphrase: ""
+# The directory on this machine that receives the backup.
+overswarm_backups: "{{ inventory_dir }}/backups"
+
+# Sends tokens and keys over the SSH connection only, and not through temporary files.
+ansible_pipelining: true

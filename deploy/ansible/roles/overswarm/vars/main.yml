@@ -1,0 +1,15 @@
+overswarm_nodes: "{{ (groups.managers | default([])) + (groups.workers | default([])) }}"
+overswarm_role: "{{ 'manager' if 'managers' in group_names else 'worker' }}"
+overswarm_is_member: "{{ overswarm_info.Swarm != 'inactive' }}"
+overswarm_debian_architectures: {x86_64: amd64, aarch64: arm64}
+overswarm_files:
+  deb: >-
+    overswarm_{{ overswarm_version }}_{{
+    overswarm_debian_architectures.get(ansible_facts.architecture, ansible_facts.architecture) }}.deb
+  rpm: overswarm-{{ overswarm_version }}-1.{{ ansible_facts.architecture }}.rpm
+  tar: overswarm-{{ overswarm_version }}-linux-{{ ansible_facts.architecture }}.tar.gz
+overswarm_package: "{{ (overswarm_packages ~ '/' ~ overswarm_files[overswarm_format]) | realpath }}"
+overswarm_existing_managers: >-
+  {{ groups.managers | map('extract', hostvars) | rejectattr('overswarm_info.Swarm', 'eq', 'inactive')
+     | map(attribute='inventory_hostname') | list }}
+overswarm_drain_option: "{{ ['--drain'] if overswarm_drain | bool else [] }}"

@@ -1,0 +1,28 @@
+# Takes a backup, and upgrades one node at a time. Containers keep running.
+
+- name: Prepare the upgrade
+  hosts: managers:workers
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Check and back up
+      ansible.builtin.import_role: {name: overswarm, tasks_from: upgrade_prepare}
+
+- name: Upgrade the other managers, the leader, then the workers
+  hosts: overswarm_first:managers:workers
+  serial: 1
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Upgrade one node
+      ansible.builtin.import_role: {name: overswarm, tasks_from: upgrade_node}
+
+- name: Check the cluster
+  hosts: managers[0]
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Run swarm doctor
+      ansible.builtin.import_role: {name: overswarm, tasks_from: doctor}
