@@ -5,16 +5,11 @@ All tests share a manager with Debian 12 and a worker with Debian 13, which get 
 
 from __future__ import annotations
 
-import contextlib
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
-from support.labs import clean_lab
-from support.systemd_hosts import SystemdHost, boot, shut_down
+from support.playbooks import PASSPHRASE, changes, controller_of
+from support.systemd_hosts import boot, booted_hosts, shut_down
 
-from swarmctl.lab import hosts
 from swarmctl.lab.image import IMAGE, busybox_image
-from swarmctl.lab.state import Host, LabState
 
 pytestmark = [
     pytest.mark.lab,
@@ -36,56 +31,52 @@ UPGRADE_DEBIAN = (
 
 
 @pytest.fixture(scope="module")
-def before_upgrades(package, last_package, host_image, tmp_path_factory):
-    """Two hosts with Debian 12. The manager has the last release."""
-
-    def install(host):
-        host.run("cat > overswarm.deb", package.read_bytes())
-        if host.name == "m1":
-            host.run("cat > last.deb; dpkg -i last.deb", last_package.read_bytes())
-        else:
-            host.run(INSTALL)
-        host.run(f"docker import - {IMAGE}", busybox_image(f"page of {host.name}"))
-        host.run("systemctl enable nftables")
-
-    with clean_lab("boot") as lab, contextlib.ExitStack() as stack:
-        state = LabState(lab.name)
-        hosts.create_underlay(state)
-        both = []
-        for number, name in enumerate(("m1", "w1"), start=1):
-            entry = Host(name=name, role="bare", number=number)
-            both.append(SystemdHost(state, entry, host_image, tmp_path_factory.mktemp(name)))
-            stack.callback(both[-1].destroy)
-        boot(*both)
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(install, both))
-        manager, worker = both
-        manager.run(f"swarm init --advertise-addr {manager.address}")
-        token = manager.run("swarm join-token -q worker")
-        worker.run(f"swarm join --token {token} {manager.address}:2377")
-        manager.run("swarm network create -d overlay --attachable blue")
-        manager.run(
-            f"{DOCKER} service create -d --no-resolve-image --name web --mode global --network blue"
-            f" -p 8080:80 --restart-delay 1s --mount type=bind,src=/var/run/docker.sock,dst=/docker.sock {SERVER}"
-        )
-        for host in both:
-            host.until("docker network inspect blue")
-            host.run(
-                f"docker run -d --restart always --name on-{host.name} --network blue {SERVER}"
-            )
-            host.run(f"docker run -d --restart always --name unrelated -p 8000:80 {SERVER}")
-            host.run("swarm run -d --name process --network blue -- sleep 3600")
-        assert_working(manager, worker)
-        yield manager, worker
+def bare_hosts(host_image, tmp_path_factory):
+    with booted_hosts("boot", ("m1", "w1"), host_image, tmp_path_factory.mktemp("disks")) as both:
+        yield both
 
 
 @pytest.fixture(scope="module")
-def upgrades(before_upgrades):
-    """Upgrade the manager's package and the worker's Debian; return each host's containers before and after that."""
+def controller(bare_hosts, package):
+    with controller_of(bare_hosts, package) as controller:
+        yield controller
+
+
+@pytest.fixture(scope="module")
+def before_upgrades(bare_hosts, package, last_package):
+    """Two hosts with Debian 12 and the last release."""
+    manager, worker = both = bare_hosts
+    manager.run("cat > overswarm.deb", package.read_bytes())
+    for host in both:
+        host.run("cat > last.deb; dpkg --force-unsafe-io -i last.deb", last_package.read_bytes())
+        host.run(f"docker import - {IMAGE}", busybox_image(f"page of {host.name}"))
+        host.run("systemctl enable nftables")
+    # The last release lacks a command that install.yml needs.
+    manager.run(f"swarm init --advertise-addr {manager.address}")
+    token = manager.run("swarm join-token -q worker")
+    worker.run(f"swarm join --token {token} {manager.address}:2377")
+    manager.run("swarm network create -d overlay --attachable blue")
+    manager.run(
+        f"{DOCKER} service create -d --no-resolve-image --name web --mode global --network blue"
+        f" -p 8080:80 --restart-delay 1s --mount type=bind,src=/var/run/docker.sock,dst=/docker.sock {SERVER}"
+    )
+    for host in both:
+        host.until("docker network inspect blue")
+        host.run(f"docker run -d --restart always --name on-{host.name} --network blue {SERVER}")
+        host.run(f"docker run -d --restart always --name unrelated -p 8000:80 {SERVER}")
+        host.run("swarm run -d --name process --network blue -- sleep 3600")
+    assert_working(manager, worker)
+    return manager, worker
+
+
+@pytest.fixture(scope="module")
+def upgrades(before_upgrades, controller):
+    """Upgrade both packages and the worker's Debian; return each host's containers before and after that."""
     manager, worker = before_upgrades
     containers = "docker inspect -f '{{.State.Pid}}' $(docker ps -q); pgrep -x sleep; swarm ps -q"
     before = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
-    manager.run(INSTALL)
+    controller.play("upgrade", before_upgrades, overswarm_backup_passphrase=PASSPHRASE)
+    assert changes(controller.play("install", before_upgrades)) == 0
     worker.run(UPGRADE_DEBIAN, seconds=900)
     assert_working(manager, worker)
     after = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
@@ -252,7 +243,7 @@ def test_docker_starts_although_the_daemon_cannot(machines):
 
 
 def test_the_daemon_comes_before_containers_on_an_overloaded_host(machines):
-    _, host = machines  # the upgraded manager keeps its control group until it is rebooted
+    _, host = machines  # Debian 12's crun needs CAP_SYS_RESOURCE, which this machine may lack
     shown = host.run("systemctl show -p ControlGroup -p CPUWeight -p OOMScoreAdjust swarm")
     assert set(shown.split()) == {
         "ControlGroup=/swarm.service",
