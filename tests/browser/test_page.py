@@ -425,6 +425,9 @@ async def test_a_service_shows_its_rules_and_their_problems(browser: Browser) ->
     await expect(page.locator(".rules code")).to_have_text(["80 from web", "81 from wep"])
     await expect(page.locator(".rules dd").last).to_have_text("nothing is allowed")
     await expect(page.locator(".finding > *")).to_have_text(["<b>wep", "web?"])
+    await page.keyboard.press("Escape")
+    await page.get_by_role("button", name="1 finding of swarm doctor").click()
+    await expect(page.locator(".finding")).to_contain_text("<b>wep")
 
 
 async def test_a_service_shows_its_history_homes_runs_and_live_log(
