@@ -96,7 +96,7 @@ def _problem_changes(old: Json, new: Json, now: float) -> Iterator[tuple[str, st
 
 def _may_hide(new: Json, old: Json) -> bool:
     """Return whether a problem may only have given way to another, as when its host goes down."""
-    return new["severity"] == "bad" or new.get("service", "") == old.get("service")
+    return bool(new["severity"] == "bad" or new.get("service", "") == old.get("service"))
 
 
 def _host_changes(old: Json, new: Json) -> Iterator[tuple[str, str]]:
