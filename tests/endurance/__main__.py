@@ -63,7 +63,7 @@ def main() -> int:
     status, outcome = 0, "no violation"
     try:
         with testbed(options.checkout, logs) as bed:
-            planner = Planner(options.seed, options.faults, logs)
+            planner = Planner(options.seed, options.faults, bed.site.stack)
             Run(bed, planner, journal, options.patience).endure(options.minutes)
     except ViolationError as error:
         status, outcome = 1, "\n  ".join(["FAILED", *error.args])

@@ -32,12 +32,13 @@ class Kind:
 
     Attributes:
         apply: is called with the testbed and the hosts.
-        hosts: how many hosts it takes.
+        hosts: how many hosts it takes; none for a fault of the registry.
         instant: it has no duration.
         on_manager: it needs a manager.
         kills: it ends a process of ours.
         stops_tasks: tasks on its hosts may be replaced.
         partitions: its hosts may look dead, so balancers may reset connections from and to them.
+        fails_requests: the application may fail requests, even though its tasks keep running.
         outage: it lasts until the cluster has recovered without this engine or host.
     """
 
@@ -48,6 +49,7 @@ class Kind:
     kills: bool = False
     stops_tasks: bool = False
     partitions: bool = False
+    fails_requests: bool = False
     outage: Literal["", "engine", "host"] = ""
 
 
@@ -149,8 +151,7 @@ FAULTS = {
     "kill-manager": Kind(partial(kill, "manager"), instant=True, on_manager=True, kills=True),
     "kill-front": Kind(partial(kill, "front"), instant=True, on_manager=True, kills=True),
     "kill-api": Kind(partial(kill, "api"), instant=True, kills=True),
-    "kill-api-keeper": Kind(partial(kill, "api-keeper"), instant=True),
-    "kill-dns-keeper": Kind(partial(kill, "dns-keeper"), instant=True),
+    "kill-keeper": Kind(partial(kill, "keeper"), instant=True),
     "pause-agent": Kind(partial(pause, "agent"), stops_tasks=True),
     "pause-manager": Kind(partial(pause, "manager"), on_manager=True),
     "pause-front": Kind(partial(pause, "front"), on_manager=True),
@@ -163,8 +164,11 @@ FAULTS = {
     "isolate": Kind(isolate, stops_tasks=True, partitions=True),
     "cut": Kind(cut, hosts=2, stops_tasks=True, partitions=True),
     "cut-one-way": Kind(cut_one_way, hosts=2, stops_tasks=True, partitions=True),
-    "lose-packets": Kind(lose_packets),
-    "fill-disk": Kind(fill_disk, kills=True),
+    "lose-packets": Kind(lose_packets, fails_requests=True),
+    "fill-disk": Kind(fill_disk, kills=True, fails_requests=True),
+    "slow-registry": Kind(lambda bed: bed.site.stack.registry.slow(), hosts=0),
+    "refusing-registry": Kind(lambda bed: bed.site.stack.registry.refusing(), hosts=0),
+    "absent-registry": Kind(lambda bed: bed.site.stack.registry.absent(), hosts=0),
     "engine-stopped": Kind(partial(stop_engine, signal.SIGTERM), stops_tasks=True, outage="engine"),
     "engine-crashed": Kind(partial(stop_engine, signal.SIGKILL), stops_tasks=True, outage="engine"),
     "engine-hangs": Kind(pause_engine, stops_tasks=True, outage="engine"),

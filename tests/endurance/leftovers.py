@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+from support.application.stack import MESH_PORT
+
 from agent.fastpath import libbpf, tc, underlay
 from agent.linux.rtnetlink import RouteSocket
 from endurance.snapshot import Snapshot
@@ -29,7 +31,8 @@ _KERNEL = {
     "tunnel": "bridge fdb | grep ' dst '",
     "nftables": "nft --stateless list ruleset | tr , '\\n'",
 }
-_OF_WORKLOAD = re.compile(rf"\b(10(\.\d+){{3}}|{'|'.join(map(str, PUBLISHED.values()))})\b")
+_PORTS = (*PUBLISHED.values(), MESH_PORT)
+_OF_WORKLOAD = re.compile(rf"\b(10(\.\d+){{3}}|{'|'.join(map(str, _PORTS))})\b")
 """Tables and chains stay after their first use, so only what names an overlay address or a published port counts."""
 
 _KEPT = re.compile(
@@ -66,7 +69,9 @@ class Baseline:
 
 
 def store(bed: Testbed, now: Snapshot) -> Iterator[str]:
-    for name in sorted((now.services | now.secrets | now.networks).keys() - {"ingress"}):
+    for name in sorted(
+        (now.services | now.secrets | now.configs | now.networks).keys() - {"ingress"}
+    ):
         yield f"{name} was removed, but is still listed"
     # Docker's API hides the attachments of containers and nodes.
     with bed.lab.client(now.manager) as client:

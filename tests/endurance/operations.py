@@ -6,15 +6,27 @@ nothing that it could do. An operation may fail while a fault lasts; it is then 
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from random import Random
 
+from support.application.stack import Stack
+
 from endurance import workload
-from endurance.snapshot import Json, Snapshot, environment_of
+from endurance.snapshot import Json, Snapshot, environment_of, release_of
 from endurance.testbed import HOSTS, MANAGERS, SURVIVOR
-from endurance.workload import STACKS, VISITOR, Command, docker, probe
+from endurance.workload import (
+    APPLICATION,
+    DATABASE,
+    PROXY,
+    STACK,
+    VISITOR,
+    WEB,
+    Command,
+    docker,
+    probe,
+)
 from swarmctl.lab.engine import IMAGE
 
 
@@ -26,11 +38,13 @@ class Operation:
         subjects: the names of what it changes. Tasks of these services and on these hosts may be replaced, and no
             other operation of the round has one of them.
         is_done: whether a snapshot shows its effect; None if it has none that can be seen.
+        fails_requests: it may fail requests to the web application.
     """
 
     commands: Sequence[Command]
     subjects: Collection[str] = ()
     is_done: Callable[[Snapshot], bool] | None = None
+    fails_requests: bool = False
 
 
 @dataclass(frozen=True)
@@ -40,39 +54,60 @@ class Choice:
     now: Snapshot
     hosts: Sequence[str]
     rng: Random
-    directory: Path
+    application: Stack
 
     def version(self) -> int:
         return self.rng.randrange(1_000_000)
 
     def service(self) -> str:
         """Return a service that may be changed."""
-        return self.rng.choice(sorted(self.now.services.keys() - {"everywhere"}))
+        return self.rng.choice(sorted(self.now.services.keys() - {"everywhere", *APPLICATION}))
 
     def active_host(self) -> str:
         return self.rng.choice([host for host in self.hosts if host in self.now.active])
 
 
+def release(choice: Choice) -> Operation:
+    """Deploy a new image of the web application. A fault may make it roll back."""
+    version, before = str(choice.version()), choice.now.services[WEB].get("UpdateStatus")
+
+    def is_done(now: Snapshot) -> bool:
+        status = now.services[WEB].get("UpdateStatus")
+        rolls_back = status and status != before and status["State"].startswith("rollback")
+        return bool(rolls_back) or release_of(now.services[WEB]) == version
+
+    return Operation([_deploy_application(choice, version)], [WEB], is_done)
+
+
+def configure_database(choice: Choice) -> Operation:
+    setting = f"cluster_name = 'v{choice.version()}'\n"
+
+    def is_done(now: Snapshot) -> bool:
+        files = [db.process / "root/etc/postgresql.conf" for db in now.backends(DATABASE)]
+        return any(setting in file.read_text() for file in files)
+
+    command = _deploy_application(choice, release_of(choice.now.services[WEB]), setting)
+    return Operation([command], [WEB, DATABASE], is_done)
+
+
 def deploy_stack(choice: Choice) -> Operation:
-    stack, version = choice.rng.choice(STACKS), choice.version()
-    services = (f"{stack}_web", f"{stack}_db")
+    version = choice.version()
+    services = (f"{STACK}_web", f"{STACK}_db")
     return Operation(
-        [workload.deploy(stack, version, choice.rng, choice.directory)],
+        [workload.deploy(STACK, version, choice.rng, choice.application.operator.home)],
         services,
         lambda now: all(_has_version(now, name, version) for name in services),
     )
 
 
 def remove_stack(choice: Choice) -> Operation | None:
-    deployed = [stack for stack in STACKS if f"{stack}_web" in choice.now.services]
-    if not deployed:
+    if f"{STACK}_web" not in choice.now.services:
         return None
-    stack = choice.rng.choice(deployed)
     return Operation(
-        [docker("stack", "rm", stack)],
-        (f"{stack}_web", f"{stack}_db"),
+        [docker("stack", "rm", STACK)],
+        (f"{STACK}_web", f"{STACK}_db"),
         lambda now: (
-            not any(name.startswith(stack) for name in now.services | now.networks | now.secrets)
+            not any(name.startswith(STACK) for name in now.services | now.networks | now.secrets)
         ),
     )
 
@@ -97,7 +132,7 @@ def update(choice: Choice) -> Operation:
 
 def rebalance(choice: Choice) -> Operation:
     name = choice.rng.choice(
-        sorted(choice.now.services.keys() - {"everywhere"} - choice.now.sticky)
+        sorted(choice.now.services.keys() - {"everywhere", *APPLICATION} - choice.now.sticky)
     )
     return Operation([Command(("swarm", "service", "rebalance", name))], [name])
 
@@ -107,7 +142,9 @@ def roll_back(choice: Choice) -> Operation | None:
         return environment_of(spec), spec["Mode"], spec["Labels"]
 
     services = choice.now.services
-    changed = sorted(name for name in services if services[name].get("PreviousSpec"))
+    changed = sorted(
+        name for name in services.keys() - APPLICATION if services[name].get("PreviousSpec")
+    )
     if not changed:
         return None
     name = choice.rng.choice(changed)
@@ -129,6 +166,7 @@ def remove_container(choice: Choice) -> Operation | None:
         [docker("rm", "-f", container.name, host=task.host)],
         [task.service],
         lambda now: not now.container(container.name),
+        fails_requests=task.service == WEB,
     )
 
 
@@ -160,7 +198,7 @@ def change_availability(choice: Choice) -> Operation | None:
     """Drain a node, or end the drain."""
     drained = [host for host in HOSTS if host not in choice.now.active]
     host = drained[0] if drained else choice.active_host()
-    if host not in choice.hosts:
+    if host not in choice.hosts or any(task.host == host for task in choice.now.running(DATABASE)):
         return None
     subjects = (host, f"availability of {host}")
     if not drained:
@@ -185,7 +223,7 @@ def change_role(choice: Choice) -> Operation:
         return Operation([command], ["roles"], lambda now: host in now.managers)
     host = choice.rng.choice([each for each in choice.hosts if each != SURVIVOR])
     command = docker("node", "demote", host)
-    return Operation([command], ["roles"], lambda now: host not in now.managers)
+    return Operation([command], ["roles", PROXY], lambda now: host not in now.managers)
 
 
 def change_policy(choice: Choice) -> Operation:
@@ -221,7 +259,7 @@ def rotate_keys(choice: Choice) -> Operation:
 
 
 def read_logs(choice: Choice) -> Operation:
-    name = choice.service()
+    name = choice.rng.choice(sorted(choice.now.services.keys() - {"everywhere"}))
     return Operation([docker("service", "logs", name)], [name])
 
 
@@ -231,6 +269,13 @@ def run_in_task(choice: Choice) -> Operation:
     test = f"echo ping | busybox nc 127.0.0.1 {workload.PORT} | grep -q $HOSTNAME"
     words = ("swarm", "service", "exec", f"everywhere.{host}", "sh", "-c", test)
     return Operation([Command(words)], [f"availability of {host}"])
+
+
+def _deploy_application(choice: Choice, version: str, setting: str = "") -> Command:
+    current = base64.b64decode(choice.now.configs["shop_postgresql"]["Spec"]["Data"])
+    file = choice.application.operator.home / f"postgresql-{choice.version()}.conf"
+    file.write_bytes(current + setting.encode())
+    return docker(*choice.application.prepare(version, configs={"postgresql": {"file": str(file)}}))
 
 
 def _update(service: str, *flags: str) -> Command:
@@ -243,7 +288,9 @@ def _has_version(now: Snapshot, name: str, version: int) -> bool:
 
 
 OPERATIONS: dict[str, tuple[Callable[[Choice], Operation | None], int]] = {
-    "deploy-stack": (deploy_stack, 3),
+    "release": (release, 2),
+    "configure-database": (configure_database, 1),
+    "deploy-stack": (deploy_stack, 2),
     "remove-stack": (remove_stack, 1),
     "scale": (scale, 2),
     "update": (update, 2),

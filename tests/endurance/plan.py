@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from random import Random
 from typing import TypeVar
+
+from support.application.stack import Stack
 
 from endurance.faults import DURATIONS, FAULTS, Kind
 from endurance.operations import OPERATIONS, Choice, Operation
 from endurance.snapshot import Outage, Snapshot
 from endurance.testbed import HOSTS, SURVIVOR
+from endurance.workload import DATABASE, PROXY
 
 T = TypeVar("T")
 
@@ -60,6 +62,15 @@ class Round:
         return hosts.union(*(each.operation.subjects for each in self.operations))
 
     @property
+    def spares_requests(self) -> bool:
+        """Whether the application must answer every request."""
+        return (
+            self.touched.isdisjoint((*HOSTS, DATABASE, PROXY))
+            and not any(fault.kind.fails_requests for fault in self.faults)
+            and not any(planned.operation.fails_requests for planned in self.operations)
+        )
+
+    @property
     def partitioned(self) -> set[str]:
         return {host for each in self.faults if each.kind.partitions for host in each.hosts}
 
@@ -86,8 +97,8 @@ class Deck:
 class Planner:
     """The seed fixes the choices, as long as the cluster's state is the same. Timing is real, so that may differ."""
 
-    def __init__(self, seed: int, faults: Sequence[str], directory: Path) -> None:
-        self._directory = directory
+    def __init__(self, seed: int, faults: Sequence[str], stack: Stack) -> None:
+        self._stack = stack
         self._fault_rng, self._rng = Random(f"faults {seed}"), Random(f"operations {seed}")
         self._faults = Deck(faults, self._fault_rng)
         weighted = [name for name, (_, weight) in OPERATIONS.items() for _ in range(weight)]
@@ -100,9 +111,11 @@ class Planner:
                 faults.append(fault)
         outage = _outage(faults)
         hosts = [host for host in HOSTS if not outage or host != outage.host]
-        choice = Choice(now, hosts, self._rng, self._directory)
+        choice = Choice(now, hosts, self._rng, self._stack)
         operations: list[PlannedOperation] = []
-        for _ in range(OPERATIONS_PER_ROUND):
+        if _affect_registry(faults):  # which only a new image would notice
+            operations.append(self._operation("release", choice, []))
+        for _ in range(OPERATIONS_PER_ROUND - len(operations)):
             if planned := self._operations.deal(lambda n: self._operation(n, choice, operations)):
                 operations.append(planned)
         return Round(operations, faults)
@@ -119,6 +132,8 @@ class Planner:
         ]
         if len(hosts) < kind.hosts or (kind.outage and _outage(others)):
             return None
+        if not kind.hosts and _affect_registry(others):
+            return None
         delay = rng.uniform(0, START_SECONDS)
         return PlannedFault(name, tuple(hosts[: kind.hosts]), delay, rng.choice(DURATIONS))
 
@@ -131,6 +146,10 @@ class Planner:
             return None
         manager = self._rng.choice([host for host in choice.now.managers if host in choice.hosts])
         return PlannedOperation(name, operation, manager, self._rng.uniform(0, START_SECONDS))
+
+
+def _affect_registry(faults: Sequence[PlannedFault]) -> bool:
+    return any(not fault.hosts for fault in faults)
 
 
 def _outage(faults: Sequence[PlannedFault]) -> Outage | None:

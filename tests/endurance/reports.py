@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from endurance.snapshot import Snapshot, environment_of
 from endurance.testbed import Testbed
-from endurance.workload import probe
+from endurance.workload import DATABASE, PROXY, probe
 
 
 def nodes(bed: Testbed, now: Snapshot) -> Iterator[str]:
@@ -33,7 +33,8 @@ def nodes(bed: Testbed, now: Snapshot) -> Iterator[str]:
 def services(bed: Testbed, now: Snapshot) -> Iterator[str]:
     for name, service in now.services.items():
         mode, running = service["Spec"]["Mode"], now.running(name)
-        wanted = mode["Replicated"]["Replicas"] if "Replicated" in mode else len(now.active)
+        eligible = [host for host in now.active if name != PROXY or host in now.managers]
+        wanted = mode["Replicated"]["Replicas"] if "Replicated" in mode else len(eligible)
         waiting = _waiting_for_data(now, name)
         if len(running) != wanted - waiting:
             others = [
@@ -73,6 +74,8 @@ def homes(bed: Testbed, now: Snapshot) -> Iterator[str]:
 
 
 def jobs(bed: Testbed, now: Snapshot) -> Iterator[str]:
+    if _waiting_for_data(now, DATABASE):  # there is nothing to back up
+        return
     for name, job in now.jobs.items():
         status = job["JobStatus"]
         is_overdue = datetime.fromisoformat(status["NextExecution"]) < datetime.now(UTC)

@@ -13,9 +13,10 @@ from functools import partial
 from http.client import HTTPException
 from pprint import pformat
 
+from support.application.client import failures
 from support.waiting import wait_until
 
-from endurance import leftovers, reports, traffic, workload
+from endurance import application, leftovers, reports, traffic, workload
 from endurance.connections import Connections
 from endurance.faults import NoProcessError
 from endurance.journal import Journal
@@ -28,12 +29,14 @@ from swarm.errors import DeadlineError, SwarmError
 
 Check = Callable[[Testbed, Snapshot], Iterable[str]]
 
-CHECKS: tuple[Check, ...] = (*reports.CHECKS, *traffic.CHECKS, reports.doctor)
+CHECKS: tuple[Check, ...] = (*reports.CHECKS, *traffic.CHECKS, application.rows, reports.doctor)
 """What holds after every quiet period, also during an outage. The cheap checks come first."""
 
 CYCLE_MINUTES = 10
 """Everything is removed at least this often."""
 
+WRITE_SECONDS = 0.25
+REQUEST_SECONDS = 30
 POLL_SECONDS = 1.5
 PROGRESS_SECONDS = 20
 
@@ -51,18 +54,22 @@ class Run:
         self._journal = journal
         self._patience = patience
         self._rounds = 0
+        self._backups = application.Backups()
 
     def endure(self, minutes: float) -> None:
         """Start rounds for this long. Raises ViolationError."""
+        workload.prepare_application(self._bed.site.stack)
+        self._bed.site.client.pause, self._bed.site.client.timeout = WRITE_SECONDS, REQUEST_SECONDS
         self._insist(docker("swarm", "update", *workload.SETTINGS))
         self._settle(CHECKS)
         baseline, resources = leftovers.Baseline(self._bed), Resources()
         self._settle([resources.growth])
         cycles = math.ceil(minutes / CYCLE_MINUTES)
         for _ in range(cycles):
-            self._cycle(time.monotonic() + 60 * minutes / cycles)
+            self._cycle(60 * minutes / cycles)
             self._journal.heading("Removing everything")
             self._settle([partial(self._work_off, workload.removals)])
+            self._settle([self._backups.restore])
             self._settle([leftovers.store, baseline.hosts, resources.growth, *CHECKS])
             # Docker's API hides a network that is being removed, but it keeps its subnet.
             self._insist(docker("network", "create", "-d", "overlay", f"--subnet={workload.SUBNET_POOL}", "all"))  # fmt: skip
@@ -70,12 +77,17 @@ class Run:
             for line in resources.lines:
                 self._journal.step(line)
             self._journal.count("quiet periods", "empty cluster")
+        self._journal.count(
+            "rows", "acknowledged and kept", len(self._bed.site.client.acknowledged())
+        )
+        self._journal.count("dumps", "restored", self._backups.restored)
 
-    def _cycle(self, end: float) -> None:
+    def _cycle(self, seconds: float) -> None:
         self._journal.heading("Creating the workload")
-        self._settle([partial(self._work_off, workload.missing)])
+        self._settle([partial(self._work_off, partial(workload.missing, self._bed.site.stack))])
         with Connections(self._bed) as connections:
             now = self._settle(CHECKS)
+            end = time.monotonic() + seconds
             while True:
                 self._settle([connections.open_missing])
                 now = self._round(now, connections)
@@ -86,10 +98,13 @@ class Run:
         self._rounds += 1
         self._journal.heading(f"Round {self._rounds}")
         plan = self._planner.round(before)
-        failed = self._disturb(plan)
-        self._settle([partial(self._work_off, workload.strays)])
-        for planned in failed:
-            self._settle([partial(self._repeat, planned)])
+        with self._bed.site.client.writing(*application.entrances(self._bed, before)) as requests:
+            failed = self._disturb(plan)
+            self._settle([partial(self._work_off, workload.strays)])
+            for planned in failed:
+                self._settle([partial(self._repeat, planned)])
+            self._settle([partial(_effects, plan), *reports.CHECKS])
+        application.count(self._journal, requests, must_succeed=plan.spares_requests)
         after = self._settle([partial(_effects, plan), *CHECKS])
         self._journal.count("quiet periods", "after faults")
 
@@ -97,6 +112,8 @@ class Run:
         since = time.monotonic()
         self._settle([lambda *_: connections.silent(since)])
         damage = [*connections.broken(), *reports.untouched_tasks(before, after, plan.touched)]
+        if plan.spares_requests:
+            damage += map(str, failures(requests))
         if damage:
             self._fail(after, damage)
         for route in connections.routes:
@@ -202,6 +219,7 @@ class Run:
             problems.clear()
             try:
                 now = Snapshot(self._bed, outage)
+                self._backups.observe(now)
                 for check in checks:
                     problems.extend(check(self._bed, now))
                     if problems and not thorough:

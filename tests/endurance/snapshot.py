@@ -110,16 +110,17 @@ class Snapshot:
         services = _by_name(ask("/services"))
         self.services = {name: each for name, each in services.items() if "JobStatus" not in each}
         self.jobs = {name: each for name, each in services.items() if "JobStatus" in each}
-        """Their tasks and containers come and go at any time, and are left out."""
+        """Their tasks and containers come and go at any time, and are left out of ``tasks`` and ``containers``."""
         job_ids = {each["ID"] for each in self.jobs.values()}
         self.secrets = _by_name(ask("/secrets"))
+        self.configs = _by_name(ask("/configs"))
         self.networks = {
             each["Name"]: each for each in ask("/networks") if each["Driver"] == "overlay"
         }
-        names = {each["ID"]: name for name, each in (self.nodes | self.services).items()}
-        self.tasks = [
-            _task(each, names) for each in ask("/tasks") if each["ServiceID"] not in job_ids
-        ]
+        names = {each["ID"]: name for name, each in (self.nodes | services).items()}
+        tasks = [_task(task, names) for task in ask("/tasks")]
+        self.tasks = [task for task in tasks if task.service not in self.jobs]
+        self.job_tasks = [task for task in tasks if task.service in self.jobs]
         self.containers = [
             Container.read(bed, host, each["Id"])
             for host in self.hosts
@@ -173,6 +174,12 @@ class Snapshot:
 def environment_of(spec: Json) -> list[str]:
     """Return the variables in the spec of a service."""
     return spec["TaskTemplate"]["ContainerSpec"].get("Env") or []
+
+
+def release_of(service: Json) -> str:
+    """Return the tag of a service's image."""
+    image = service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    return image.partition("@")[0].rpartition(":")[2]
 
 
 def _find_manager(bed: Testbed, hosts: Iterable[str]) -> str:

@@ -16,7 +16,7 @@ PROJECT = Path(__file__).parents[2]
 
 def test_operations_under_random_faults(tmp_path: Path) -> None:
     # With setting up and removing, this takes about five minutes.
-    command = [sys.executable, "-m", "tests.endurance", "--minutes=2.5", f"--logs={tmp_path}"]
+    command = [sys.executable, "-m", "tests.endurance", "--minutes=2", f"--logs={tmp_path}"]
     with subprocess.Popen(
         command, cwd=PROJECT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as run:
@@ -25,5 +25,5 @@ def test_operations_under_random_faults(tmp_path: Path) -> None:
         finally:
             run.terminate()  # not SIGKILL, so that it removes its lab
     assert run.returncode == 0, output[-8000:]
-    for counter in ("operations", "faults"):
+    for counter in ("operations", "faults", "requests in rounds .*", "rows", "dumps"):
         assert re.search(rf"(?m)^[1-9]\d* {counter}: ", output), output[-8000:]

@@ -15,7 +15,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+from support.application.site import Site, site_on
 from support.labs import clean_lab
+from support.releases import PROJECT
 
 from swarm.contract import DOCKER_SOCKET
 from swarm.errors import HostError
@@ -47,6 +49,8 @@ _MODULES = {"agent": "agent", "manager": "manager", "swarmctl.engineapi": "api"}
 class Testbed:
     """A running lab, whose daemons and ``swarm`` command come from ``checkout``."""
 
+    site: Site
+
     def __init__(self, lab: Lab, checkout: Path) -> None:
         self.lab = lab
         self.engines = {host: DockerEngine(lab, host) for host in HOSTS}
@@ -56,6 +60,10 @@ class Testbed:
 
     def run(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command on a host, where ``docker`` uses the daemon's socket."""
+        if words[0] == "docker":
+            return self.site.stack.operator.attempt(
+                *words[1:], socket=self.site.socket(host), seconds=COMMAND_SECONDS
+            )
         program = str(self._swarm) if words[0] == "swarm" else words[0]
         return self.lab.run(host, program, *words[1:], timeout=COMMAND_SECONDS)
 
@@ -85,7 +93,7 @@ class Testbed:
         self.engines[host].start(*(["--live-restore"] if host in LIVE_RESTORE else []))
 
     def processes(self, host: str) -> dict[str, int]:
-        """Return the ids of a host's agent, manager, front, api, api-keeper, dns-keeper and containerd, as far as they run."""
+        """Return the ids of a host's agent, manager, front, api, keeper and containerd, as far as they run."""
         found: dict[str, int] = {}
         for pid in sorted(processes.processes_of(self.lab.state, host), key=processes.start_time):
             with suppress(OSError):
@@ -94,7 +102,7 @@ class Testbed:
                     # The front is a fork of the manager.
                     found.setdefault("front" if role == "manager" and role in found else role, pid)
                 elif argv[3:4] == ["swarm-keeper"]:
-                    found["dns-keeper" if "agent.dns_standby" in argv else "api-keeper"] = pid
+                    found["keeper"] = pid
                 elif Path(argv[0]).name == "containerd":
                     found["containerd"] = pid
         return found
@@ -143,7 +151,13 @@ def testbed(checkout: Path, logs: Path) -> Iterator[Testbed]:
             bed.swarm_lab("up", f"--managers={len(MANAGERS)}", f"--workers={workers}")
             with ThreadPoolExecutor() as pool:
                 list(pool.map(bed.start_engine, HOSTS))
-            yield bed
+            # Earlier releases let only root reach their sockets.
+            with site_on(lab, root=checkout.resolve() != PROJECT) as bed.site:
+                try:
+                    yield bed
+                finally:
+                    for file in bed.site.stack.operator.home.glob("*.yml"):
+                        shutil.copy(file, logs)
         finally:
             bed.save_logs(logs)
             destroy_engines(bed.engines.values())

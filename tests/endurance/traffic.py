@@ -14,7 +14,7 @@ import dns.query
 
 from endurance.snapshot import Container, Snapshot
 from endurance.testbed import HOSTS, Testbed
-from endurance.workload import PORT, PUBLISHED, TRANSIENT_NAMES
+from endurance.workload import PORT, PUBLISHED, SUBNETS, TRANSIENT_NAMES
 from swarmctl.lab.hosts import run_in_netns
 
 REFUSED = "ConnectionRefusedError"
@@ -47,7 +47,8 @@ def overlay_networks(bed: Testbed, now: Snapshot) -> Iterator[str]:
         for network in container.addresses.keys() & (now.networks.keys() - {"ingress"}):
             clients.setdefault((container.host, network), container)
     for (_, network), client in sorted(clients.items()):
-        for check in (_names, _servers):
+        # The networks of the application have no echo servers.
+        for check in (_names, _servers) if network in SUBNETS else (_names,):
             for problem in _inside(netns_of(client), check, now, network, client):
                 yield f"for {client}, {problem}"
 

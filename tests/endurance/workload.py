@@ -1,17 +1,22 @@
 """What runs on the cluster, and the commands that create it.
 
-Every container runs the same server, which sends its host name and then echoes. Each host has one standalone container,
-its *probe*. The service ``everywhere`` is global and is never changed, so there are connections that must survive.
-The job ``tick`` runs on a schedule. In each stack, ``db`` is sticky, and every deployment changes its secret.
+The stack ``shop`` is the example application, with a backup every 30 seconds. All other containers
+run a server that sends its host name and then echoes. Each host has one standalone container, its
+*probe*. The service ``everywhere`` is global and is never changed, so there are connections that
+must survive. The stack ``blog`` gets what the application could not survive: it is scaled to zero
+and removed, the home of its sticky ``db`` is drained, and every deployment changes its secret.
 """
 
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
+
+from support.application.stack import SECRET, Stack
 
 from endurance.snapshot import Snapshot
 from endurance.testbed import HOSTS
@@ -31,19 +36,23 @@ SERVER = (
     ),
 )
 
-STACKS = ("shop", "blog")
+PROXY, WEB, DATABASE, BACKUP = "shop_proxy", "shop_web", "shop_db", "shop_backup"
+APPLICATION = {PROXY, WEB, DATABASE, BACKUP}
+_PASSWORD_FILE = "password"
+
+STACK = "blog"
 SUBNET_POOL = "10.64.0.0/16"
 SUBNETS = {
     name: f"10.64.{number}.0/24"
-    for number, name in enumerate(("front", "guarded", "spare", "shop_back", "blog_back"))
+    for number, name in enumerate(("front", "guarded", "spare", "blog_back"))
 }
 """Fixed, so that a network can be created again only if its predecessor is really gone."""
 
-PUBLISHED = {"everywhere": 8000, "shop_web": 8001, "blog_web": 8002}
+PUBLISHED = {"everywhere": 8001, "blog_web": 8002}
 VISITOR = "visitor"
 """A container that runs only for a moment."""
 
-TRANSIENT_NAMES = (VISITOR, *(f"{stack}_{name}" for stack in STACKS for name in ("web", "db")))
+TRANSIENT_NAMES = (VISITOR, f"{STACK}_web", f"{STACK}_db")
 
 SETTINGS = (
     # A node is Down after three periods, which is longer than any fault but an outage.
@@ -118,7 +127,22 @@ def deploy(stack: str, version: int, rng: Random, directory: Path) -> Command:
     return docker("stack", "deploy", "--resolve-image=never", "-c", str(path), stack)
 
 
-def missing(now: Snapshot) -> Iterator[Command]:
+def prepare_application(application: Stack) -> None:
+    application.log_in()
+    (application.operator.home / _PASSWORD_FILE).write_text(secrets.token_hex())
+    # An update that a fault pauses would wait for the operator.
+    persistent = {"failure_action": "continue"}
+    at_once = {"parallelism": 0}  # for shorter rounds
+    # A backup that is not sticky must go on when its node fails.
+    labels = {"overswarm.schedule": "*/30 * * * * *", "overswarm.sticky": "false"}
+    application.override(
+        web={"deploy": {"update_config": at_once, "rollback_config": at_once | persistent}},
+        db={"deploy": {"update_config": persistent}},
+        backup={"deploy": {"labels": labels | {"overswarm.schedule.timeout": "2m"}}},
+    )
+
+
+def missing(application: Stack, now: Snapshot) -> Iterator[Command]:
     """Yield the commands that create the permanent part of the workload, as far as it does not exist."""
     if "front" not in now.networks:
         yield create_network("front")
@@ -147,11 +171,10 @@ def missing(now: Snapshot) -> Iterator[Command]:
                 "--rollback-monitor=1s", "--rollback-failure-action=continue",
                 IMAGE, *SERVER,
             )  # fmt: skip
-    if "tick" not in now.jobs:
-        yield docker(
-            "service", "create", "-d", "--no-resolve-image", "--name=tick", "--mode=replicated-job",
-            "--label=overswarm.schedule=*/30 * * * * *", "--restart-delay=1s", IMAGE, "echo",
-        )  # fmt: skip
+    if SECRET not in now.secrets:
+        yield docker("secret", "create", SECRET, _PASSWORD_FILE)
+    if APPLICATION - now.services.keys() - now.jobs.keys():
+        yield docker(*application.prepare("1"))
     for host in HOSTS:
         name = probe(host)
         container = now.container(name)
@@ -182,6 +205,7 @@ def removals(now: Snapshot) -> Iterator[Command]:
     for kind, names in (
         ("service", now.services | now.jobs),
         ("secret", now.secrets),
+        ("config", now.configs),
         ("network", networks),
     ):
         if names:
