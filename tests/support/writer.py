@@ -51,12 +51,14 @@ class Writer:
         lab: where the managers are.
         hosts: whose local APIs to use.
         prefix: of the networks' names.
+        attachable: engines then create each network, too, which takes much CPU time.
     """
 
     lab: Lab
     hosts: Sequence[str]
     prefix: str
     ledger: Ledger = field(default_factory=Ledger)
+    attachable: bool = True
     _stop: threading.Event = field(default_factory=threading.Event)
 
     @contextlib.contextmanager
@@ -86,7 +88,7 @@ class Writer:
     def _write(self, opened: client.Client, name: str, *, remove: bool) -> None:
         request = control_pb2.CreateNetworkRequest()
         request.spec.annotations.name = name
-        request.spec.attachable = True
+        request.spec.attachable = self.attachable
         made = opened.control.CreateNetwork(request, timeout=CALL_SECONDS).network
         self.ledger.times.append(time.monotonic())
         if not remove:
