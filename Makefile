@@ -8,12 +8,13 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate test test-tools test-all test-release test-distribution test-migration-kernel record check soak combinations endure bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-distribution test-migration-kernel record check soak combinations endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
 	@echo "  make demo            see it work: three hosts on this machine, one network (1 minute)"
 	@echo "  make demo-docker     the same with stock Docker engines"
+	@echo "  make demo-stack      Traefik, a web application and PostgreSQL, through an update and the loss of a node"
 	@echo "  make demo-encrypted  an encrypted network, under a stock kernel in an emulated machine"
 	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
 	@echo
@@ -59,6 +60,10 @@ demo-docker: $(STAMP)
 demo-migrate: $(STAMP)
 	@bash deploy/packages.sh engine
 	@$(BIN)/swarm lab demo-migrate
+
+demo-stack: $(STAMP)
+	@bash deploy/packages.sh engine
+	@$(WITH_ENGINES) PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m support.application.demo
 
 # HERE=1 uses this machine's own kernel.
 demo-encrypted: $(STAMP)

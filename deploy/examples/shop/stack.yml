@@ -87,6 +87,8 @@ services:
       restart_policy: {condition: on-failure, delay: 10s, max_attempts: 3}
       labels:
         overswarm.schedule: "30 2 * * *"
+        overswarm.schedule.timeout: 1h
+        overswarm.sticky: "true"  # keeps the dumps on one node
 
 networks:
   front:
