@@ -20,7 +20,9 @@ from pathlib import Path
 from typing import Final
 
 from swarm.errors import HostError, SwarmError
+from swarm.linux import libc
 from swarmctl.lab.cluster import Lab
+from swarmctl.lab.hosts import unmount_below
 from swarmctl.lab.image import BUSYBOX, IMAGE, busybox_image
 from swarmctl.lab.processes import wait_until
 from swarmctl.lab.state import SUBNET
@@ -183,7 +185,7 @@ class DockerEngine:
             self._program, "--config-file", str(config),
             "--data-root", str(self.folder / "data"), "--exec-root", "/run/docker",
             "--pidfile", "/run/docker.pid", "-H", f"unix://{self.socket}",
-            *_storage_flags(self._program), *flags,
+            *_prepare_storage(self._program, self.folder / "data"), *flags,
         ]  # fmt: skip
         self._dockerd = self._spawn(self.within(dockerd))
 
@@ -260,6 +262,7 @@ class DockerEngine:
                     process.kill()
                     process.wait(timeout=STOP_TIMEOUT)
             self._init = self._dockerd = None
+            unmount_below(self.folder)
             shutil.rmtree(self.folder, ignore_errors=True)
             self.socket.unlink(missing_ok=True)
 
@@ -362,11 +365,18 @@ class DockerEngine:
         )
 
 
-def _storage_flags(program: str) -> tuple[str, ...]:
-    """Use the containerd image store, Docker 29's default, from version 28 on; else vfs, which works on every file system."""
-    if int(installed_version(program).partition(".")[0]) >= 28:
-        return ("--feature", "containerd-snapshotter=true")
-    return ("--storage-driver", "vfs")
+def _prepare_storage(program: str, data: Path) -> tuple[str, ...]:
+    """Return the flags for an engine's image store, and make its directory suitable.
+
+    From version 28 on, that is containerd's store, the default of Docker 29. Older engines use vfs.
+    """
+    if int(installed_version(program).partition(".")[0]) < 28:
+        return ("--storage-driver", "vfs")
+    data.mkdir(exist_ok=True)
+    # If this machine is itself a container: an overlay cannot have its writable layer on another.
+    if _run(["stat", "-fc%T", str(data)], timeout=START_TIMEOUT).stdout.strip() == "overlayfs":
+        libc.mount_tmpfs(str(data), "mode=710")
+    return ("--feature", "containerd-snapshotter=true")
 
 
 def _resolv_conf(address: str) -> str:

@@ -79,7 +79,9 @@ def configure(lab: LabState, host: str) -> None:
 def _major_version(program: str) -> int:
     """Return 0 if the program does not tell; its first real use then shows what is wrong."""
     with contextlib.suppress(OSError, subprocess.SubprocessError):
-        text = subprocess.check_output([program, "--version"], text=True, timeout=TIMEOUT)
+        text = subprocess.check_output(
+            [program, "--version"], text=True, timeout=TIMEOUT, stderr=subprocess.DEVNULL
+        )
         if match := re.search(r"version (\d+)", text):
             return int(match[1])
     return 0
