@@ -63,14 +63,24 @@ def _waiting_for_data(now: Snapshot, service: str) -> int:
     )
 
 
-def homes(bed: Testbed, now: Snapshot) -> Iterator[str]:
-    hosts = defaultdict(set)
-    for task in now.tasks:
-        if task.host and task.service in now.sticky:
-            hosts[task.service, task.slot].add(task.host)
-    for (service, slot), places in hosts.items():
-        if len(places) > 1:
-            yield f"the sticky slot {service}.{slot} has had tasks on {sorted(places)}"
+class Homes:
+    """Once a task of a sticky slot has run on a host, no later one is assigned to another."""
+
+    def __init__(self) -> None:
+        self._homes: dict[tuple[str, int], tuple[str, set[str]]] = {}
+        """By service id and slot: the host, and the tasks that existed when it was first seen."""
+
+    def moves(self, now: Snapshot) -> Iterator[str]:
+        for task in now.tasks:
+            if not task.host or task.service not in now.sticky:
+                continue
+            slot = now.services[task.service]["ID"], task.slot
+            if slot in self._homes:
+                home, earlier = self._homes[slot]
+                if task.host != home and task.id not in earlier:
+                    yield f"{task} is sticky, and its home is {home}"
+            elif task.state == task.desired == "running":
+                self._homes[slot] = task.host, {other.id for other in now.tasks}
 
 
 def jobs(bed: Testbed, now: Snapshot) -> Iterator[str]:
@@ -153,4 +163,4 @@ def untouched_tasks(before: Snapshot, after: Snapshot, touched: set[str]) -> Ite
                 yield f"nothing has touched {task}, but it is {state}"
 
 
-CHECKS = (nodes, services, homes, jobs, tasks, containers, addresses)
+CHECKS = (nodes, services, jobs, tasks, containers, addresses)

@@ -54,6 +54,7 @@ class Run:
         self._journal = journal
         self._patience = patience
         self._rounds = 0
+        self._homes = reports.Homes()
         self._backups = application.Backups()
 
     def endure(self, minutes: float) -> None:
@@ -220,6 +221,8 @@ class Run:
             try:
                 now = Snapshot(self._bed, outage)
                 self._backups.observe(now)
+                if moves := list(self._homes.moves(now)):
+                    self._fail(now, moves)
                 for check in checks:
                     problems.extend(check(self._bed, now))
                     if problems and not thorough:
