@@ -38,10 +38,12 @@ def site(release):
         assert all(source_of(lab, host) == release.source for host in HOSTS)
         engines = start_engines(lab, HOSTS)
         try:
-            # That release lets only root reach its sockets, and has no sticky jobs.
-            backup = {"deploy": {"labels": {"overswarm.sticky": "false"}}}
             web = {"deploy": {"update_config": {"parallelism": 0}}}  # saves time
-            with site_on(lab, root=True, backup=backup, web=web) as site:
+            # That release lets only root reach its sockets, and lacks two labels for jobs.
+            with site_on(lab, root=True, web=web) as site:
+                site.stack.override(backup={"deploy": {"labels": {"overswarm.sticky": "false"}}})
+                file = site.stack.operator.home / "stack.yml"
+                file.write_text(re.sub(r".*overswarm.schedule.timeout.*\n", "", file.read_text()))
                 site.install()
                 yield site
         finally:
