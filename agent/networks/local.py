@@ -6,6 +6,7 @@ import asyncio
 import ipaddress
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from operator import attrgetter
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -271,9 +272,9 @@ class LocalNetworks:
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints on this node, or those of one container, oldest first."""
-        attachments = (own for local in self.by_id.values() for own in local.attachments.values())
-        selected = (own for own in attachments if container_id in {None, own.container_id})
-        return sorted(selected, key=lambda attachment: attachment.order)
+        attachments = [own for local in self.by_id.values() for own in local.attachments.values()]
+        selected = [own for own in attachments if container_id in {None, own.container_id}]
+        return sorted(selected, key=attrgetter("order"))
 
     def attachment(self, endpoint_id: str) -> Attachment | None:
         matches = (network.attachments.get(endpoint_id) for network in self.by_id.values())
