@@ -10,7 +10,7 @@ from typing import NamedTuple
 from swarm.policy import Client, Identity, Kind
 
 
-class Member(NamedTuple):
+class AttachedService(NamedTuple):
     """A service, and the names of its overlay networks."""
 
     identity: Identity
@@ -28,9 +28,9 @@ class Unmatched(NamedTuple):
 class Clients:
     """The services that rules can select, by name."""
 
-    def __init__(self, members: Mapping[str, Member]) -> None:
+    def __init__(self, members: Mapping[str, AttachedService]) -> None:
         self._members = members
-        self._tagged: dict[str, list[Member]] = defaultdict(list)
+        self._tagged: dict[str, list[AttachedService]] = defaultdict(list)
         for member in members.values():
             for tag in member.identity.tags:
                 self._tagged[tag].append(member)

@@ -21,7 +21,7 @@ from swarmctl.label_warnings import (
     ignored_service_labels,
     unknown_labels,
 )
-from swarmctl.policy.clients import Clients, Member
+from swarmctl.policy.clients import AttachedService, Clients
 
 MAX_LISTED: Final = 5
 """Ports in one finding."""
@@ -218,7 +218,7 @@ class Specs:
     def _clients(self) -> Clients:
         return Clients(
             {
-                name: Member(
+                name: AttachedService(
                     policy.service_identity(
                         name, spec.annotations.labels, spec.task.container.labels
                     ),
