@@ -97,6 +97,8 @@ def connect(targets, expected, *, reuse=False, silent=()):
                     raise ConnectionResetError
                 if target[1] == "icmp" and data[20 if "." in target[0] else 0] not in {0, 129}:
                     continue
+                if target[1] == "tcp":  # a delayed ACK might meet the test's next policy
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
                 answered.add(target)
                 _open[target] = sock
                 selector.unregister(sock)
