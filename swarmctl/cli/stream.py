@@ -79,6 +79,8 @@ def run_stream(
                     case "stderr":
                         _write(sys.stderr, response.stderr)
         except BrokenPipeError:  # the reader is gone, and the command's result is unknown
+            if not remote:  # scripts rely on status 0 for "swarm run ... | head"
+                raise
             return 128 + signal.SIGPIPE
         finally:
             stop.set()
