@@ -241,7 +241,7 @@ class ImageContainer:
         secrets = {}
         if self._spec.secrets or self._spec.configs:
             secrets = await asyncio.to_thread(
-                self._secrets.write, self._spec, *await engine.id_maps()
+                self._secrets.write, self._spec, *await engine.id_maps(), engine.root
             )
         request = image_spec.container_request(
             self._task,
