@@ -8,7 +8,8 @@ from __future__ import annotations
 import json
 import re
 import signal
-from contextlib import suppress
+import subprocess
+from contextlib import contextmanager, suppress
 from datetime import datetime
 
 import pytest
@@ -17,6 +18,7 @@ from support.application.client import FAILURES
 from support.application.images import BROKEN
 from support.application.site import site_on
 from support.docker_clients import docker_lab
+from support.hangup import default_hangup_for_children
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
@@ -26,7 +28,7 @@ HOSTS = ("m1", "w1", "w2")
 
 @pytest.fixture(scope="module")
 def site():
-    with docker_lab("shop", *HOSTS) as hosts:
+    with default_hangup_for_children(), docker_lab("shop", *HOSTS) as hosts:
         hosts.form(*HOSTS)
         # On a worker, so that the manager can watch the loss of its node.
         database = {"deploy": {"placement": {"constraints": ["node.role == worker"]}}}
@@ -222,3 +224,33 @@ def test_the_database_refuses_other_services_on_its_network(site):
         )
     finally:
         stack.docker("service", "rm", "other")
+
+
+@contextmanager
+def exec_in_database(site, script):
+    command = ("env", "--default-signal=INT", "swarm", "service", "exec", "shop_db")
+    argv, environment = site.lab.argv("m1", (*command, "sh", "-c", script))
+    with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_an_interrupted_command_does_not_disturb_the_database(site):
+    def pids(condition):
+        query = f"SELECT pid FROM pg_stat_activity WHERE {condition}"
+        result = run_in(site, "db", "psql", "-Ushop", "-Atc", query)
+        assert result.returncode == 0, result.stderr
+        return result.stdout.split()
+
+    # A recovery replaces the checkpointer.
+    checkpointer, session = "backend_type = 'checkpointer'", "application_name = 'interrupted'"
+    before = pids(checkpointer)
+    with site.client.undisturbed():
+        with exec_in_database(site, "sleep 999 | PGAPPNAME=interrupted psql -Ushop; :") as process:
+            eventually(lambda: pids(session), bool)
+            process.send_signal(signal.SIGINT)
+            assert process.wait(60) == -signal.SIGINT
+        eventually(lambda: pids(session), [])
+    assert pids(checkpointer) == before != []
