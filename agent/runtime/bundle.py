@@ -19,7 +19,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from agent.dns.redirect import ADDRESS
-from agent.runtime.confinement import CAPABILITIES, DEVICES, READONLY_PATHS, masked_paths, seccomp
+from agent.runtime.confinement import (
+    DEVICES,
+    READONLY_PATHS,
+    can_filter_devices,
+    capabilities,
+    masked_paths,
+    seccomp,
+)
 from agent.runtime.mounts import NAME_FILES, TOP_LEVEL, container_mounts, protect_submounts
 from agent.runtime.spec import (
     CommandError,
@@ -232,7 +239,7 @@ def process_config(
         "noNewPrivileges": True,
         # Other users than root only have them after executing a program with capabilities of its own.
         "capabilities": dict.fromkeys(
-            ("bounding",) if user.uid else ("bounding", "effective", "permitted"), CAPABILITIES
+            ("bounding",) if user.uid else ("bounding", "effective", "permitted"), capabilities()
         ),
     }
     if all(size):
@@ -279,7 +286,7 @@ def _config(
 
 
 def _resources(limits: Limits) -> dict[str, Any]:
-    resources: dict[str, Any] = {"devices": DEVICES}
+    resources: dict[str, Any] = {"devices": DEVICES} if can_filter_devices() else {}
     if limits.memory:
         resources["memory"] = {"limit": limits.memory}
         if _limits_swap():  # as much again, as in Docker

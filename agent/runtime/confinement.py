@@ -15,6 +15,8 @@ CAPABILITIES: Final = [
 ]  # fmt: skip
 """Docker's default set."""
 
+_CAP_SYS_RESOURCE: Final = 24
+
 DEVICES: Final = [{"allow": False, "access": "rwm"}]
 """The runtime adds the standard devices, such as ``/dev/null``. Without a rule, it allows all."""
 
@@ -95,6 +97,23 @@ are listed because the filter compares 64 bits, of which the kernel ignores the 
 
 _PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)
 """Linux, with or without the names of a 32-bit machine and of Linux 2.6; and the question for the current one."""
+
+
+def can_filter_devices() -> bool:
+    """Return whether the runtime can apply :data:`DEVICES`.
+
+    With cgroup v2, crun 1.8 needs CAP_SYS_RESOURCE for that, which a nested host may lack. There,
+    containers cannot create device nodes, and their bind mounts have no usable ones.
+    """
+    if not Path("/sys/fs/cgroup/cgroup.controllers").exists():
+        return True
+    bounding_set = Path("/proc/self/status").read_bytes().partition(b"CapBnd:")[2].split()[0]
+    return bool(int(bounding_set, 16) >> _CAP_SYS_RESOURCE & 1)
+
+
+def capabilities() -> list[str]:
+    """Return the capabilities of root in a container."""
+    return [name for name in CAPABILITIES if name != "CAP_MKNOD" or can_filter_devices()]
 
 
 def masked_paths() -> list[str]:

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
+from agent.runtime.confinement import can_filter_devices
 from agent.runtime.spec import ContainerSpec, Mount
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.linux import libc
@@ -84,7 +85,8 @@ def protect_submounts(pid: int, configured: Sequence[OciMount]) -> None:
     """Make everything below the read-only mounts of a created container read-only.
 
     The runtime's option for this, ``rro``, needs Linux 5.12, and old versions of crun ignore it.
-    The container's mounts are private, so it gets none that the host adds later.
+    The container's mounts are private, so it gets none that the host adds later. Without a device
+    filter, ``nodev`` is extended in the same way.
 
     Raises:
         HostError: a mount stays writable.
@@ -97,20 +99,25 @@ def protect_submounts(pid: int, configured: Sequence[OciMount]) -> None:
 
 
 def _remount(pid: int, configured: Sequence[OciMount]) -> None:
-    writable = [mount for mount in read_mounts(pid) if "ro" not in mount.options]
+    mounts = read_mounts(pid)
+    recursive = {"ro"} if can_filter_devices() else {"ro", "nodev"}
     with Path(f"/proc/{pid}/ns/mnt").open("rb") as namespace:
         libc.unshare(libc.CLONE_FS)
         libc.setns(namespace.fileno(), libc.CLONE_NEWNS)
     # A later mount covers the earlier ones.
     rules = [
-        (f"{os.path.realpath(mount['destination'])}/", "ro" in mount["options"])
+        (
+            f"{os.path.realpath(mount['destination'])}/",
+            recursive.intersection(mount["options"] if mount["type"] == "bind" else ()),
+        )
         for mount in reversed(configured)
     ]
-    for mount in writable:
+    for mount in mounts:
         path = f"{mount.path}/"
-        if not next((read_only for top, read_only in rules if path.startswith(top)), False):
+        wanted = next((options for top, options in rules if path.startswith(top)), set[str]())
+        if wanted <= mount.options:
             continue
-        flags = sum(_RESTRICTIONS.get(option, 0) for option in mount.options | {"ro"})
+        flags = sum(_RESTRICTIONS.get(option, 0) for option in mount.options | wanted)
         try:
             libc.mount("none", str(mount.path), flags=libc.MS_REMOUNT | libc.MS_BIND | flags)
         except OSError as error:
