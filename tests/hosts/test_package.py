@@ -76,8 +76,6 @@ def prepared_host(package, host_image, tmp_path_factory):
                 "rm -r /usr/bin/python3* /usr/lib/python3* /usr/sbin/dockerd\n"
                 "groupadd spare; groupdel spare"  # leaves backup files
             )
-            # With cgroup v2, crun 1.8 needs CAP_SYS_RESOURCE for that limit. runc does not.
-            host.run("ulimit -l unlimited || cp /usr/sbin/runc /usr/bin/crun")
             for path in package.parent.glob("overswarm*"):
                 host.run(f"cat > {path.name}", path.read_bytes())
             yield host

@@ -243,7 +243,7 @@ def test_docker_starts_although_the_daemon_cannot(machines):
 
 
 def test_the_daemon_comes_before_containers_on_an_overloaded_host(machines):
-    _, host = machines  # Debian 12's crun needs CAP_SYS_RESOURCE, which this machine may lack
+    _, host = machines
     shown = host.run("systemctl show -p ControlGroup -p CPUWeight -p OOMScoreAdjust swarm")
     assert set(shown.split()) == {
         "ControlGroup=/swarm.service",
