@@ -47,8 +47,8 @@ def test_node_ls(mixed: Mixed, guests: Mixed) -> None:
     ours_json = json.loads(
         mixed.cluster.swarm("m1", "node", "ls", "--format", "{{json .}}").splitlines()[0]
     )
-    # "Message" is our addition: it says why a node is disconnected.
-    assert set(ours_json) == {*theirs_json, "Message"}
+    # We add why a node is disconnected, and its release.
+    assert set(ours_json) == {*theirs_json, "Message", "OverswarmVersion"}
     for name, value in theirs_json.items():
         assert type(ours_json[name]) is type(value), name
 
