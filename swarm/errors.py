@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING as TYPE_CHECKING  # noqa: PLC0414  # 0.3.0 exported it
 from typing import ClassVar, Final
 
 

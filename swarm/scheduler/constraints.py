@@ -65,9 +65,13 @@ def check_constraints(placement: bytes | None) -> None:
             raise InvalidArgumentError(f"value '{value.strip():.256}' is invalid")
 
 
-@bytes_cache(maxsize=1024)
 def is_well_formed(placement: bytes | None) -> bool:
     """Return whether all constraints have a key, an operator and a value; 0.1.0 also stored others."""
+    return _is_well_formed(placement)  # the cache takes no keyword arguments
+
+
+@bytes_cache(maxsize=1024)
+def _is_well_formed(placement: bytes | None) -> bool:
     return all(map(_FORM.fullmatch, parse_placement(placement).constraints))
 
 
