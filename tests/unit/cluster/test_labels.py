@@ -52,7 +52,7 @@ def test_every_setting_is_recognised_when_misplaced_or_misspelt(label):
     ("labels", "of_containers", "is_problem"),
     [
         ({"overswam.sticky": "true"}, {}, True),
-        ({"overswarm.stiky": "true"}, {}, True),
+        ({"overswarm.stiky": "true"}, {}, True),  # codespell:ignore stiky
         ({"overswarm.timezone": "UTC"}, {}, True),
         ({"overswarm.sticky": "maybe"}, {}, True),
         ({"overswarm.schedule": "nightly"}, {}, True),

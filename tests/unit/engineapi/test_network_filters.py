@@ -29,7 +29,7 @@ async def test_the_syntax_is_dockers(pattern):
 
 
 async def test_pythons_syntax_still_works():
-    patterns = ["^r(?!a)", r"ue\Z", r"(e)\1", "^pi{,2}nk", "(?x) t a n", "a{99999999999999999999}"]
+    patterns = ["^r(?!a)", r"lue\Z", r"(e)\1", "^pi{,2}nk", "(?x) t a n", "a{99999999999999999999}"]
     colours = {"red", "blue", "green", "pink", "tan"}
     assert await expressions.search(patterns, {*colours, "rain"}) == colours
 
