@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import pytest
 from support.docker_swarm import stack_files
-from support.labs import clean_lab
-from support.systemd_hosts import SystemdHost, boot, shut_down
+from support.playbooks import controller_of
+from support.systemd_hosts import SystemdHost, boot, booted_hosts, shut_down
 
-from swarmctl.lab import hosts
 from swarmctl.lab.image import IMAGE, busybox_image
-from swarmctl.lab.state import Host, LabState
 
 pytestmark = [
     pytest.mark.lab,
@@ -25,24 +23,23 @@ KEPT = (
     "docker inspect -f '{{.Id}} {{.State.StartedAt}} {{.NetworkSettings.Networks.shop_blue.IPAddress}}'"
     " $(docker ps -q -f name=shop_web -f name=shop_db -f name=guest) | sort"
 )
+MACS = (
+    "for id in $(docker ps -q -f name=shop_db -f name=guest); do"
+    " docker exec $id sh -c 'cat /sys/class/net/*/address'; done | sort"
+)
 
 
 @pytest.fixture
-def host(package, host_image, tmp_path):
-    with clean_lab("smig") as lab:
-        state = LabState(lab.name)
-        hosts.create_underlay(state)
-        entry = Host(name="m1", role="bare", number=1)
-        machine = SystemdHost(state, entry, host_image, tmp_path / "m1")
-        try:
-            boot(machine)
-            machine.run(
-                "cat > overswarm.deb; dpkg --force-unsafe-io -i overswarm.deb", package.read_bytes()
-            )
-            machine.run(f"docker import - {IMAGE}", busybox_image("page"))
-            yield machine
-        finally:
-            machine.destroy()
+def host(host_image, tmp_path):
+    with booted_hosts("smig", ("m1",), host_image, tmp_path) as (machine,):
+        machine.run(f"docker import - {IMAGE}", busybox_image("page"))
+        yield machine
+
+
+@pytest.fixture
+def controller(host, package):
+    with controller_of([host], package) as controller:
+        yield controller
 
 
 def await_working(host: SystemdHost) -> None:
@@ -53,11 +50,11 @@ def await_working(host: SystemdHost) -> None:
     in_db = "timeout 5 docker exec $(docker ps -qf name=shop_db)"
     host.until(f"{in_db} wget -qO- http://visitor:8080", "page")
     host.until(f"{in_db} cat /data/rows", "precious")
-    for port in (5432, 8000):
+    for port in (80, 5432, 8000):
         host.until(f"curl -fsS -m 3 http://{host.address}:{port}", "page")
 
 
-def test_one_host_is_migrated_reboots_and_goes_back(host):
+def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
     for name, text in stack_files("/var/run/docker.sock").items():
         # The proxy has to return after the reboot.
         host.run(f"cat > {name}", text.replace("condition: none", "delay: 1s").encode())
@@ -71,11 +68,13 @@ def test_one_host_is_migrated_reboots_and_goes_back(host):
 
     # This version of Docker would remove such a container.
     host.run(f"docker run -d --rm --name brief {SERVER}")
-    check = host.attempt("swarm migrate check")
-    assert (check.returncode, "run with --rm (brief)" in check.stdout) == (2, True), check.stdout
+    assert "run with --rm (brief)" in controller.play("migrate", [host], fails=True)
     host.run("docker rm -f brief")
 
     before = host.run(KEPT)
+    macs = host.run(MACS)
+    controller.play("migrate", [host])
+    assert host.run(MACS) == macs
     assert "no steps remain" in host.run("swarm migrate")
     assert "shop_web" in host.run("docker service ls")
     await_working(host)
@@ -96,3 +95,19 @@ def test_one_host_is_migrated_reboots_and_goes_back(host):
     host.run("systemctl restart docker; swarm migrate undo")
     assert host.run("ls /run/docker*.sock") == "/run/docker.sock"
     await_working(host)
+
+
+@pytest.mark.release
+def test_a_host_without_tasks_is_migrated_again_after_a_purge(host, package):
+    host.run("cat > overswarm.deb", package.read_bytes())
+    host.run("docker network create --attachable project")  # as Compose 1 does
+    host.run(f"docker run -d --name app --network project {SERVER}")
+    endpoint = "docker inspect -f {{.NetworkSettings.Networks.project.EndpointID}} app"
+    before = host.run(endpoint)
+    for has_leftovers in (False, True):
+        host.run("dpkg --purge overswarm; dpkg --force-unsafe-io -i overswarm.deb")
+        host.run(f"docker swarm init --advertise-addr {host.address}")
+        host.until("swarm migrate check")
+        assert ("keys of an earlier swarm" in host.run("swarm migrate")) == has_leftovers
+        assert host.run(endpoint) == before
+    host.run("ls /var/lib/docker/swarm.before-overswarm.*/certificates/swarm-node.key")
