@@ -34,7 +34,6 @@ services:
       update_config: {order: start-first, failure_action: rollback}
       rollback_config: {order: start-first}
       labels:
-        overswarm.allow: 8000 from any
         traefik.enable: "true"
         traefik.http.routers.web.rule: PathPrefix(`/`)
         traefik.http.services.web.loadbalancer.server.port: "8000"
