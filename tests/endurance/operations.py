@@ -275,7 +275,8 @@ def _deploy_application(choice: Choice, version: str, setting: str = "") -> Comm
     current = base64.b64decode(choice.now.configs["shop_postgresql"]["Spec"]["Data"])
     file = choice.application.operator.home / f"postgresql-{choice.version()}.conf"
     file.write_bytes(current + setting.encode())
-    return docker(*choice.application.prepare(version, configs={"postgresql": {"file": str(file)}}))
+    config = {"file": str(file), "labels": {"overswarm.updatable": "true"}}
+    return docker(*choice.application.prepare(version, configs={"postgresql": config}))
 
 
 def _update(service: str, *flags: str) -> Command:
