@@ -197,7 +197,9 @@ class Specs:
         if ALLOW in labels and not networks:
             text = f"the rules of {name} have no effect"
             yield subject.finding(Fault.OPEN, text, "it is on no overlay network")
-        elif ALLOW in labels:
+        elif ALLOW in labels and not (
+            Mode.ENFORCE in modes.values() and _only_confirms(rules, spec.endpoint.ports)
+        ):
             yield from _not_enforced(
                 subject, modes, self._by_id.keys(), in_stack=bool(_stack(spec))
             )
@@ -340,6 +342,15 @@ def _published(
             f" intended, add the rule '{exposed[0]} from any'",
             is_problem=restricted,
         )
+
+
+def _only_confirms(rules: Sequence[Rule], ports: Iterable[PortConfig]) -> bool:
+    """Return whether rules only open published ports to everyone, as :func:`_published` advises."""
+    targets = {_ports(port, port.target_port) for port in ports}
+    return bool(rules) and all(
+        targets.issuperset(rule.ports) and all(client.kind is Kind.ANY for client in rule.clients)
+        for rule in rules
+    )
 
 
 def _wrong_ports(

@@ -63,6 +63,16 @@ def test_sound_settings_have_no_findings(server):
     assert found(server) == []
 
 
+def test_the_advice_for_a_published_port_brings_no_other_finding():
+    def findings(rules):
+        return found(service("shop_web", rules, ("front", "back"), ports=[(8080, 80)]))
+
+    (published,) = findings("")
+    assert "'80 from any'" in published.fix
+    assert findings("80 from any") == []
+    assert "front is open" in findings("80 from any; 81 from api")[0].text
+
+
 @pytest.mark.parametrize(
     ("client", "text"),
     [
