@@ -374,7 +374,8 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
     wait_until(lambda: state().startswith("Running"), seconds=45, what=state)
     (container,) = run("ps", "-q", "--filter", "name=^db").split()
     run("restart", container)
-    release = docker("node", "inspect", "-f", "{{.Description.Engine.EngineVersion}}", "w1")
+    node_id = cluster.swarm("w1", "info", "--format", "{{.NodeID}}").strip()  # w1 may have rejoined
+    release = docker("node", "inspect", "-f", "{{.Description.Engine.EngineVersion}}", node_id)
     assert release.strip() == run("--version").split()[-1]
     assert "db.1" in lab.run("w1", "docker", "ps").stdout
     if name == "closed":
