@@ -15,7 +15,7 @@ from datetime import datetime
 import pytest
 from support import releases
 from support.application.client import FAILURES
-from support.application.images import BROKEN
+from support.application.images import BROKEN, EXAMPLE
 from support.application.site import site_on
 from support.docker_clients import docker_lab
 from support.hangup import default_hangup_for_children
@@ -254,3 +254,19 @@ def test_an_interrupted_command_does_not_disturb_the_database(site):
             assert process.wait(60) == -signal.SIGINT
         eventually(lambda: pids(session), [])
     assert pids(checkpointer) == before != []
+
+
+def test_the_readmes_command_restores_a_dump(site, tmp_path):
+    readme = (EXAMPLE / "README.md").read_text()
+    (restore,) = re.findall(r"(?m)^swarm service exec .*pg_restore.*", readme)
+
+    def shell(script):
+        result = site.lab.run("m1", "sh", "-ec", f"cd {tmp_path}; {script}")
+        assert result.returncode == 0, result.stderr
+
+    site.client.await_service()
+    shell("swarm service exec shop_db pg_dump -Ushop -Fc > FILE.dump")
+    shell("swarm service exec shop_db psql -Ushop -c 'TRUNCATE orders'")
+    assert site.client.lost()
+    shell(restore)
+    assert not site.client.lost()
