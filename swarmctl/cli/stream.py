@@ -78,10 +78,6 @@ def run_stream(
                         _write(sys.stdout, response.stdout)
                     case "stderr":
                         _write(sys.stderr, response.stderr)
-        except BrokenPipeError:  # the reader is gone, and the command's result is unknown
-            if not remote:  # scripts rely on status 0 for "swarm run ... | head"
-                raise
-            return 128 + signal.SIGPIPE
         finally:
             stop.set()
             requests.put(None)

@@ -169,6 +169,10 @@ def test_container_refusals(cluster: Cluster) -> None:
     image = cluster.attempt("w1", "run", "--rm", "nginx:1")
     assert (image.returncode, "use: docker run nginx:1" in image.stderr) == (127, True)
     assert cluster.attempt("w1", "run", "--rm", "--", "sh", "-c", "exit 7").returncode == 7
+    piped = cluster.lab.run(
+        "w1", "bash", "-c", "set -o pipefail; swarm exec only seq 200000 | head -1"
+    )
+    assert (piped.returncode, piped.stdout) == (1, "1\n")
     assert "ghost" in cluster.refused("w1", "exec", "ghost", "true", status=125)
     assert "ghost" in cluster.refused("w1", "rm", "ghost")
     assert "running" in cluster.refused("w1", "rm", "only")

@@ -232,7 +232,7 @@ def test_a_slow_reader_gets_all_output(swarm: Swarm, task: str, options: tuple[s
 def test_a_reader_that_leaves_is_no_success(swarm: Swarm) -> None:
     with swarm.started(TASKS[0], "cat", "/dev/zero") as process:
         process.stdout.close()
-        assert process.wait(SECONDS) == 128 + signal.SIGPIPE
+        assert process.wait(SECONDS) == 1
         assert process.stderr.read() == b""
 
 
