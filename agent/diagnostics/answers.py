@@ -18,8 +18,8 @@ from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.listeners import listeners
 from agent.dns.names import fold
 from agent.flows import FlowRecorder
-from agent.gossip import MemberState
 from agent.gossip.records import EndpointRecord
+from agent.gossip.status import missing_hosts
 from agent.member.certificate import expiry
 from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
@@ -225,16 +225,11 @@ class Answers:
             )
         if running.gossip is not None:
             gossip = running.gossip.stats()
-            missing = (
-                each.host
-                for each in running.gossip.members()
-                if each.state in {MemberState.SUSPECT, MemberState.DEAD}
-            )
             facts = replace(
                 facts,
                 gossip_health=gossip.health,
                 gossip_keys=gossip.keys,
-                gossip_missing=tuple(sorted(set(missing))),
+                gossip_missing=missing_hosts(running.gossip.members()),
             )
         return facts
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from agent.gossip.node import GossipNode
@@ -93,6 +93,17 @@ class GossipStats:
     trimmed: int
     traffic: dict[str, int]
     largest_frame: int
+
+
+def missing_hosts(known: Sequence[GossipMember]) -> tuple[str, ...]:
+    """Return the addresses at which a member has failed, and no other is alive.
+
+    After a reboot or a migration, a host has a new name, and its old one stays known for a while.
+    """
+    failures = {MemberState.SUSPECT, MemberState.DEAD}
+    failed = {member.host for member in known if member.state in failures}
+    alive = {member.host for member in known if member.state is MemberState.ALIVE}
+    return tuple(sorted(failed - alive))
 
 
 def members(node: GossipNode) -> tuple[GossipMember, ...]:
