@@ -1,7 +1,7 @@
 """A network's endpoints on other nodes, according to their gossip records. Pure.
 
 Several records may name the same address, for example after an endpoint has moved. The first one is used
-until it is deleted, then the next one, as in Docker engines.
+until it is deleted, then the next one, as in Docker engines. Only a node's own record replaces an earlier one of its host.
 
 Source: libnetwork ``drivers/overlay/peerdb.go``, ``joinleave.go``.
 """
@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from agent.dataplane import OverlayNetwork, RemoteEndpoint
+from agent.dataplane.names import vxlan_mac
 from agent.gossip.records import PeerRecord
 from swarm.errors import InvalidArgumentError, WireError
 from swarm.ip import IPAddress
@@ -66,7 +67,19 @@ class RemoteEndpoints:
             with self._track(endpoint.ip):
                 self.by_key[key], self._records[key] = endpoint, record
                 keys = self._keys.setdefault(endpoint.ip, [])
-                keys.insert(sum(other not in self._stale for other in keys), key)
+                if keys and self._succeeds(endpoint, self.by_key[keys[0]]):
+                    keys.insert(0, key)
+                else:
+                    keys.insert(sum(other not in self._stale for other in keys), key)
+
+    def _succeeds(self, new: RemoteEndpoint, old: RemoteEndpoint) -> bool:
+        """Return whether our agent has taken over a node's ingress address from Docker.
+
+        Docker's record stays until gossip declares the engine dead, some ten seconds later.
+        """
+        return new.vtep == old.vtep and any(
+            new.mac == vxlan_mac(new.vtep, vni) for vni in self.network.vnis
+        )
 
     def remove(self, key: str) -> None:
         endpoint = self.by_key.get(key)

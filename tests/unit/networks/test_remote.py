@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.dataplane import OverlayNetwork, OverlaySubnet, RemoteEndpoint
+from agent.dataplane.names import vxlan_mac
 from agent.endpoints.remote import RemoteEndpoints
 from agent.gossip.records import PeerRecord
 from swarm.errors import WireError
@@ -144,3 +145,11 @@ def test_changed_names_every_address_that_has_changed(steps: list[tuple[object, 
                 dataplane[ip] = endpoint
         endpoints.changed.clear()
         assert dataplane == {endpoint.ip: endpoint for endpoint in endpoints}
+
+
+@pytest.mark.parametrize(("vtep", "succeeds"), [("192.0.2.20", True), ("192.0.2.30", False)])
+def test_a_migrated_node_replaces_dockers_record_at_once(endpoints, vtep, succeeds):
+    own = record(vtep=vtep, mac=vxlan_mac(ipaddress.ip_address(vtep), 4097))
+    endpoints.put("docker", record())
+    endpoints.put("agent", own)
+    assert endpoints.record(IP) == (own if succeeds else record())
