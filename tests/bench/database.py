@@ -1,10 +1,12 @@
 """How long the example application accepts no write when its only database is replaced.
 
-The stack runs on one host, without virtual addresses.
+One host runs the same stack under Overswarm and then in Docker's swarm mode. Both do without
+virtual addresses, which Docker does not have on every kernel.
 """
 
 from __future__ import annotations
 
+import statistics
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -22,13 +24,21 @@ TURNS = 2
 def run() -> Sequence[Row]:
     if missing := missing_programs():
         raise SkippedError(f"needs {', '.join(missing)}")
-    return [of_times(event, gaps) for event, gaps in _measure().items()]
+    ours, docker = _measure(swarm_mode=False), _measure(swarm_mode=True)
+    return [
+        of_times(event, gaps, floor=statistics.median(docker[event]), floor_name="Docker Swarm")
+        for event, gaps in ours.items()
+    ]
 
 
-def _measure() -> dict[str, list[float]]:
+def _measure(*, swarm_mode: bool) -> dict[str, list[float]]:
     gaps = defaultdict(list)
     with docker_lab("bdb", "m1") as hosts, site_on(hosts.lab, **WITHOUT_IPVS) as site:
         engine = hosts.engines["m1"]
+        if swarm_mode:
+            hosts.lab.kill("m1")
+            site.stack.operator.socket = engine.socket
+            site.stack.override(proxy={"volumes": [f"{engine.socket}:/var/run/docker.sock"]})
         site.stack.docker("swarm", "init", f"--advertise-addr={engine.address}")
         site.install()
         site.client.pause, site.client.timeout = 0.05, 1
@@ -39,7 +49,7 @@ def _measure() -> dict[str, list[float]]:
                 site.await_replacement("db", tasks)
             site.stack.await_update("db")
             gaps[event].append(longest_gap(requests))
-            progress(f"{event}: {gaps[event][-1]:.1f} s")
+            progress(f"{'Docker' if swarm_mode else 'Overswarm'}, {event}: {gaps[event][-1]:.1f} s")
         site.client.timeout = 60
         assert not site.client.lost()
     return gaps
