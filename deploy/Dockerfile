@@ -1,4 +1,4 @@
-# The daemon in a container, for hosts on which everything runs in Docker: see docs/operations/operate.md. "make image" builds it.
+# The daemon in a container, for hosts on which everything runs in Docker: see docs/start/install.md. "make image" builds it.
 ARG BASE=debian:12-slim
 
 FROM ${BASE} AS package

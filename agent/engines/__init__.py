@@ -16,5 +16,5 @@ Docker calls a *network driver* when it connects a container. The agent is this 
   :mod:`~agent.engines.userns` its user ids.
 - :mod:`~agent.engines.cni`: the same for Podman, containerd and others, which run a plugin program instead.
 
-More in ``docs/networking/docker-engines.md``.
+More in ``docs/networking/containers.md``.
 """

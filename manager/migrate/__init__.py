@@ -9,5 +9,5 @@ libraries. It only reads. From the bottom up:
 - ``convert``: the objects in our store, and what our validation says about each of them;
 - ``report``: what ``swarm migrate check`` shows.
 
-``docs/start/docker-swarm.md`` describes the procedure, and ``proto/overswarm/dockerd/raft.proto`` the files.
+``docs/start/migrate.md`` describes the procedure, and ``proto/overswarm/dockerd/raft.proto`` the files.
 """

@@ -1,7 +1,7 @@
 """``swarm migrate``: takes over a Docker swarm, moves its nodes to our agent, and can undo both.
 
 Each command resumes where an interrupted one left off: ``journal`` records what is needed for that, beside Docker's
-own directory. ``docs/start/docker-swarm.md`` describes the procedure.
+own directory. ``docs/start/migrate.md`` describes the procedure.
 
 - ``check``: what a takeover would find; the conversion itself is :mod:`manager.migrate`, run by ``converter``;
 - ``status``: how far a host is, for the playbook and other tools;

@@ -14,7 +14,7 @@ write only the commands, and review what was recorded::
     > --quiet                 its next line
       ID                      Docker's output, both streams
       [exit 1]                its exit code, unless that is 0
-    ! Topic                   Overswarm differs on purpose: "Topic" is a row of the table in docs/start/docker-swarm.md
+    ! Topic                   Overswarm differs on purpose: "Topic" is a row of the table in docs/reference/differences.md
       ...                     Overswarm's output; "RECORD=overswarm" fills it in
 
 A step can claim to show what happens to a field of a spec. An earlier command must contain the field's key in JSON, or

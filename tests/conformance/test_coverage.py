@@ -20,7 +20,7 @@ from swarm.docker.json_fields import FORMS
 
 SCENARIOS = load_all()
 STEPS = [step for scenario in SCENARIOS for step in scenario.steps]
-DOCUMENT = Path(__file__).parents[2] / "docs/start/docker-swarm.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/reference/differences.md"
 
 NOT_IN_JSON = {
     "Annotations.indices",

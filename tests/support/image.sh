@@ -60,7 +60,7 @@ host() { nsenter --net --target "$engine" "$@"; }
 host ip link add uplink type veth peer name other
 host ip addr add 192.0.2.10/24 dev uplink
 host ip link set uplink up
-eval "$(sed -n '/^docker run .* --name overswarm/,/[^\\]$/p' docs/operations/operate.md)" >/dev/null
+eval "$(sed -n '/^docker run .* --name overswarm/,/[^\\]$/p' docs/start/install.md)" >/dev/null
 swarm() { docker exec overswarm swarm "$@"; }
 await_daemon() {
   for _ in $(seq 300); do
