@@ -3,6 +3,9 @@
 ``dockerd``, ``ufw`` and others set the policy of iptables' FORWARD chain to DROP, which drops our packets, too. Our
 rules are at the end of that chain, so that everybody else's rules come first. Our own tables filter what they accept.
 Some distributions and cloud images end the chain with a rule that rejects everything instead; ours precede that one.
+
+The kernel runs both backends, nft and legacy, and a packet must pass both. So each one that filters
+gets the rules.
 """
 
 from __future__ import annotations
@@ -10,8 +13,10 @@ from __future__ import annotations
 import ctypes
 import re
 import socket
+import struct
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -31,31 +36,43 @@ MATCHES: Final = tuple(
 _PREFIX: Final = {4: "ip", 6: "ip6"}
 _CHAIN: Final = "FORWARD"
 _OURS: Final = {f"-A {_CHAIN} {match} -j ACCEPT": match for match in MATCHES}
-_CATCH_ALL: Final = re.compile(
-    rf"""-A {_CHAIN}( -m comment --comment (".*"|\S+))? -j (DROP|REJECT( --reject-with \S+)?)"""
+_UNCONDITIONAL: Final = re.compile(
+    r"""-A \S+(?: -m comment --comment (?:".*"|\S+))? -[jg] (\S+)(?: --reject-with \S+)?"""
 )
+_REFUSALS: Final = ("DROP", "REJECT")
+_LOGS_OR_REFUSES: Final = re.compile(r" -j (LOG|NFLOG|DROP|REJECT)( |$)")
+_UFW_POLICY: Final = re.compile(r"ufw6?-(after-logging|reject|track)-forward")
+"""The chains in which ufw logs packets as blocked, and applies its default."""
 _TIMEOUT: Final = 10.0
 _LOCK_SECONDS: Final = "5"
-_SO_GET_INFO, _INFO_SIZE = 64, 84  # linux/netfilter_ipv4/ip_tables.h: struct ipt_getinfo
+
+# linux/netfilter_ipv4/ip_tables.h, linux/netfilter_ipv6/ip6_tables.h
+_SO_GET_INFO, _SO_GET_ENTRIES = 64, 65
+_INFO: Final = struct.Struct("44x I 16x I 12x I")
+"""Of ``ipt_getinfo``: the offsets of FORWARD's first rule and policy, and the table's size."""
+_ENTRIES_HEADER: Final = struct.Struct("32s I 0Q")
+_VERDICT_OFFSET: Final = {4: 144, 6: 200}
+_VERDICT_ACCEPT: Final = -2
 _LIBC: Final = ctypes.CDLL(None)
 
 
-def is_used(version: int, nft: Nftables) -> bool:
-    """Tell whether the calling thread's network namespace has an iptables FORWARD chain."""
-    try:
-        return _is_legacy(version) or bool(
-            nft.query(f"list chain {_PREFIX[version]} filter {_CHAIN}")
-        )
-    except NftablesError:
-        return False
+def programs(version: int, nft: Nftables) -> Iterator[str]:
+    """Yield the program of each backend that filters what the calling thread's host forwards."""
+    prefix = _PREFIX[version]
+    with suppress(NftablesError):
+        if nft.query(f"list chain {prefix} filter {_CHAIN}"):
+            yield f"{prefix}tables-nft"
+    if _legacy_state(version):
+        yield f"{prefix}tables-legacy"
 
 
-def observe(version: int) -> Iterator[AcceptRule]:
-    """Yield our rules of an IP version that packets reach."""
-    rules = _rules(version)
-    for rule in dict.fromkeys(rules[: _end(rules)]):
-        if rule in _OURS:
-            yield AcceptRule(version=version, match=_OURS[rule])
+def observe(program: str) -> Iterator[AcceptRule]:
+    """Yield our rules that packets reach; none if the program fails, which ``change`` reports."""
+    with suppress(HostError):
+        rules = _rules(program)
+        for rule in dict.fromkeys(rules[: _end(program, rules)]):
+            if rule in _OURS:
+                yield AcceptRule(program=program, match=_OURS[rule])
 
 
 def change(rule: AcceptRule, *, put: bool) -> None:
@@ -64,54 +81,92 @@ def change(rule: AcceptRule, *, put: bool) -> None:
     Raises:
         HostError: iptables refused.
     """
-    words, rules = (*rule.match.split(), "-j", "ACCEPT"), _rules(rule.version)
-    matches = [_OURS.get(each) for each in rules]
-    if put and rule.match in matches[: _end(rules)]:
+    words, rules = (*rule.match.split(), "-j", "ACCEPT"), _rules(rule.program)
+    matches = [_OURS.get(line) for line in rules]
+    end = _end(rule.program, rules)
+    if put and rule.match in matches[:end]:
         return
     for _ in range(matches.count(rule.match)):
-        _run(rule.version, "-D", _CHAIN, *words)
-    if put and (end := _end(rules)) < len(rules):
-        _run(rule.version, "-I", _CHAIN, str(end + 1), *words)
+        _run(rule.program, "-D", _CHAIN, *words)
+    if put and end < len(rules):
+        _run(rule.program, "-I", _CHAIN, str(end + 1), *words)
     elif put:
-        _run(rule.version, "-A", _CHAIN, *words)
+        _run(rule.program, "-A", _CHAIN, *words)
 
 
-def _rules(version: int) -> list[str]:
-    return [line for line in _run(version, "-S", _CHAIN).splitlines() if line.startswith("-A ")]
+def _rules(program: str, chain: str = _CHAIN) -> list[str]:
+    return [line for line in _run(program, "-S", chain).splitlines() if line.startswith("-A ")]
 
 
-def _end(rules: list[str]) -> int:
-    """Return how many rules precede the one that acts as the chain's policy; all, if there is none."""
-    others = [index for index, rule in enumerate(rules) if rule not in _OURS]
-    return others[-1] if others and _CATCH_ALL.fullmatch(rules[others[-1]]) else len(rules)
+def _end(program: str, rules: list[str]) -> int:
+    """Return how many rules precede those that act as the chain's policy."""
+    end = len(rules)
+    for index, rule in reversed(list(enumerate(rules))):
+        if rule not in _OURS:
+            if not _is_policy(program, _target(rule)):
+                break
+            end = index
+    return end
 
 
-def legacy_sizes() -> tuple[bytes, ...]:
-    """Return the number and size of the rules in each old filter table, which sends no notifications."""
-    sizes = []
-    for version, family, level in ((4, socket.AF_INET, 0), (6, socket.AF_INET6, 41)):
-        if _is_legacy(version):
-            info = ctypes.create_string_buffer(b"filter", _INFO_SIZE)
-            length = ctypes.c_uint(_INFO_SIZE)
-            with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
-                # Python's getsockopt cannot pass the table's name in.
-                _LIBC.getsockopt(sock.fileno(), level, _SO_GET_INFO, info, ctypes.byref(length))
-            sizes.append(info.raw)
-    return tuple(sizes)
+def _target(rule: str) -> str:
+    """Return the target of a rule that matches every packet; empty for other rules."""
+    match = _UNCONDITIONAL.fullmatch(rule)
+    return match[1] if match else ""
 
 
-def _is_legacy(version: int) -> bool:
-    """Tell whether the rules are in the kernel's old tables. Only reading them would create these."""
+def _is_policy(program: str, target: str) -> bool:
+    """Tell whether a target refuses every packet, perhaps after logging it."""
+    if target in _REFUSALS or _UFW_POLICY.fullmatch(target):
+        return True
+    if not target or target.startswith("DOCKER"):
+        return False
+    try:
+        rules = _rules(program, target)
+    except HostError:  # not a chain
+        return False
+    return all(map(_LOGS_OR_REFUSES.search, rules)) and any(
+        _target(rule) in _REFUSALS for rule in rules
+    )
+
+
+def legacy_states() -> tuple[bytes, ...]:
+    """Return a value to poll for each legacy filter table, which sends no notifications."""
+    return tuple(state for state in map(_legacy_state, _PREFIX) if state is not None)
+
+
+def _legacy_state(version: int) -> bytes | None:
+    """Return the sizes of a legacy filter table; empty if it forwards everything, None if absent.
+
+    Even ``iptables-legacy -L`` in a container creates the table, on a host that may lack that
+    program. Rules in it would also mislead tools that choose the backend with more rules.
+    """
     try:
         names = Path(f"/proc/thread-self/net/{_PREFIX[version]}_tables_names").read_text()
     except OSError:
-        return False
-    return "filter" in names.split()
+        return None
+    if "filter" not in names.split():
+        return None
+    info = _read_legacy(version, _SO_GET_INFO, b"filter", _INFO.size)
+    first_rule, policy, size = _INFO.unpack(info)
+    if first_rule != policy or not size:
+        return info
+    header = _ENTRIES_HEADER.pack(b"filter", size)
+    entries = _read_legacy(version, _SO_GET_ENTRIES, header, len(header) + size)
+    (verdict,) = struct.unpack_from("i", entries, len(header) + policy + _VERDICT_OFFSET[version])
+    return b"" if verdict == _VERDICT_ACCEPT else info
 
 
-def _run(version: int, *arguments: str) -> str:
-    variant = "legacy" if _is_legacy(version) else "nft"
-    program = f"{_PREFIX[version]}tables-{variant}"
+def _read_legacy(version: int, option: int, request: bytes, size: int) -> bytes:
+    """Call getsockopt with input, which Python's cannot. A failure leaves zeros."""
+    family, level = (socket.AF_INET, 0) if version == 4 else (socket.AF_INET6, socket.IPPROTO_IPV6)
+    buffer = ctypes.create_string_buffer(request, size)
+    with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as sock:
+        _LIBC.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(ctypes.c_uint(size)))
+    return buffer.raw
+
+
+def _run(program: str, *arguments: str) -> str:
     try:
         result = subprocess.run(
             [program, "-w", _LOCK_SECONDS, *arguments],

@@ -113,9 +113,9 @@ class ForwardingControl:
             found.append(firewall.closed_table(self._closed))
             found += map(firewall.earlier_bridge, self._bridges)
         found += [
-            AcceptRule(version=version, match=match)
+            AcceptRule(program=program, match=match)
             for version in self._versions
-            if self._runner.kernel.has_iptables(version)
+            for program in self._runner.kernel.iptables_programs(version)
             for match in iptables.MATCHES
         ]
         if self._runner.kernel.has_firewalld():

@@ -176,7 +176,7 @@ class Kernel:
         self._expire_resets()
         with self._inside(HOST_SCOPE):
             found = self.monitor.read()
-            before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_sizes()
+            before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_states()
         if before != self.legacy_iptables:
             found.setdefault(HOST_SCOPE, Notifications()).subjects.add(Topic.FORWARDING)
         self._repair_fast_path(found)
@@ -291,10 +291,10 @@ class Kernel:
         """Tell whether routers outlive this process."""
         return self._routers.is_lasting()
 
-    def has_iptables(self, version: int) -> bool:
-        """Tell whether the host filters an IP version with iptables."""
+    def iptables_programs(self, version: int) -> list[str]:
+        """Return the variants of iptables with which the host filters an IP version."""
         with self._inside(HOST_SCOPE):
-            return iptables.is_used(version, self._nft(HOST_SCOPE))
+            return list(iptables.programs(version, self._nft(HOST_SCOPE)))
 
     def has_firewalld(self) -> bool:
         """Tell whether firewalld filters what the host forwards."""

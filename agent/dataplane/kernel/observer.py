@@ -85,10 +85,10 @@ def observe(
         found += ipsec.observe(vtep)
     elif scope == FORWARDING:
         found += _settings(wanted)
-        for version in {
-            item.version for item in wanted.values() if isinstance(item, objects.AcceptRule)
+        for program in {
+            item.program for item in wanted.values() if isinstance(item, objects.AcceptRule)
         }:
-            found += iptables.observe(version)
+            found += iptables.observe(program)
         found += firewalld.observe(nft)
     elif scope != TUNNEL:
         prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else (VXLAN_PREFIX, PORT_PREFIX, "lo")

@@ -343,8 +343,9 @@ class HostForwarding(KernelObject):
 class AcceptRule(KernelObject):
     """A rule in iptables' FORWARD chain that accepts packets of one of our interfaces."""
 
-    identifiers: ClassVar = ("version", "match")
-    version: int
+    identifiers: ClassVar = ("program", "match")
+    program: str
+    """Selects the IP version and the backend, as ``ip6tables-nft`` does."""
     match: str
     order: ClassVar[int] = 11
 

@@ -266,6 +266,45 @@ def test_rules_in_iptables_return(nodes: Nodes, program: str) -> None:
         assert box.ping("192.0.2.2", timeout=5) == 1
 
 
+@pytest.mark.long
+def test_each_backend_of_iptables_that_filters_gets_the_rules(nodes: Nodes) -> None:
+    one = nodes.one
+    programs = ("iptables", "ip6tables")
+    for program in programs:
+        one.sh(f"{program}-legacy -w -L -n; {program}-nft -P FORWARD DROP")
+    box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", "fd00:1::2/64", out=True)
+
+    def accepting(backend: str) -> list[bool]:
+        return ["-j ACCEPT" in one.sh(f"{program}-{backend} -w -S") for program in programs]
+
+    wait_until(lambda: all(accepting("nft")), seconds=20, what="no rules in nft")
+    assert not any(accepting("legacy"))
+    for program in programs:
+        one.sh(f"{program}-legacy -w -P FORWARD DROP")
+    wait_until(lambda: all(accepting("legacy")), seconds=20, what="no rules in legacy")
+    wait_until(lambda: box.ping("192.0.2.2"), seconds=20, what="no outbound access")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("chain", "first", "is_policy"),
+    [
+        ("LOGDROP", "-j LOG", True),
+        ("ALLOWED", "-s 192.0.2.99 -j RETURN", False),
+        ("DOCKER-USER", "-j LOG", False),
+    ],
+)
+def test_only_a_chain_that_refuses_everything_is_taken_for_the_policy(
+    nodes: Nodes, chain: str, first: str, is_policy: bool
+) -> None:
+    for change in (f"-N {chain}", f"-A {chain} {first}", f"-A {chain} -j DROP"):
+        nodes.one.sh(f"iptables-nft {change}")
+    nodes.one.sh(f"iptables-nft -A FORWARD -j {chain}")
+    nodes.world.attach(nodes.one, nodes.net, "10.0.1.2/24", out=True)
+    rules = nodes.one.sh("iptables-nft -S FORWARD")
+    assert (rules.index("-j ACCEPT") < rules.index(chain)) == is_policy
+
+
 def test_the_hosts_own_configuration_is_followed(nodes: Nodes) -> None:
     one = nodes.one
     box = nodes.world.attach(one, nodes.net, "10.0.1.2/24", out=True)

@@ -115,8 +115,8 @@ class FakeKernel:
     def bridges(self) -> frozenset[str]:
         return frozenset(self.bridge_names)
 
-    def has_iptables(self, version: int) -> bool:
-        return version in self.filtered
+    def iptables_programs(self, version: int) -> list[str]:
+        return [{4: "iptables-nft", 6: "ip6tables-nft"}[version]] * (version in self.filtered)
 
     def has_firewalld(self) -> bool:
         return self.firewalld

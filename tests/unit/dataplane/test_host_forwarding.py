@@ -93,7 +93,7 @@ def test_other_firewalls_accept_our_packets_while_there_are_some(
     kernel.filtered, kernel.firewalld = {4}, True
     control.enable((4, 6))
     assert {rule.match for rule in found(kernel, AcceptRule)} == set(iptables.MATCHES)
-    assert {rule.version for rule in found(kernel, AcceptRule)} == {4}
+    assert {rule.program for rule in found(kernel, AcceptRule)} == {"iptables-nft"}
     assert {each.interface for each in found(kernel, TrustedInterface)} == {"gw+", "ovmesh0"}
     control.disable()
     assert not found(kernel, AcceptRule)
