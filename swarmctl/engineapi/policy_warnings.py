@@ -38,7 +38,7 @@ async def add_stack_problems(
     """
     pairs = (each.partition("=") for each in labels)
     stack = next((value for key, _, value in pairs if key == STACK_LABEL), "")
-    if not stack or not call.request.headers.get("User-Agent", "").startswith("Docker-Client/"):
+    if not stack or not call.from_docker_command:
         return
     services = await call.daemon.list("service", labels={STACK_LABEL: stack})
     specs, problems = await _specs(call, [each.spec for each in services]), {}

@@ -68,6 +68,10 @@ class Call:
     def query(self) -> Mapping[str, str]:
         return self.request.query
 
+    @property
+    def from_docker_command(self) -> bool:
+        return self.request.headers.get("User-Agent", "").startswith("Docker-Client/")
+
     def flag(self, name: str) -> bool:
         return is_true(self.query.get(name, ""))
 

@@ -46,7 +46,7 @@ async def update(call: Call) -> web.Response:
     )
     # The docker command makes this call only in "stack deploy". Its body looks the same for an
     # empty file as for a program that leaves the content out.
-    request.deploying = call.request.headers.get("User-Agent", "").startswith("Docker-Client/")
+    request.deploying = call.from_docker_command
     await call.daemon.manager(f"Update{kind.title()}", request)
     return answer()
 

@@ -40,9 +40,10 @@ def is_deployment(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
     """Return whether a spec comes from a stack file, and is not an edit of the stored one.
 
     ``service update`` says which stored spec has the registry credentials; ``stack deploy`` does not.
+    Other programs mean exactly the spec that they send.
     """
     is_edit = "registryAuthFrom" in call.query or call.query.get("rollback") == "previous"
-    return STACK_LABEL in spec.annotations.labels and not is_edit
+    return call.from_docker_command and STACK_LABEL in spec.annotations.labels and not is_edit
 
 
 def unstick_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> list[str]:

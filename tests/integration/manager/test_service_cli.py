@@ -14,6 +14,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import aiohttp
 import pytest
 
 from swarm.api.docker.swarmkit import dispatcher_pb2, dispatcher_pb2_grpc, types_pb2
@@ -415,3 +416,30 @@ async def test_a_drain_can_be_cancelled_in_a_terminal(swarm, api, monkeypatch, c
     assert await run("node update --availability drain --dry-run w7") == (0, "ACTIVE")
     assert await run("node update --availability drain --yes w7") == (0, "DRAIN")
     await session.close()
+
+
+@pytest.mark.parametrize(
+    ("client", "stays"), [("docker-sdk-python/7.1.0", False), ("Docker-Client/29.5.0", True)]
+)
+async def test_only_stack_deploy_keeps_a_sticky_label_that_was_left_out(swarm, api, client, stays):
+    stack = {"com.docker.stack.namespace": "app"}
+    mounts = [{"Type": "volume", "Source": "data", "Target": "/data"}]
+    spec = {"Name": "db", "TaskTemplate": {"ContainerSpec": {"Image": "db:1", "Mounts": mounts}}}
+    async with aiohttp.ClientSession(
+        "http://swarm",
+        connector=aiohttp.UnixConnector(
+            str((swarm.run_dir / MANAGER_SOCKET).with_name(DOCKER_SOCKET))
+        ),
+        headers={"User-Agent": client},
+        raise_for_status=True,
+    ) as session:
+
+        async def call(method, url, body=None):
+            async with session.request(method, url, json=body) as response:
+                return await response.json()
+
+        sticky = stack | {"overswarm.sticky": "true"}
+        await call("POST", "/services/create", spec | {"Labels": sticky})
+        version = (await call("GET", "/services/db"))["Version"]["Index"]
+        await call("POST", f"/services/db/update?version={version}", spec | {"Labels": stack})
+        assert (await call("GET", "/services/db"))["Spec"]["Labels"] == (sticky if stays else stack)
