@@ -8,7 +8,7 @@ PROGRAMS := agent/fastpath/router.o
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-distribution test-migration-kernel record check soak combinations endure bench install package image lock clean
+.PHONY: help demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-distribution test-migration-kernel record check docs soak combinations endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -32,6 +32,7 @@ help:
 	@echo
 	@echo "  make package         build a .deb, an .rpm and a tarball in dist/; ARCH=aarch64 builds them for arm64"
 	@echo "  make image           build a container image that runs the daemon"
+	@echo "  make docs            build the manual as a site in build/docs/site"
 	@echo "  make install         install everything into $(VENV); the other targets do this first"
 	@echo "  make lock            update the locked library versions"
 	@echo "  make clean           remove what make created in this directory"
@@ -132,6 +133,16 @@ bench: $(STAMP) $(PROGRAMS)
 	@bash deploy/packages.sh engine test bench
 	$(WITH_ENGINES) $(BIN)/python -m tests.bench $(ONLY)
 
+# The generator has an environment of its own, so that only "make docs" downloads it.
+$(VENV)/docs/.installed: deploy/docs/requirements.txt | $(STAMP)
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --require-hashes --requirement $<
+	@touch $@
+
+docs: $(STAMP) $(VENV)/docs/.installed
+	$(BIN)/python -m deploy.docs.build $(VENV)/docs/bin/zensical build/docs
+	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory build/docs/site"
+
 FORMATS ?= deb rpm tar
 
 package:
@@ -141,13 +152,14 @@ package:
 image:
 	git archive HEAD | DOCKER_BUILDKIT=1 docker build --tag overswarm --file deploy/Dockerfile $(IMAGE_ARGS) -
 
-LOCK = $(BIN)/uv pip compile pyproject.toml --universal --python-version 3.11 --generate-hashes --quiet \
+LOCK = $(BIN)/uv pip compile --universal --python-version 3.11 --generate-hashes --quiet \
   --custom-compile-command "make lock"
 
 lock: $(STAMP)
 	$(BIN)/python -m pip install --quiet --upgrade uv
-	$(LOCK) --upgrade --extra dev --output-file deploy/requirements.txt
-	$(LOCK) --constraint deploy/requirements.txt --output-file deploy/requirements-run.txt
+	$(LOCK) pyproject.toml --upgrade --extra dev --output-file deploy/requirements.txt
+	$(LOCK) pyproject.toml --constraint deploy/requirements.txt --output-file deploy/requirements-run.txt
+	$(LOCK) --upgrade --group docs --output-file deploy/docs/requirements.txt
 
 clean:
-	rm -rf $(VENV) swarm/api/docker swarm/api/networkdb swarm/api/overswarm agent/fastpath/*.o
+	rm -rf $(VENV) build/docs swarm/api/docker swarm/api/networkdb swarm/api/overswarm agent/fastpath/*.o

@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test]
+        target: [check, docs, test]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -5,7 +5,7 @@
 Name: overswarm
 Version: %{overswarm_version}
 Release: 1
-Summary: Overlay networks for containers on several hosts
+Summary: Services and overlay networks, compatible with Docker Swarm
 # /usr/lib/overswarm/BUNDLED lists the licences of the bundled software.
 License: Apache-2.0
 # The bundled libraries must not satisfy the dependencies of other packages.
@@ -15,9 +15,9 @@ Requires: /usr/sbin/groupadd, findutils, grep, systemd, tzdata, util-linux
 Recommends: conmon, crun, tini-static, libbpf.so.1()(64bit), iproute, /usr/sbin/iptables
 
 %description
-Overswarm connects containers on different hosts as if they were plugged into
-one switch. It works with Docker, Podman and plain processes, and stock Docker
-engines in swarm mode can join its clusters.
+Overswarm runs services on a cluster of hosts, and connects their containers
+through private networks. It works with the docker command and stack files,
+and can take over a running Docker swarm.
 
 %post
 %include %{hooks}
