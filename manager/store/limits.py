@@ -15,12 +15,15 @@ from swarm.api.overswarm.v1 import store_pb2
 from swarm.errors import ExhaustedError, InvalidArgumentError
 
 MIB: Final = 1 << 20
+MAX_STATE_FOR_OBJECTS: Final = 384 * MIB
+MAX_STATE_FOR_TASKS: Final = 416 * MIB
+MAX_STATE_FOR_UPDATES: Final = 448 * MIB
 
 _USERS: Final = (TableId.SERVICE, TableId.SECRET, TableId.CONFIG)
 MAX_STATE_BYTES: Final[dict[tuple[int, int], int]] = {
-    **{(StoreAction.CREATE, table): 384 * MIB for table in (*_USERS, TableId.NETWORK)},
-    **{(StoreAction.CREATE, table): 416 * MIB for table in (TableId.TASK, TableId.NODE)},
-    **{(StoreAction.UPDATE, table): 448 * MIB for table in _USERS},
+    **{(StoreAction.CREATE, table): MAX_STATE_FOR_OBJECTS for table in (*_USERS, TableId.NETWORK)},
+    **{(StoreAction.CREATE, table): MAX_STATE_FOR_TASKS for table in (TableId.TASK, TableId.NODE)},
+    **{(StoreAction.UPDATE, table): MAX_STATE_FOR_UPDATES for table in _USERS},
 }
 """How large each kind of change may make the state. A swarm that takes no new services still replaces tasks, and one
 that takes no new tasks can still be scaled down. Other changes, such as statuses and removals, are never refused."""

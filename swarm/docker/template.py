@@ -3,7 +3,7 @@
 It supports fields, variables, ``range`` (with ``break`` and ``continue``), ``if``, ``with``, ``define``, ``template``, ``block``,
 comments, trimming with ``{{-`` and ``-}}``, pipelines and parentheses. :mod:`swarm.docker.template_functions` has the functions.
 
-What Go renders has the same result here. Some mistakes that Go refuses are accepted, because earlier releases did; ``docs/reference/cli.md``
+What Go renders has the same result here. Some mistakes that Go refuses are accepted, because earlier releases did; ``docs/reference/templates.md``
 lists them.
 """
 

@@ -58,7 +58,7 @@ def load(monkeypatch):
 def test_every_option_of_the_command_is_a_key_and_is_documented():
     flags = {each.name.replace("_", "-") for each in daemon.params} - {"config", "validate"}
     assert flags == set(config.KEYS) - {"gossip-timing"}
-    page = (Path(__file__).parents[3] / "docs/operations/daemon.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text()
     assert [key for key in flags if f"| `{key}` |" not in page] == []
 
 

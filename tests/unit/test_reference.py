@@ -1,0 +1,75 @@
+"""The manual's reference pages agree with the code."""
+
+import pkgutil
+import re
+import shlex
+from pathlib import Path
+
+import click
+
+from swarmctl.cli.tree import swarm
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+UNITS = {"": 1, " s": 1, " KiB": 1 << 10, " MiB": 1 << 20}
+
+
+def subcommands(group):
+    context = click.Context(group)
+    return {name: group.get_command(context, name) for name in group.list_commands(context)}
+
+
+def test_limits_are_those_of_the_code():
+    page = (DOCS / "reference/limits.md").read_text()
+    limits = re.findall(r"([\d,]+)( \w+)?<!--([\w.]+)-->", page)
+    assert len(limits) == len(re.findall(r"<!--\w", page)) > 0
+    documented = {name: int(value.replace(",", "")) * UNITS[unit] for value, unit, name in limits}
+    assert documented == {name: pkgutil.resolve_name(name) for name in documented}
+
+
+def test_every_command_is_listed_with_its_subcommands():
+    page = (DOCS / "reference/commands.md").read_text()
+    documented = {
+        name: set(re.findall(r"`([\w-]+)`", below))
+        for name, below in re.findall(r"(?m)^\| `swarm ([\w-]+)` \|([^|]*)\|", page)
+    }
+    assert documented == {
+        name: {name for name, below in subcommands(command).items() if not below.hidden}
+        if isinstance(command, click.Group)
+        else set()
+        for name, command in subcommands(swarm).items()
+        if not command.hidden
+    }
+
+
+def test_every_setting_of_a_new_cluster_is_documented():
+    page = (DOCS / "reference/configuration.md").read_text()
+    options = [option.opts[0] for option in subcommands(swarm)["init"].params if not option.hidden]
+    assert [option for option in options if f"`{option}`" not in page] == []
+
+
+def test_examples_use_commands_and_options_that_exist():
+    lines = [
+        line
+        for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
+        for block in re.findall(r"(?ms)^ *```(?:sh|console)\n(.*?)^ *```", page.read_text())
+        for line in re.findall(r"(?m)^(?:[#$] )?swarm (.*)", block.replace("\\\n", " "))
+    ]
+    assert lines
+    for line in lines:
+        words, command = shlex.split(re.split(r" [|&>]+ ", line)[0], comments=True), swarm
+        while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+            command = command.get_command(click.Context(command), words.pop(0))
+            assert command, line
+        context = click.Context(command, **command.context_settings)
+        try:
+            command.make_parser(context).parse_args(words)
+        except click.NoSuchOption as error:
+            raise AssertionError(line) from error
+        except click.BadOptionUsage:  # such as --detach=false, which only the real command accepts
+            continue
+
+
+def test_the_index_lists_every_page():
+    listed = re.findall(r"(?m)^- \[[^]]+]\((\w[^)#]+)\)", (DOCS / "README.md").read_text())
+    assert sorted(listed) == sorted(str(page.relative_to(DOCS)) for page in DOCS.glob("*/*.md"))
