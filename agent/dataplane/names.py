@@ -57,11 +57,22 @@ PLAIN_SOURCE_PORTS: Final = (32768, 60999)
 """First and last UDP source port of plain networks; the kernel's default."""
 ENCRYPTED_SOURCE_PORTS: Final = (0xF000, 0xFFFF)
 """The same of encrypted networks, one masked IPsec selector (``docs/decisions/0005-source-ports.md``)."""
+SOURCE_PORTS_IN_USE: Final = 64
+"""How many ports at the start of its range a new device uses. Each takes a conntrack entry for
+every peer, on both hosts; several are needed to spread the load over links and CPUs."""
+TUNNEL_ZONE: Final = 0x6F75
+"""The host's conntrack zone for packets to the data path port."""
 
 BROADCAST_MAC: Final = "ff:ff:ff:ff:ff:ff"
 
 ROUTER_LINK_LOCAL: Final = IPv6Interface("fe80::1/64")
 """The router's address on each container's link, and the container's IPv6 next hop."""
+
+
+def source_ports(*, encrypted: bool) -> tuple[int, int]:
+    """Return the first UDP source port of a new VXLAN device, and the one after its last."""
+    first, _ = ENCRYPTED_SOURCE_PORTS if encrypted else PLAIN_SOURCE_PORTS
+    return first, first + SOURCE_PORTS_IN_USE
 
 
 def router_name(network_id: str) -> str:

@@ -17,7 +17,7 @@ from agent.dataplane.drivers import drops
 from agent.dataplane.kernel.path_probe import PathProber, PathResult, send_vxlan
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
-from agent.dataplane.plan import firewall, roll_call
+from agent.dataplane.plan import roll_call, tunnel_rules
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.places import HOST
@@ -196,7 +196,7 @@ class Paths:
         table = await self._worker.run_in(
             HOST, lambda nft: nft.list_table("inet", names.TUNNEL_TABLE)
         )
-        received = firewall.received_bytes(table)
+        received = tunnel_rules.received_bytes(table)
         bypassed = await self._worker.call(lambda _: self._worker.kernel.fast_received_bytes(vteps))
         return {vtep: received.get(str(vtep), 0) + bypassed[vtep] for vtep in vteps}
 

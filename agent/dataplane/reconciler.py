@@ -156,8 +156,7 @@ class Reconciler:
                 self.kernel.remove_router(network.router)
 
         try:
-            if not self.networks:
-                self.senders.protect(())
+            self.senders.protect(requested)
             created = self.kernel.create_router(network.router)
             self._configure_router(network)
         except SwarmError as error:
@@ -261,9 +260,8 @@ class Reconciler:
         """
         with contextlib.suppress(SwarmError):
             self.encryption.reduce()
-        if not self.networks:
-            with contextlib.suppress(SwarmError):
-                self.senders.remove()
+        with contextlib.suppress(SwarmError):
+            self.senders.reduce()
 
     # --- local endpoints ---------------------------------------------------------------------
 

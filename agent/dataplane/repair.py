@@ -258,6 +258,8 @@ class Repairs:
             steps.append(await self._check_place(HOST))
         elif Topic.FORWARDING in topics:
             steps.append(await self._check(lambda node: node.forwarding.repair()))
+        if Topic.TUNNELS in topics:
+            steps.append(await self._check(lambda node: node.senders.follow_host()))
         places: set[Place] = {*suspects.networks, *suspects.containers}
         steps += [await self._check_place(place) for place in places]
         if Topic.ANYTHING in topics or suspects.networks:

@@ -25,12 +25,12 @@ def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:
     node.networks.clear()
     failures = _protect_encrypted(node, [net for net in wanted.networks if net.encrypted])
     rejected = {failure.id for failure in failures}
-    if wanted.networks:
-        node.senders.repair({peer.vtep for peer in wanted.peers})
     kept = {names.router_name(network.id) for network in wanted.networks}
     removed = tuple(router for router in node.kernel.routers() if router not in kept)
     for router in removed:
         node.remove_router(router)
+    if wanted.networks:
+        node.senders.take_over(wanted.networks, {peer.vtep for peer in wanted.peers})
     node.outbound.recall()
     node.outbound.mtu = node.kernel.uplink_mtu()
     adopted, attached, gone = list[str](), list[str](), list[str]()

@@ -11,12 +11,23 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable
+from dataclasses import replace
 
+from agent.dataplane.kernel.path_probe import PROBE_VNI
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
-from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.names import TUNNEL_TABLE
-from agent.dataplane.plan import firewall
-from agent.dataplane.plan.objects import TUNNEL, KernelObject, Key, ScopeState, SetElement, keyed
+from agent.dataplane.model import DataplaneSettings, OverlayNetwork
+from agent.dataplane.names import TUNNEL_TABLE, router_name
+from agent.dataplane.plan import tunnel_rules
+from agent.dataplane.plan.objects import (
+    TUNNEL,
+    KernelObject,
+    Key,
+    PlannedTable,
+    Put,
+    ScopeState,
+    SetElement,
+    keyed,
+)
 from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError, SwarmError
 from swarm.ip import IPAddress
@@ -39,6 +50,8 @@ class Senders:
         # What an earlier process accepted. It stays until gossip knows all members again.
         self._inherited: frozenset[IPAddress] | None = None
         self._state: dict[Key, KernelObject] = {}
+        self._vnis: dict[str, frozenset[int]] = {}  # by router, as long as it may have devices
+        self._foreign: frozenset[tunnel_rules.ForeignTunnel] = frozenset()
 
     def set_members(self, addresses: Iterable[IPAddress], *, complete: bool) -> None:
         """Accept packets from these members of the cluster, and from the nodes of remote endpoints.
@@ -75,10 +88,57 @@ class Senders:
             self._runner.apply(TUNNEL, missing, {})
             self._state |= missing
         except SwarmError:  # somebody has removed the table
-            self.protect(_addresses(self._state | missing))
+            self._restore(_addresses(self._state | missing))
 
-    def protect(self, vteps: Iterable[IPAddress]) -> None:
-        """Create the rules, before the first VXLAN device; raise HostError if that fails."""
+    def protect(self, network: OverlayNetwork) -> None:
+        """Filter a network's packets, before it has devices; raise HostError if that fails."""
+        router = router_name(network.id)
+        self._vnis[router] = network.vnis.union(self._vnis.get(router, ()))
+        self._update_rules()
+
+    def take_over(self, networks: Iterable[OverlayNetwork], vteps: Iterable[IPAddress]) -> None:
+        """Filter the packets of exactly these networks."""
+        self._vnis = {router_name(network.id): network.vnis for network in networks}
+        self.repair(vteps)
+
+    def reduce(self) -> None:
+        """Leave the VNIs of removed routers to other programs."""
+        if not self._networks:
+            self.remove()
+            return
+        routers = {*self._runner.kernel.routers(), *map(router_name, self._networks)}
+        self._vnis = {router: vnis for router, vnis in self._vnis.items() if router in routers}
+        self._update_rules()
+
+    def follow_host(self) -> None:
+        """Adapt the rules to the host's own tunnels."""
+        self._foreign = self._runner.kernel.foreign_tunnels()
+        self._change_rules()
+
+    def _table(self) -> PlannedTable:
+        probes = {PROBE_VNI} - {tunnel.vni for tunnel in self._foreign}
+        port, version = self._settings.port, self._settings.vtep.version
+        return tunnel_rules.table(port, version, probes.union(*self._vnis.values()), self._foreign)
+
+    def _update_rules(self) -> None:
+        if not self._change_rules():
+            self._restore(_addresses(self._state))
+
+    def _change_rules(self) -> bool:
+        """Change the table in place, which keeps its counters; return whether that was possible."""
+        table = self._table()
+        old = self._state.get(table.key)
+        if not isinstance(old, PlannedTable):
+            return False
+        if old != table:
+            try:
+                self._runner.execute(TUNNEL, [Put(replace(table, previous=old.definition))])
+            except SwarmError:  # somebody has removed it
+                return False
+            self._state[table.key] = table
+        return True
+
+    def _restore(self, vteps: Iterable[IPAddress]) -> None:
         if failures := self.repair(vteps).failures:
             raise HostError(
                 f"this node cannot reject VXLAN packets from unknown hosts: {failures[0]}"
@@ -86,20 +146,22 @@ class Senders:
 
     def repair(self, vteps: Iterable[IPAddress]) -> CheckResult:
         """Bring the kernel into the wanted state."""
-        table = firewall.tunnel_table(self._settings.port, self._settings.vtep.version)
+        self.follow_host()
+        table = self._table()
         observed = self._runner.kernel.observe(TUNNEL, keyed([table]))
         if self._inherited is None:
             self._inherited = frozenset(_addresses(observed))
         before = self._state
         self._state = keyed([table]) | self._elements(self._inherited.union(self._members, vteps))
         outdated = before.keys() & observed.keys() - self._state.keys()  # nodes that have left
-        return self._runner.repair(TUNNEL, self._state, observed) + CheckResult(
-            drift=-len(outdated)
-        )
+        result = self._runner.repair(TUNNEL, self._state, observed)
+        if result.failures:
+            del self._state[table.key]  # no network may rely on it
+        return result + CheckResult(drift=-len(outdated))
 
     def remove(self) -> CheckResult:
         """Remove the rules: without networks, nothing receives VXLAN packets."""
-        self._state = {}
+        self._state, self._vnis = {}, {}
         self._inherited = frozenset()
         return self._runner.repair(TUNNEL, {}, self._runner.kernel.observe(TUNNEL, {}))
 
@@ -107,7 +169,7 @@ class Senders:
         """Return the set elements for other nodes; no packet comes from this one."""
         own = self._settings.vtep
         return keyed(
-            firewall.accepted_sender(ip)
+            tunnel_rules.accepted_sender(ip)
             for ip in addresses
             if ip.version == own.version and ip != own
         )

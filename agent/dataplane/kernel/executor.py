@@ -95,7 +95,7 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
                 _create_port(item, netlink, host)
             elif item.netns:
                 _create_mesh_link(item, netlink)
-        netlink.request(rtnetlink.set_link(netlink.index(item.ifname), up=True, mtu=item.mtu))
+        set_up(item, netlink)
     elif isinstance(item, objects.HostForwarding):
         forwarding.enable(item.version, on=isinstance(operation, Put))
     elif isinstance(item, objects.AcceptRule):
@@ -113,6 +113,22 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
 
 
 # --- links -----------------------------------------------------------------------------------
+
+
+def set_up(
+    link: objects.VxlanDevice | objects.VethPort | objects.MeshLink, netlink: RouteSocket
+) -> None:
+    """Bring a link up. VXLAN devices can only share a port if they have the same extensions."""
+    try:
+        netlink.request(rtnetlink.set_link(netlink.index(link.ifname), up=True, mtu=link.mtu))
+    except NetlinkError as error:
+        if error.number == errno.EADDRINUSE and isinstance(link, objects.VxlanDevice):
+            raise ConflictError(
+                f"UDP port {link.port} is in use by another program, or by a VXLAN device with "
+                "'external', 'gbp' or 'gpe': give that another port, or create the swarm with "
+                "--data-path-port"
+            ) from error
+        raise
 
 
 def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool = False) -> None:
@@ -138,7 +154,8 @@ def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool 
     except NetlinkError as error:
         if error.number == errno.EEXIST:
             raise ConflictError(
-                f"another device of this host uses VNI {device.vni} on port {device.port}"
+                f"another device of this host uses VNI {device.vni} on port {device.port}: "
+                "give it another VNI, or create the network again"
             ) from error
         if error.number == errno.EOPNOTSUPP:
             raise HostError(

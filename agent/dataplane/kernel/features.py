@@ -14,7 +14,7 @@ from agent.dataplane import names
 from agent.dataplane.drivers import ipsec
 from agent.dataplane.kernel import executor
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.plan import firewall, multicast
+from agent.dataplane.plan import firewall, multicast, tunnel_rules
 from agent.dataplane.plan.objects import PlannedTable, VxlanDevice
 from agent.linux import conntrack, rtnetlink
 from swarm.contract import VXLAN_PORT
@@ -67,7 +67,12 @@ def try_features() -> list[Feature]:
     probes: tuple[tuple[str, str, str, Callable[[], object]], ...] = (
         ("veth", every, "VETH", _veth),
         ("VXLAN", every, "VXLAN", try_vxlan),
-        ("nftables", every, "NF_TABLES_INET, NF_TABLES_NETDEV, NFT_CT, NFT_FIB_INET", try_tables),
+        (
+            "nftables",
+            every,
+            "NF_TABLES_INET, NF_TABLES_NETDEV, NFT_CT, NFT_FIB_INET, NFT_NAT",
+            try_tables,
+        ),
         ("masquerading", "outbound access", "NFT_MASQ, NFT_NAT", nat),
         (
             "load balancing",
@@ -81,7 +86,7 @@ def try_features() -> list[Feature]:
             "NF_CT_NETLINK",
             lambda: conntrack.count_open([_ADDRESS]),
         ),
-        ("conntrack zones", ports, "NF_CONNTRACK_ZONES, NF_CONNTRACK_MARK", lambda: _run(_ZONES)),
+        ("conntrack zones", every, "NF_CONNTRACK_ZONES, NF_CONNTRACK_MARK", lambda: _run(_ZONES)),
         ("policy routing", ports, "IP_MULTIPLE_TABLES, IPV6_MULTIPLE_TABLES", _rules),
         ("dynamic sets", "published UDP ports", "NF_TABLES", replies),
         ("packet copies", "multicast", multicast.KERNEL_OPTIONS, lambda: _run(multicast.PROBE)),
@@ -127,7 +132,7 @@ def _create(*tables: PlannedTable) -> None:
 
 
 def try_tables() -> None:
-    _create(*firewall.router_tables(["lo"]), firewall.tunnel_table(VXLAN_PORT, 4))
+    _create(*firewall.router_tables(["lo"]), tunnel_rules.table(VXLAN_PORT, 4, [1]))
 
 
 def _veth() -> None:

@@ -8,7 +8,14 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from agent.dataplane.drivers import firewalld, forwarding, host_routes, ipsec, iptables
+from agent.dataplane.drivers import (
+    firewalld,
+    foreign_tunnels,
+    forwarding,
+    host_routes,
+    ipsec,
+    iptables,
+)
 from agent.dataplane.kernel import executor, features, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
@@ -37,6 +44,7 @@ from agent.dataplane.plan.objects import (
     VxlanDevice,
     keyed,
 )
+from agent.dataplane.plan.tunnel_rules import ForeignTunnel
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
 from agent.fastpath import UPLINK, FastPath, tracking
 from agent.linux import conntrack, ethtool
@@ -269,6 +277,11 @@ class Kernel:
         with self._inside(HOST_SCOPE):
             return host_routes.host_routes()
 
+    def foreign_tunnels(self) -> frozenset[ForeignTunnel]:
+        """Return the host's own VXLAN tunnels on the data path port."""
+        with self._inside(HOST_SCOPE):
+            return foreign_tunnels.find(self._settings.port, self._settings.vtep.version)
+
     def forwards(self, version: int) -> bool:
         """Tell whether the host forwards packets of an IP version."""
         with self._inside(HOST_SCOPE):
@@ -384,7 +397,7 @@ class Kernel:
         with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
             links = netlink.links() if self._settings.fast_path else []
             devices = [link for link in links if link.kind == "vxlan"]
-            if any(link.source_ports != PLAIN_SOURCE_PORTS for link in devices):
+            if any(link.source_ports[0] != PLAIN_SOURCE_PORTS[0] for link in devices):
                 devices = []
             offloaded = all(ethtool.checksum_offload(link.name) for link in devices)
             is_ingress = any(link.name == MESH_PEER for link in links)

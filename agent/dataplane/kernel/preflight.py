@@ -69,7 +69,8 @@ def _try_router(settings: DataplaneSettings) -> None:
         except HostError as error:
             raise HostError(
                 f"the kernel rejects the nftables rules of routers ({error}); it needs "
-                "CONFIG_NF_TABLES_NETDEV, CONFIG_NF_TABLES_INET, CONFIG_NFT_CT and CONFIG_NFT_FIB_INET"
+                "CONFIG_NF_TABLES_NETDEV, CONFIG_NF_TABLES_INET, CONFIG_NFT_CT, CONFIG_NFT_NAT, "
+                "CONFIG_NF_CONNTRACK_ZONES and CONFIG_NFT_FIB_INET"
             ) from error
 
 

@@ -8,12 +8,12 @@ table                              namespace              purpose
 ``inet overswarm-replies``         container              the source address of UDP replies into the routing mesh
 ``inet overswarm``                 host                   outbound access of containers
 ``inet overswarm-forward``         host                   other packets, on a host that did not forward before
-``inet overswarm-tunnel``          host                   the VXLAN packets of all networks
 ``inet``, ``netdev``               host                   drop packets of encrypted networks outside IPsec
 ``overswarm-ipsec``
 =================================  =====================  ======================================================
 
-The tables for multicast and broadcast are in :mod:`agent.dataplane.plan.multicast`.
+The tables for multicast and broadcast are in :mod:`agent.dataplane.plan.multicast`, and that for
+the data path port is in :mod:`agent.dataplane.plan.tunnel_rules`.
 
 Address translation of services is in tables of its own (:mod:`agent.balancer`), because a NAT chain switches
 connection tracking on, which costs a router without services 5 to 10 % of its throughput.
@@ -39,13 +39,11 @@ from agent.dataplane.names import (
     PORT_PREFIX,
     REPLIES_TABLE,
     TABLE,
-    TUNNEL_TABLE,
     VXLAN_PREFIX,
 )
 from agent.dataplane.plan.objects import PlannedTable, SetElement
-from agent.nft.table import Chain, delete_commands, replace_commands, set_command
+from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
 from swarm.ip import IPAddress
-from swarm.linux.nftables import Listing
 
 _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
 """Limit a TCP connection's segment size to what both sides of the router can carry."""
@@ -163,47 +161,6 @@ def replies_table(interface: str, addresses: Iterable[IPAddress]) -> PlannedTabl
 
 
 # --- the host --------------------------------------------------------------------------------
-
-
-def tunnel_table(port: int, version: int) -> PlannedTable:
-    """Return the table for the VXLAN packets of all networks.
-
-    Args:
-        port: of VXLAN.
-        version: of IP, in which this node's tunnels are.
-    """
-    vxlan = f"udp dport {port}"
-    ip = "ip" if version == 4 else "ip6"
-    # Connection tracking has no use for these packets, and without it a small one takes 7 % less time. It also keeps
-    # packets that this host forwards from getting its address, which other nodes trust.
-    untracked = f"{vxlan} notrack"
-    # For the same reason, no unprivileged program may send any. The kernel's have no owner.
-    unprivileged = f"{vxlan} meta skuid != 0 counter drop"
-    # Fragments are reassembled and IPsec is removed before "senders", but not before "input".
-    accepted = f"{vxlan} {ip} saddr @senders accept"
-    chains = {
-        "input": Chain("prerouting priority -300", (untracked,)),
-        "senders": Chain("input priority -300", (accepted, f"{vxlan} counter drop")),
-        "output": Chain("output priority -300", (untracked, unprivileged)),
-    }
-    return build_table(
-        "inet", TUNNEL_TABLE, chains, sets={"senders": f"ipv{version}_addr; counter"}
-    )
-
-
-def accepted_sender(ip: IPAddress) -> SetElement:
-    """Return the set element for a node that may send VXLAN packets to this one."""
-    return SetElement(family="inet", table=TUNNEL_TABLE, set="senders", value=str(ip))
-
-
-def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
-    """Return how much has arrived from each node, by its address."""
-    return {
-        value["elem"]["val"]: value["elem"]["counter"]["bytes"]
-        for item in tunnel_table or ()
-        for value in item.get("set", {}).get("elem", ())
-        if isinstance(value, dict) and "counter" in value.get("elem", {})
-    }
 
 
 @functools.cache
@@ -339,6 +296,8 @@ def command(item: PlannedTable | SetElement, *, put: bool, replaces: bool = Fals
     """Return the nft commands that create or delete a table or an element; ``replaces``: its key exists."""
     if isinstance(item, PlannedTable):
         table = item.definition
+        if put and item.previous is not None:
+            return "\n".join(change_commands(item.previous, table, {}, {}))
         return "\n".join(replace_commands(table, {}) if put else delete_commands(table.name))
     value = f'"{item.value}"' if item.table == FORWARD_TABLE else item.value  # an interface name
     where = f"element {item.family} {item.table} {item.set}"

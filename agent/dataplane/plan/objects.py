@@ -108,14 +108,22 @@ class VxlanDevice(KernelObject):
             local=settings.source,
             mac=names.vxlan_mac(settings.vtep, vni),
             mtu=mtu,
-            source_ports=names.ENCRYPTED_SOURCE_PORTS if encrypted else names.PLAIN_SOURCE_PORTS,
+            source_ports=names.source_ports(encrypted=encrypted),
             checksum=not (encrypted and settings.behind_nat),
         )
 
     @property
     def fixed(self) -> tuple[object, ...]:
         """What can only be changed by creating the device anew."""
-        return (self.vni, self.port, self.local, self.mac, self.source_ports)
+        return (self.vni, self.port, self.local, self.mac, self.source_ports[0])
+
+    def matches(self, observed: KernelObject) -> bool:
+        """A device of an earlier release has more source ports, and stays in use."""
+        return (
+            isinstance(observed, VxlanDevice)
+            and observed.fixed == self.fixed
+            and observed.mtu == self.mtu
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -266,6 +274,7 @@ class PlannedTable(KernelObject):
     Attributes:
         definition: its chains and sets. Of an observed table that is not as wanted, only the names of the chains.
         devices: interfaces of the same scope that its chains are attached to.
+        previous: what the kernel has, if the table is to be changed rather than replaced.
     """
 
     identifiers: ClassVar = ("family", "name")
@@ -273,6 +282,7 @@ class PlannedTable(KernelObject):
     name: str
     definition: nft.Table = field(repr=False)
     devices: frozenset[str] = field(default=frozenset(), compare=False)
+    previous: nft.Table | None = field(default=None, compare=False, repr=False)
 
     @property
     def order(self) -> int:

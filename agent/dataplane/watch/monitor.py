@@ -120,6 +120,8 @@ class Topic(enum.Enum):
     ENCRYPTION = enum.auto()
     CONFIGURATION = enum.auto()
     """The host's own links and routes."""
+    TUNNELS = enum.auto()
+    """The host's own VXLAN devices."""
 
 
 Subject = Topic | IPAddress | str
@@ -301,6 +303,8 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
     link = rtnetlink.parse_link(body)
     changed = to_int(body[12:16])  # ifi_change; all bits are set for a new or deleted link
     went_down = not link.up and bool(changed & 1) and changed != 0xFFFFFFFF
+    if on_host and link.kind == "vxlan":
+        notes.subjects.add(Topic.TUNNELS)
     if link.name == (names.MESH_DEVICE if on_host else names.MESH_PEER):
         notes.subjects.add(Topic.ANYTHING)
     elif not on_host or link.group == names.DEVICE_GROUP:

@@ -134,6 +134,9 @@ class FakeKernel:
     def uplink_mtu(self) -> int:
         return self.mtu or 1500
 
+    def foreign_tunnels(self) -> frozenset:
+        return frozenset()
+
     def has_egress_hook(self) -> bool:
         return True
 
@@ -199,9 +202,8 @@ class FakeKernel:
         blocked = any(isinstance(i, IpsecPolicy) and i.spi is None for i in self.ipsec.values())
         for router in self.held.values():
             for item in router.values():
-                if (
-                    isinstance(item, VxlanDevice)
-                    and item.source_ports == names.ENCRYPTED_SOURCE_PORTS
+                if isinstance(item, VxlanDevice) and item.source_ports == names.source_ports(
+                    encrypted=True
                 ):
                     for family in ("inet", "netdev"):
                         element = (SetElement, family, names.IPSEC_TABLE, "vnis", str(item.vni))

@@ -254,7 +254,7 @@ def test_a_network_changes_between_plain_and_encrypted(
         put_peer(reconciler, make.remote(1, 20))
         held = kernel.held["network1xxxx"].values()
         (device,) = [item for item in held if isinstance(item, VxlanDevice)]
-        assert device.source_ports == ((61440, 65535) if is_encrypted else (32768, 60999))
+        assert device.source_ports == ((61440, 61504) if is_encrypted else (32768, 32832))
         assert bool(kernel.ipsec) is is_encrypted
 
 

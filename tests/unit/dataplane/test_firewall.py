@@ -14,7 +14,6 @@ NETWORK = OverlayNetwork(id="n" * 25, name="n", subnets=(SUBNET,))
 TABLES = [
     *firewall.router_tables(["vx-001000", "vx-001001"]),
     *firewall.ipsec_tables(4789, (2, "eth0")),
-    firewall.tunnel_table(4789, 4),
     firewall.outbound_table(4789),
     firewall.closed_table([4, 6]),
     *(multicast._table(NETWORK, version) for version in (4, 6)),
@@ -29,7 +28,6 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "0017ae5392737c79",
         "9d0cdbe188d5023d",
         "1e4b9acd26d027f6",
-        "5b2f078c1d41b25e",
         "a239afcdd17f6991",
         "7e630b4cbc58fad8",
         "cae0a7041ecda8bf",

@@ -1,0 +1,94 @@
+"""The host's nftables table for packets to the data path port. Pure.
+
+Other nodes trust this host's address, so only its kernel and root may send VXLAN packets from it.
+The host's firewall and its own VXLAN tunnels share the port:
+
+- Packets are tracked, because firewalls admit them by their state. A conntrack zone of their own
+  keeps them from being mistaken for replies to a container's connection.
+- Their addresses are never translated, so a forwarded packet cannot get this host's address.
+- Senders are only checked for this node's VNIs. IPsec authenticates ESP packets, and the VXLAN
+  packet inside is checked after decryption.
+
+VNIs are in rules rather than in a named set: release 0.3.0 reads every element of this table as an
+address, and old versions of nft have no type for such a set.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple
+
+from agent.dataplane.names import TUNNEL_TABLE, TUNNEL_ZONE
+from agent.dataplane.plan.firewall import build_table
+from agent.dataplane.plan.objects import PlannedTable, SetElement
+from agent.nft.table import Chain
+from swarm.ip import IPAddress
+from swarm.linux.nftables import Listing
+
+_VNI: Final = "@th,96,24"
+_IS_VXLAN: Final = "@th,64,8 & 0x08 != 0"
+_IS_HANDSHAKE: Final = "@th,64,8 0"
+"""Of ESP inside UDP, whose other packets begin with 0x80."""
+
+
+class ForeignTunnel(NamedTuple):
+    """A VXLAN device of another program on our port; without ``remotes`` it may send anywhere."""
+
+    vni: int
+    remotes: frozenset[IPAddress] = frozenset()
+
+
+def table(
+    port: int, version: int, vnis: Collection[int], foreign: Iterable[ForeignTunnel] = ()
+) -> PlannedTable:
+    """Return the table of a node whose tunnels use this UDP port, IP version and these VNIs."""
+    ip = "ip" if version == 4 else "ip6"
+    tunnel = f"udp dport {port} meta nfproto ipv{version}"
+    # After the raw table, where an administrator may have switched tracking off.
+    zone = f"{tunnel} ct state != untracked ct zone set {TUNNEL_ZONE}"
+    ours = [f"{_IS_VXLAN} {_VNI} {_any_of(vnis)}"] if vnis else []
+    checked = tuple(f"{tunnel} {match} goto members" for match in (*ours, _IS_HANDSHAKE))
+    # The packets of the host's tunnels belong to the user whose data they carry; ours have no
+    # owner. The remotes matter because another node may have a network with the same VNI.
+    exempt = sorted(
+        f"{_IS_VXLAN} {_VNI} {vni} {f'{ip} daddr {_any_of(remotes)} ' if remotes else ''}accept"
+        for vni, remotes in foreign
+        if vni not in vnis
+    )
+    chains = {
+        "input": Chain("prerouting priority -290", (zone,)),
+        # Fragments are reassembled and IPsec is removed before this hook.
+        "senders": Chain("input priority -300", checked),
+        "members": Chain("", (f"{ip} saddr @senders accept", "counter drop")),
+        "output": Chain("output priority -290", (zone, f"{tunnel} meta skuid != 0 goto users")),
+        "users": Chain("", (*exempt, "counter drop")),
+        # The first translation of a connection is final, and these change nothing.
+        "keep-destination": Chain(
+            "prerouting priority -199", (f"{tunnel} dnat {ip} to {ip} daddr",), "nat"
+        ),
+        "keep-source": Chain(
+            "postrouting priority -199", (f"{tunnel} snat {ip} to {ip} saddr",), "nat"
+        ),
+    }
+    return build_table(
+        "inet", TUNNEL_TABLE, chains, sets={"senders": f"ipv{version}_addr; counter"}
+    )
+
+
+def _any_of(values: Iterable[object]) -> str:
+    return f"{{ {', '.join(sorted(map(str, values)))} }}"
+
+
+def accepted_sender(ip: IPAddress) -> SetElement:
+    """Return the set element for a node that may send VXLAN packets to this one."""
+    return SetElement(family="inet", table=TUNNEL_TABLE, set="senders", value=str(ip))
+
+
+def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
+    """Return how much has arrived from each node, by its address."""
+    return {
+        value["elem"]["val"]: value["elem"]["counter"]["bytes"]
+        for item in tunnel_table or ()
+        for value in item.get("set", {}).get("elem", ())
+        if isinstance(value, dict) and "counter" in value.get("elem", {})
+    }
