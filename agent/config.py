@@ -8,6 +8,7 @@ import difflib
 import json
 import os
 import re
+import socket
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -47,6 +48,11 @@ class Options:
     allow_devices: tuple[str, ...] = ()
     allow_privileged: bool = False
     log_level: str = "info"
+
+    @property
+    def node_name(self) -> str:
+        """The option ``hostname``, or else the name that the host has now."""
+        return self.hostname or socket.gethostname()
 
 
 _DEFAULTS: Final = {

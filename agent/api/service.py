@@ -47,7 +47,7 @@ class LocalService:
         member, containers = self._member, self._runtime.list()
         response = local_pb2.InfoResponse(
             version=version(),
-            hostname=member.settings.hostname,
+            hostname=member.settings.node_name,
             lifecycle=local_pb2.NodeLifecycle.Value(f"NODE_LIFECYCLE_{member.lifecycle.name}"),
             error=member.error,
             problem=member.problem,

@@ -99,7 +99,7 @@ class ImageContainer:
     @cached_property
     def _spec(self) -> specs_pb2.ContainerSpec:
         host = self._host
-        spec = image_spec.container_spec(self._task, host.settings.hostname)
+        spec = image_spec.container_spec(self._task, host.settings.node_name)
         engines = [str(path) for path in (*SOCKETS, host.engine.chosen) if path]
         image_spec.redirect_sockets(spec, engines, host.settings.run_dir / DOCKER_SOCKET)
         return spec
@@ -121,7 +121,7 @@ class ImageContainer:
             is_secret=kind == "secret",
             spec=specs.container_of(self._task.spec),
             task=self._task,
-            node=image_spec.node_description(self._host.settings.hostname),
+            node=image_spec.node_description(self._host.settings.node_name),
             read=lambda *key: included.data if (included := session.file(*key)) else None,
         )
 
