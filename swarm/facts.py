@@ -179,6 +179,15 @@ class ConnectionFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DiskFacts:
+    path: str = ""
+    free: int = 0
+    size: int = 0
+    free_inodes: int = 0
+    inodes: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeFacts:
     hostname: str = ""
     version: str = ""
@@ -190,6 +199,7 @@ class NodeFacts:
     certificate_expiry: int | None = None
     disk_free: int = 0
     disk_size: int = 0
+    engine_disks: tuple[DiskFacts, ...] = ()
     warnings: tuple[str, ...] = ()
     gossip_health: int = 0
     gossip_keys: tuple[str, ...] = ()

@@ -41,6 +41,15 @@ def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) 
     )
 
 
+def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the directories in which an engine may store data, given its answer to ``/info``."""
+    root = str(info.get("DockerRootDir") or "")
+    paths = (root, f"{root}/volumes", f"{root}/containers") if root else ()
+    # With containerd's image store, images and layers are outside Docker's directory.
+    has_store = "io.containerd.snapshotter" in str(info.get("DriverStatus"))
+    return (*paths, "/var/lib/containerd") if has_store else paths
+
+
 def _plugins(
     info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]
 ) -> Iterator[tuple[str, str]]:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
+from swarm.facts import DiskFacts
 from swarm.model import NodeState
 from swarmctl.diagnose.check import Check, Status, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
@@ -25,7 +26,8 @@ MAX_SKEW: Final = 2 * SECOND
 """Difference between clocks that is reported; the answer's way takes less."""
 
 MIN_FREE: Final = 1 << 30
-"""Bytes that should be free on the disk with the node's state."""
+"""Bytes that should be free on the disks with the node's state and with its engine's data."""
+MIN_FREE_INODES: Final = 10_000
 
 MIN_CLIENT_VALIDITY: Final = 14 * DAY
 """Nobody renews client certificates."""
@@ -192,6 +194,25 @@ def _judge_disks(facts: ClusterFacts) -> Iterator[Check]:
         check = check_disk(name, answer.disk_free, answer.disk_size)
         if check.status is not Status.OK:
             yield check
+        for disk in answer.engine_disks:
+            is_reported = check.status is not Status.OK and disk.size == answer.disk_size
+            yield from () if is_reported else _judge_engine_disk(name, disk)
+
+
+def _judge_engine_disk(node: str, disk: DiskFacts) -> Iterator[Check]:
+    if disk.size and disk.free < MIN_FREE:
+        amount, is_full = f"{disk.free >> 20} of {disk.size >> 20} MiB", disk.free < MIN_FREE // 10
+    elif disk.inodes and disk.free_inodes < MIN_FREE_INODES:
+        amount = f"{disk.free_inodes} of {disk.inodes} inodes"
+        is_full = disk.free_inodes < MIN_FREE_INODES // 10
+    else:
+        return
+    yield (failed if is_full else warning)(
+        "disk",
+        f"{amount} are free for the container engine on {node}, in {disk.path}",
+        f"on {node}: delete unused images, volumes or logs ('docker system df' shows their sizes);"
+        " no task can start on a full disk",
+    )
 
 
 def check_disk(node: str, free: int, size: int) -> Check:

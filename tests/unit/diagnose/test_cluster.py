@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from swarm.contract import ENGINE_PROBLEM_LABEL
-from swarm.facts import NodeFacts, ProbeFacts
+from swarm.facts import DiskFacts, NodeFacts, ProbeFacts
 from swarm.model import (
     ClientCertificate,
     EngineDescription,
@@ -92,6 +92,10 @@ def test_a_node_behind_nat_is_not_told_to_open_ports() -> None:
     assert check.fix == "If the NAT is 1:1, do this"
 
 
+def with_engine_disk(**usage):
+    return with_answer(engine_disks=(DiskFacts(path="/data", size=9 * GIB, **usage),))
+
+
 def with_answer(**more: Any) -> dict[str, Any]:
     return {"answers": {"m1": answer(1), "w1": answer(2, **more)}}
 
@@ -131,6 +135,9 @@ LOST = ProbeFacts(device_mtu=1500)
         (with_answer(certificate_expiry=NOW - 1), "certificates", "failed", "has expired"),
         (with_answer(disk_free=GIB // 2), "disk", "warning", "0.5 of 100 GiB"),
         (with_answer(disk_free=0), "disk", "failed", "w1"),
+        (with_engine_disk(free=GIB // 2), "disk", "warning", "512 of 9216 MiB"),
+        (with_engine_disk(free=0), "disk", "failed", "engine on w1, in /data"),
+        (with_engine_disk(free=GIB, inodes=99_000), "disk", "failed", "0 of 99000 inodes"),
         (
             with_answer(gossip_missing=("192.0.2.1", "192.0.2.9")),
             "gossip",
