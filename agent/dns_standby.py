@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.keeper import handover, legacy
-from agent.keeper.handover import API, DNS, Held
+from agent.keeper import guard, handover, legacy
+from agent.keeper.handover import API, DNS, GUARD, Held
 from agent.keeper.standby import Standby
 from agent.processes import readable
 from agent.supervision import first_of
@@ -38,7 +38,9 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
 
     async with asyncio.TaskGroup() as group:
         standby, servers = Standby(run_dir), functools.cache(lambda: _servers(run_dir, group))
-        await standby.run(entries, control, {DNS: serve_dns, API: serve_api})
+        await standby.run(
+            entries, control, {DNS: serve_dns, API: serve_api, GUARD: guard.restore_table}
+        )
 
 
 def _servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[Held], Server]:

@@ -18,7 +18,9 @@ from agent.linux.descriptors import lifted
 
 DNS: Final = "dns"
 API: Final = "api"
-KINDS: Final = (DNS, API)
+PORT: Final = "port"
+GUARD: Final = "guard"
+KINDS: Final = (DNS, API, PORT, GUARD)
 
 CONTROL_SOCKET: Final = "dns.sock"  # where release 0.3.0 looks for it
 TIMEOUT: Final = 10.0
@@ -48,6 +50,10 @@ class Held(NamedTuple):
     def is_needed(self) -> bool:
         # Docker creates a directory in place of a missing mount source. These calls never raise.
         return os.path.exists(self.path) and not os.path.isdir(self.path)  # noqa: PTH110, PTH112
+
+    @property
+    def is_open(self) -> bool:
+        return all(sock.fileno() >= 0 for sock in self.sockets)
 
     def close(self) -> None:
         for sock in self.sockets:

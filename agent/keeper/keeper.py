@@ -62,6 +62,17 @@ class SocketKeeper:
                 self._held[held.kind].append(held)
                 self._previous[previous].add(held.kind)
 
+    def take(self, kind: str) -> list[Held]:
+        """Return the sockets of one kind, inherited or not, to a new owner. They stay held."""
+        self.inherited[kind].clear()
+        return [held for held in self._held[kind] if held.is_open]
+
+    def release(self, kind: str) -> None:
+        """Close the sockets of one kind."""
+        for held in self.take(kind):
+            held.close()
+        self.hold(kind, ())
+
     def hold(self, kind: str, entries: Iterable[Held]) -> None:
         """Replace the sockets of one kind. The previous keeper ends after its last kind."""
         if self._has_left:
@@ -113,7 +124,7 @@ class SocketKeeper:
     def _park(self) -> None:
         entries = [held for of_kind in self._held.values() for held in of_kind]
         # The owner of another kind may have closed sockets since its last call.
-        entries = [held for held in entries if all(sock.fileno() >= 0 for sock in held.sockets)]
+        entries = [held for held in entries if held.is_open]
         if not entries:
             self.stop()
             return

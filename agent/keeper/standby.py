@@ -51,8 +51,8 @@ class Standby:
             while tasks and ((successor := self._successor.value) or self._inode() == inode):
                 is_ready = await readable((successor or control).fileno(), within=POLL_SECONDS)
                 for task, held in tuple(tasks.items()):
-                    if task.done() or not held.is_needed:  # a socket keeps its namespace alive
-                        task.cancel()
+                    if task.done() or not (held.is_open and held.is_needed):
+                        task.cancel()  # a socket keeps its namespace alive
                         del tasks[task]
                 if is_ready and successor is None:
                     self._hand_over(control.accept()[0], tasks.values())
@@ -74,6 +74,9 @@ class Standby:
         successor.settimeout(handover.TIMEOUT)
         with contextlib.suppress(OSError):  # it has died, which the next read shows
             handover.send(successor, entries)
+            for held in entries:
+                if held.kind == handover.PORT:  # the successor decides when a port is free
+                    held.close()
             successor.shutdown(socket.SHUT_WR)
 
     async def serve_api(self, held: Held, daemon: int | None = None) -> None:
