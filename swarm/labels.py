@@ -12,7 +12,16 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, TypeAlias
 
-from swarm import addressing, balancing, contract, cron, devices, network_options, policy
+from swarm import (
+    addressing,
+    balancing,
+    client_lists,
+    contract,
+    cron,
+    devices,
+    network_options,
+    policy,
+)
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
 from swarm.label_values import boolean_of, parse_boolean, parse_duration
@@ -203,6 +212,15 @@ LABELS: Final = (
         "[.PORT[/PROTOCOL]]",
         "`PREFIX, ...`",
         "publishes ports only on the nodes' addresses in these prefixes",
+    ),
+    Label(
+        key=client_lists.CLIENTS,
+        suffix="[.PORT[/PROTOCOL]]",
+        parse=client_lists.parse_label,
+        is_setting=client_lists.is_setting,
+        change=Change.AT_ONCE,
+        values="`PREFIX, ...`, `none`, `any`",
+        meaning="the clients that may use published ports",
     ),
     _addressing(addressing.VIP, "", "`ADDRESS, ...`", "the service's virtual addresses"),
     _addressing(addressing.ADDRESS, ".SLOT", "`ADDRESS, ...`", "the addresses of a slot's task"),

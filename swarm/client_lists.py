@@ -1,0 +1,172 @@
+"""The label ``overswarm.clients[.PORT[/PROTOCOL]]``: which clients may use a published port.
+
+Earlier releases allowed any such label. One whose value does not even resemble a list, such as
+``overswarm.clients=acme``, is therefore no setting.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
+from ipaddress import ip_address, ip_network
+from typing import Final, TypeAlias
+
+from swarm.addressing import is_address_like, port_key, show_prefix
+from swarm.errors import InvalidArgumentError
+from swarm.ip import IPAddress, IPNetwork
+from swarm.model import Endpoint, PortConfig, PublishMode
+
+CLIENTS: Final = "overswarm.clients"
+ANY: Final = "any"
+NONE: Final = "none"
+
+MAX_CLIENTS: Final = 256
+"""Addresses and prefixes in the client list of a published port."""
+
+ClientList: TypeAlias = tuple[IPNetwork, ...] | None
+"""None admits every client."""
+
+_KEY: Final = re.compile(rf"{re.escape(CLIENTS)}(?:\.[1-9][0-9]{{0,4}}(?:/(?:tcp|udp|sctp))?)?")
+
+
+def is_setting(key: str, value: str) -> bool:
+    """Return whether a label is meant as a client list. It may still be invalid."""
+    return (key == CLIENTS or key.startswith(f"{CLIENTS}.")) and any(
+        entry.lower() in {ANY, NONE} or is_address_like(entry) for entry in _entries(value)
+    )
+
+
+def parse_label(key: str, value: str) -> ClientList:
+    """Return the list in a label, or raise InvalidArgumentError."""
+    if not _KEY.fullmatch(key):
+        raise InvalidArgumentError(f"label {key[:80]}: write {CLIENTS}[.PORT[/tcp|udp|sctp]]")
+    try:
+        return _parse(value)
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"label {key}: {error}") from None
+
+
+def parse_lenient(text: str) -> ClientList:
+    """Parse a list that no manager may have checked; an invalid one admits nobody."""
+    try:
+        return _parse(text)
+    except InvalidArgumentError:
+        return ()
+
+
+def show(clients: ClientList) -> str:
+    return ANY if clients is None else ", ".join(map(show_prefix, clients)) or NONE
+
+
+def admits(clients: ClientList, address: IPAddress) -> bool:
+    return clients is None or any(address in prefix for prefix in clients)
+
+
+def keys_for(number: int, protocol: str) -> tuple[str, ...]:
+    """Return the keys that can apply to a port, in order of precedence."""
+    return f"{CLIENTS}.{number}/{protocol}", f"{CLIENTS}.{number}", CLIENTS
+
+
+def key_of(labels: Mapping[str, str], number: int, protocol: str) -> str:
+    """Return the key that applies to a result of :func:`port_key`; empty if none does."""
+    keys = keys_for(number, protocol)
+    return next((key for key in keys if key in labels and is_setting(key, labels[key])), "")
+
+
+def clients_of(labels: Mapping[str, str], number: int, protocol: str) -> ClientList:
+    key = key_of(labels, number, protocol)
+    return parse_lenient(labels[key]) if key else None
+
+
+def named_ports(endpoint: Endpoint | None) -> Iterator[tuple[PortConfig, tuple[int, str]]]:
+    """Yield the ports of a service or task that have a number, with what labels call them."""
+    if endpoint is None:
+        return
+    in_spec = {(port.protocol, port.published_port) for port in (endpoint.spec or endpoint).ports}
+    for port in endpoint.ports:
+        is_chosen = (port.protocol, port.published_port) in in_spec
+        if port.published_port:
+            yield port, port_key(port) if is_chosen else (port.target_port, port_key(port)[1])
+
+
+def errors(
+    labels: Mapping[str, str], ports: Sequence[PortConfig], local_networks: Collection[str] = ()
+) -> Iterator[str]:
+    """Yield why labels would leave a port of a service's spec open, although they seem to close it.
+
+    ``local_networks`` has the drivers of the service's networks other than overlay.
+    """
+    known = {key for port in ports for key in keys_for(*port_key(port))}
+    for key, value in sorted(labels.items()):
+        is_meant = key in known and (key != CLIENTS or not value.strip())
+        if not (is_meant or is_setting(key, value)):
+            continue
+        try:
+            parse_label(key, value)
+        except InvalidArgumentError as error:
+            yield str(error)
+            continue
+        if key not in known and (ports or "host" in local_networks):
+            port_name = f"port {key.removeprefix(f'{CLIENTS}.')}" if key != CLIENTS else "any port"
+            yield (
+                f"label {key}: the service does not publish {port_name}; name the published port,"
+                " or remove the label"
+            )
+    for port in ports:
+        if clients_of(labels, *port_key(port)) is not None and (
+            reason := _why_unenforceable(port, local_networks)
+        ):
+            yield f"label {key_of(labels, *port_key(port))}: {reason}"
+
+
+def _why_unenforceable(port: PortConfig, local_networks: Collection[str]) -> str:
+    is_host_mode, target = port.publish_mode is PublishMode.HOST, port.target_port
+    if is_host_mode and not port.published_port:
+        return (
+            f"host-mode port {target} would be open before its number is known; choose the"
+            " published port"
+        )
+    if "host" in local_networks and (not is_host_mode or port.published_port != target):
+        return (
+            f"on the host's network, clients reach port {target} directly; publish it with"
+            f" mode=host,published={target},target={target}"
+        )
+    if {"macvlan", "ipvlan"}.intersection(local_networks):
+        return (
+            "clients on a macvlan or ipvlan network bypass the node's filter; remove that network"
+            " or the label"
+        )
+    return ""
+
+
+def _entries(text: str) -> list[str]:
+    return text.replace(",", " ").split()
+
+
+@lru_cache(maxsize=256)
+def _parse(text: str) -> ClientList:
+    entries = _entries(text)
+    if not entries:
+        raise InvalidArgumentError(f"the list is empty; give addresses, '{NONE}' or '{ANY}'")
+    if len(entries) > MAX_CLIENTS:
+        raise InvalidArgumentError(f"a list can have at most {MAX_CLIENTS} addresses and prefixes")
+    if len(entries) == 1 and entries[0].lower() in {ANY, NONE}:
+        return None if entries[0].lower() == ANY else ()
+    return tuple(dict.fromkeys(map(_prefix, entries)))
+
+
+def _prefix(text: str) -> IPNetwork:
+    try:
+        prefix, first = ip_network(text, strict=False), ip_address(text.partition("/")[0])
+    except ValueError:
+        raise InvalidArgumentError(f"{text[:60]!r} is not an IP address or prefix") from None
+    if "%" in text:
+        raise InvalidArgumentError(f"{text[:60]!r} names an interface: leave that out")
+    if getattr(first, "ipv4_mapped", None):
+        raise InvalidArgumentError(f"{text} is an IPv4-mapped address: write it as IPv4")
+    if first != prefix.network_address:
+        raise InvalidArgumentError(f"{text} has host bits set: write {prefix} or {first}")
+    if first.is_unspecified and "/" not in text:
+        raise InvalidArgumentError(f"no client has the address {text}: write {text}/0 for all")
+    return prefix
