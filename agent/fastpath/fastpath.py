@@ -6,8 +6,6 @@ The interfaces keep the programs and their maps in the kernel, so nothing is pin
 from __future__ import annotations
 
 import contextlib
-import platform
-import re
 import struct
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -17,6 +15,7 @@ from typing import Final
 import structlog
 
 from agent.fastpath import libbpf, tc, tracking, underlay
+from agent.fastpath.abilities import abilities
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
 from swarm.errors import HostError
@@ -35,8 +34,9 @@ KERNEL: Final = (
 
 _U32: Final = struct.Struct("=I")
 _STATE: Final = struct.Struct("=II")
-_UPLINK: Final = struct.Struct("=II")
+_UPLINK: Final = struct.Struct("=II8x")
 _KEPT: Final = ("state", "received", "resets")
+_SHARED: Final = ("slots", "far_sides", "in_flight", "abilities", "state", "resets", "waiting")
 _ONLY: Final = _U32.pack(0)
 
 log = structlog.get_logger(component="agent.fastpath")
@@ -161,12 +161,12 @@ class FastPath:
                 self._attached = 0
             if self._programs is None:
                 return
+            libbpf.update(self._programs.map("abilities"), _ONLY, _U32.pack(abilities(link)))
             if link is None:
                 raise HostError("no interface has the data path address")
             underlay.check(netlink, link)
             if self._routers:
                 self._attached = link.index
-                libbpf.update(self._programs.map("direct"), _ONLY, _U32.pack(_may_skip_queue(link)))
                 underlay.attach(netlink, link.index, self._programs)
 
     def disconnected(self) -> list[str]:
@@ -191,7 +191,7 @@ class FastPath:
         Args:
             name: of the router.
             vnis: of its VXLAN devices; none if its packets must not be cached, which removes the programs.
-            ports: indexes of its containers' ports.
+            ports: indexes of its containers' ports, and of the routing mesh's link to the host.
             veto: like no ``vnis``, but with a reason for the operator.
         """
         with self._attempt(f"router {name}"), RouteSocket() as netlink:
@@ -234,9 +234,7 @@ class FastPath:
             uplink, router = (far.index, near.index), self._routers.get(name)
             if router is None or (router.uplink, router.programs) != (uplink, attached):
                 self._forget_vnis(name)
-                shared = {
-                    each: programs.map(each) for each in ("slots", "state", "resets", "waiting")
-                }
+                shared = {map_name: programs.map(map_name) for map_name in _SHARED}
                 ids = _attach_router(netlink, host, uplink, shared, attached[0])
                 router = self._routers[name] = _Router(uplink, ids)
             if not far.up:
@@ -295,7 +293,7 @@ class FastPath:
             self.empty()
 
     def take_resets(self) -> dict[str, list[tracking.Reset]]:
-        """Return the connections that have been reset or left unanswered since the last call, by router."""
+        """Return a batch of the connections that have been reset or left unanswered, by router."""
         found: dict[str, list[tracking.Reset]] = {}
         if self._programs is not None and (resets := tracking.take(self._programs.map("resets"))):
             names = {router.uplink[0]: name for name, router in self._routers.items()}
@@ -335,16 +333,6 @@ def _attach_router(
         )
         netlink.request(
             tc.put_filter(tc.SHARED_INGRESS, programs.program("into_router")),
-            tc.put_filter(tc.SHARED_EGRESS, programs.program("to_container")),
+            tc.put_filter(tc.SHARED_EGRESS, programs.program("to_port")),
         )
-        return tuple(map(programs.program_id, ("into_router", "to_container", "into_host")))
-
-
-def _may_skip_queue(link: Link) -> bool:
-    """Tell whether ``bpf_redirect_peer`` may deliver packets from an interface to containers.
-
-    Before Linux 6.7, their interfaces would not count them, which ``docker stats`` relies on. Before 6.15 (commit c4327229),
-    a packet would keep the connection tracking entry that it got on the way up, as in a bridge with ``br_netfilter``.
-    """
-    release = [int(each) for each in re.findall(r"\d+", platform.release())[:2]]
-    return release >= ([6, 7] if link.kind in {"", "veth", "bond"} else [6, 15])
+        return tuple(map(programs.program_id, ("into_router", "to_port", "into_host")))

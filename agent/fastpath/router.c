@@ -1,9 +1,12 @@
-/* The programs of one router: on the ports of its containers, and on both ends of its uplink to the host. */
+/* The programs of one router: on its ports, and on both ends of its uplink to the host. */
 
 #include "cache.h"
 
+#define PAUSE (10ull * LIFETIME)
+
 struct uplink {
 	__u32 in_host, in_router; /* interface indexes of its ends */
+	__u64 paused_until;       /* no period begins before that */
 };
 
 struct {
@@ -25,6 +28,17 @@ struct {
 	__type(value, struct traffic);
 } traffic SEC(".maps");
 
+/* Send a cached packet through a port; a direct one skips the queue at its other end. */
+static __always_inline long deliver(struct __sk_buff *skb, __u32 port, bool direct)
+{
+	if (direct) {
+		skb->mark = skb->priority = 0; /* as a veth would */
+		return bpf_redirect_peer(port, 0);
+	}
+	skb->tc_index = CACHED;
+	return bpf_redirect(port, 0);
+}
+
 /* Send on a packet that has crossed the uplink, and drop all others. */
 static __always_inline long relay(struct __sk_buff *skb, const struct uplink *inbound)
 {
@@ -41,47 +55,48 @@ static __always_inline long relay(struct __sk_buff *skb, const struct uplink *in
 	}
 	counted->rx_packets++;
 	counted->rx_bytes += skb->len - ETH_HLEN;
-	if (how == DIRECT) {
-		skb->mark = skb->priority = 0; /* as a veth would */
-		return bpf_redirect_peer(interface, 0);
-	}
-	skb->tc_index = CACHED;
-	return bpf_redirect(interface, 0);
+	return deliver(skb, interface, how == DIRECT);
+}
+
+/* If the agent does not keep up, connection tracking must see whole connections and verify their
+ * resets itself. Otherwise its table would fill with dead ones. */
+static __always_inline void note_end(struct uplink *link, const struct flow *flow, __u8 why)
+{
+	if (bpf_map_update_elem(&resets, flow, &why, BPF_ANY))
+		link->paused_until = bpf_ktime_get_coarse_ns() + PAUSE;
 }
 
 /* Note what the agent must tell connection tracking; see tracking.py. */
-static __always_inline void track(const struct packet *packet, bool inbound, __u32 router, __u32 port)
+static __always_inline void track(struct uplink *link, const struct packet *packet, bool inbound)
 {
-	struct reset key = { .ends = packet->ends, .peer = packet->remote, .router = router, .port = port };
+	const struct flow *key = &packet->flow;
 	bool data = packet->payload && !packet->control;
 	struct waiting *found, first = {};
-	__u8 why = WAS_RESET;
 
-	if (packet->ends.protocol != IPPROTO_TCP)
+	if (key->protocol != IPPROTO_TCP || (packet->control && !packet->opening && !packet->reset))
 		return;
-	found = bpf_map_lookup_elem(&waiting, &key);
+	found = bpf_map_lookup_elem(&waiting, key);
 	first.since = data ? bpf_ktime_get_coarse_ns() : 0;
 	first.sequence = packet->sequence;
 	first.inbound = inbound;
 	if (found && found->inbound == inbound && !packet->control) {
-		why = UNANSWERED;
 		if (data && first.sequence != found->sequence)
 			*found = first;
 		else if (data && first.since > found->since + LIFETIME)
-			bpf_map_update_elem(&resets, &key, &why, BPF_ANY);
+			note_end(link, key, UNANSWERED);
 		return;
 	}
 	if (data && found)
 		*found = first;
 	else if (data)
-		bpf_map_update_elem(&waiting, &key, &first, BPF_ANY);
+		bpf_map_update_elem(&waiting, key, &first, BPF_ANY);
 	else if (found)
-		bpf_map_delete_elem(&waiting, &key);
+		bpf_map_delete_elem(&waiting, key);
 
 	if (packet->reset)
-		bpf_map_update_elem(&resets, &key, &why, BPF_ANY);
-	else if (!packet->control && bpf_map_lookup_elem(&resets, &key))
-		bpf_map_delete_elem(&resets, &key);
+		note_end(link, key, WAS_RESET);
+	else if (!packet->control && bpf_map_lookup_elem(&resets, key))
+		bpf_map_delete_elem(&resets, key);
 }
 
 static __always_inline long encapsulate(struct __sk_buff *skb, struct packet *packet, union tunnel *tunnel, __u16 id)
@@ -104,73 +119,109 @@ static __always_inline long encapsulate(struct __sk_buff *skb, struct packet *pa
 	return bpf_skb_store_bytes(skb, 0, &tunnel->eth, TUNNEL_SIZE, 0) ? TC_ACT_SHOT : TC_ACT_OK;
 }
 
-static __always_inline long from_container(struct __sk_buff *skb, const struct uplink *link)
+/* Give a slot, whose lock is held, to the connection of a packet from a port. */
+static __always_inline void begin_period(struct slot *slot, const struct packet *packet,
+					 __u32 generation, __u64 now, __u32 random)
+{
+	slot->generation = generation;
+	slot->until = now + LIFETIME;
+	slot->ticket = 2 + 2 * ((random >> 16) % (CACHED / 2 - 1));
+	slot->near.flow = packet->flow;
+	slot->far.flow.place = 0;
+	slot->near.size = slot->far.size = 0;
+	slot->answered = slot->near.forwards = slot->far.settled = false;
+}
+
+static __always_inline long from_port(struct __sk_buff *skb, struct uplink *link)
 {
 	const struct state *current = only_entry(&state);
-	__u32 generation, random, port = skb->ifindex, device = 0, ticket = 0;
+	__u32 generation, random, device, ticket = 0, *number;
+	bool is_far, forwards, live, ours, settled;
+	struct slot *slot, *other;
+	struct side *from, *to;
 	struct packet packet;
-	union address remote;
 	union tunnel tunnel;
-	struct slot *slot;
-	bool own, live, ours;
+	struct flow target;
+	union frame frame;
+	__u64 hash, now;
 	long verdict;
-	__u64 now;
 
 	skb->tc_index = 0; /* a container could have set it */
 	if (!current || skb->pkt_type != PACKET_HOST || skb->vlan_present ||
 	    !parse(skb, ETH_HLEN, skb->protocol, false, &packet))
 		return ORDINARY;
-	slot = slot_of(&packet.ends);
+	packet.flow.router = link->in_host;
+	packet.flow.port = skb->ifindex;
+	hash = hash_of(&packet.flow);
+	slot = slot_at(slot_number(hash));
 	if (!slot)
 		return ORDINARY;
-	/* The connection must end in the container. Decapsulated packets stay marked as tunnelled, which would mislead
-	 * a network card if the container forwarded them. */
-	own = skb->sk;
-	/* Most packets that begin or end a connection find nothing to end, and need no lock. */
-	if (packet.control && slot->ends.rest != packet.ends.rest)
-		goto ordinary;
+	/* If two ports have begun a period at the same moment, each uses the other one's slot. */
+	other = slot_of_far(hash);
+	if (packet.opening || packet.closing) { /* ending a period is always safe, even unlocked */
+		if (other && same_flow(&other->far.flow, &packet.flow))
+			other->until = 0;
+		if (same_flow(&slot->near.flow, &packet.flow))
+			slot->until = 0;
+		if (packet.closing)
+			goto ordinary;
+	}
 	generation = current->generation;
 	now = bpf_ktime_get_coarse_ns();
 	random = bpf_get_prandom_u32();
+	forwards = !skb->sk;
+	is_far = other && is_current(other, generation, now) &&
+		 same_flow(&other->far.flow, &packet.flow);
+	if (is_far)
+		slot = other;
+	from = is_far ? &slot->far : &slot->near;
+	to = is_far ? &slot->near : &slot->far;
 
 	bpf_spin_lock(&slot->lock);
 	live = is_current(slot, generation, now);
-	ours = live && slot->router == link->in_host && slot->port == port && same_ends(&slot->ends, &packet.ends) &&
-	       same_address(&slot->peer, &packet.remote);
-	if (packet.control || !own) {
-		if (ours)
-			slot->until = 0;
-	} else if (ours && packet.simple && slot->in_size && packet.size <= slot->out_size) {
-		slot->settled = true;
-		device = slot->device;
-		remote = slot->remote;
-		tunnel = slot->tunnel;
-	} else if (ours) {
-		ticket = slot->ticket;
-	} else if (!live || !slot->out_size) {
-		slot->generation = generation;
-		slot->until = now + LIFETIME;
-		slot->ticket = ticket = 1 + (random >> 16) % (CACHED - 1);
-		slot->router = link->in_host;
-		slot->port = port;
-		slot->ends = packet.ends;
-		slot->peer = packet.remote;
-		slot->out_size = slot->in_size = slot->queued = slot->label[0] = 0;
+	ours = live && same_flow(&from->flow, &packet.flow);
+	if (!ours && !is_far && !(live && is_confirmed(slot)) && now >= link->paused_until) {
+		begin_period(slot, &packet, generation, now, random);
+		ours = true;
 	}
-	bpf_spin_unlock(&slot->lock);
-
-	if (!device)
+	if (ours) {
+		slot->answered |= is_far;
+		from->settled = true;
+		from->forwards |= forwards;
+		ticket = slot->ticket + (is_far ? FROM_FAR : 0);
+	}
+	if (!ours || !packet.simple || !from->size || packet.size > to->size) {
+		bpf_spin_unlock(&slot->lock);
+		if (ours && !is_far && (number = only_entry(&in_flight)))
+			*number = slot_number(hash);
 		goto ordinary;
+	}
+	target = to->flow;
+	if (target.router) {
+		frame = to->frame;
+		settled = to->settled;
+		bpf_spin_unlock(&slot->lock);
+		if (bpf_skb_store_bytes(skb, 0, &frame.eth, ETH_HLEN, 0) ||
+		    forward(skb, ETH_HLEN, &packet.flow, &target))
+			return TC_ACT_SHOT;
+		/* Another CPU may still have a packet in the queue, and only TCP restores the order. */
+		return deliver(skb, target.port,
+			       settled && target.protocol == IPPROTO_TCP &&
+				       kernel_abilities() & DIRECT_FROM_PORT);
+	}
+	device = slot->device;
+	tunnel = slot->tunnel;
+	bpf_spin_unlock(&slot->lock);
 	verdict = encapsulate(skb, &packet, &tunnel, random);
 	if (verdict != TC_ACT_OK)
 		return verdict;
-	if (forward(skb, TUNNEL_SIZE, false, &packet, &remote))
+	if (forward(skb, TUNNEL_SIZE, &packet.flow, &target))
 		return TC_ACT_SHOT;
 	return hand_over(skb, link->in_router, device, QUEUED);
 
 ordinary:
 	skb->tc_index = ticket;
-	track(&packet, false, link->in_host, port);
+	track(link, &packet, false);
 	return ORDINARY;
 }
 
@@ -178,11 +229,11 @@ ordinary:
 SEC("tc")
 int into_router(struct __sk_buff *skb)
 {
-	const struct uplink *link = only_entry(&uplink);
+	struct uplink *link = only_entry(&uplink);
 
 	if (!link)
 		return ORDINARY;
-	return skb->ifindex == link->in_router ? relay(skb, link) : from_container(skb, link);
+	return skb->ifindex == link->in_router ? relay(skb, link) : from_port(skb, link);
 }
 
 /* Ingress of the uplink's end in the host. */
@@ -192,12 +243,12 @@ int into_host(struct __sk_buff *skb)
 	return relay(skb, NULL);
 }
 
-/* Egress of the ports: the ordinary path has accepted an inbound packet. */
+/* Egress of the ports: the ordinary path has accepted a packet. */
 SEC("tc")
-int to_container(struct __sk_buff *skb)
+int to_port(struct __sk_buff *skb)
 {
-	__u32 ticket = skb->tc_index, port = skb->ifindex;
-	const struct uplink *link;
+	__u32 ticket = skb->tc_index;
+	struct uplink *link;
 	union frame frame = {};
 	struct packet packet;
 	struct slot *slot;
@@ -209,19 +260,25 @@ int to_container(struct __sk_buff *skb)
 	if (!link || load(skb, 0, &frame.eth, ETH_HLEN) || frame.eth.h_dest[0] & 1 ||
 	    !parse(skb, ETH_HLEN, frame.eth.h_proto, true, &packet))
 		return ORDINARY;
-	track(&packet, true, link->in_host, port);
-	slot = ticket ? slot_of(&packet.ends) : NULL;
+	packet.flow.router = link->in_host;
+	packet.flow.port = skb->ifindex;
+	track(link, &packet, true);
+	if (!ticket)
+		return ORDINARY;
+	if (!(ticket & FROM_FAR)) {
+		reach_far_side(skb, ticket, link->in_host, &packet, &frame, NULL);
+		return ORDINARY;
+	}
+	slot = slot_at(slot_number(hash_of(&packet.flow)));
 	if (!slot)
 		return ORDINARY;
 
 	bpf_spin_lock(&slot->lock);
-	if (slot->ticket == ticket && slot->label[0] && slot->router == link->in_host && slot->port == port &&
-	    same_ends(&slot->ends, &packet.ends) && same_address(&slot->peer, &packet.remote)) {
+	if (slot->ticket + FROM_FAR == ticket && slot->answered &&
+	    same_flow(&slot->near.flow, &packet.flow)) {
 		slot->queued -= packet.payload;
-		slot->settled = false;
-		slot->frame = frame;
-		if (packet.size > slot->in_size)
-			slot->in_size = packet.size;
+		slot->near.frame = frame;
+		accept(&slot->near, &packet);
 	}
 	bpf_spin_unlock(&slot->lock);
 	return ORDINARY;

@@ -25,6 +25,8 @@ from swarm.ip import IPAddress
 
 MAX_RESETS: Final = 65536
 """That the programs remember until the agent takes them, as in ``cache.h``."""
+RESETS_PER_STEP: Final = 2048
+"""That the agent takes at once, and at least every second. Outside clients can cause many."""
 
 _ESTABLISHED: Final = str(5 * 24 * 3600)
 UNANSWERED_TIMEOUT: Final = 300
@@ -42,7 +44,7 @@ _GETROUTE, _RTA_DST = 26, 1
 
 
 class Reset(NamedTuple):
-    """A TCP connection as its container sees it, with the indexes of the router's uplink and of the port, and its remaining seconds."""
+    """A TCP connection as it appears at a port, with the indexes of the router's uplink and of the port, and its remaining seconds."""
 
     local: IPAddress
     local_port: int
@@ -70,9 +72,9 @@ def restore_timeouts() -> None:
 
 
 def take(resets: int) -> list[Reset]:
-    """Empty the map with this descriptor, and return what it had; in any namespace."""
+    """Remove a batch from the map with this descriptor, and return it; in any namespace."""
     found = []
-    for key, (unanswered,) in libbpf.take(resets, _RESET.size, 1, MAX_RESETS).items():
+    for key, (unanswered,) in libbpf.take(resets, _RESET.size, 1, RESETS_PER_STEP).items():
         local, local_port, peer_port, version, peer, router, port = _RESET.unpack(key)
         near, far = (ip_address(each[:4] if version == 4 else each) for each in (local, peer))
         ends = near, socket.ntohs(local_port), far, socket.ntohs(peer_port)

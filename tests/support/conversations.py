@@ -33,10 +33,18 @@ class Conversation:
         address: that the client connects to; it may be a virtual one.
         udp: instead of TCP.
         port: of the server; by default any.
+        published: the port that the client connects to, if it is another one.
     """
 
     def __init__(
-        self, client: str, server: str, address: str, *, udp: bool = False, port: int = 0
+        self,
+        client: str,
+        server: str,
+        address: str,
+        *,
+        udp: bool = False,
+        port: int = 0,
+        published: int = 0,
     ) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         kind = socket.SOCK_DGRAM if udp else socket.SOCK_STREAM
@@ -51,7 +59,7 @@ class Conversation:
             self.server.bind(("", port))
             if not udp:
                 self.server.listen()
-            self.client.connect((address, self.server.getsockname()[1]))
+            self.client.connect((address, published or self.server.getsockname()[1]))
             if udp:
                 self.client.send(b"hello")
                 self.server.connect(self.server.recvfrom(5)[1])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 import struct
 from dataclasses import replace
@@ -13,8 +14,10 @@ from support.conversations import Conversation, forwarded, set_offloads, statist
 from support.namespaces.balanced import Nodes
 from support.waiting import wait_until
 
+from agent.fastpath import libbpf, tracking, underlay
 from agent.linux import conntrack
 from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes
+from agent.linux.rtnetlink import RouteSocket
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 
@@ -49,6 +52,56 @@ def test_virtual_addresses_are_translated_until_the_backend_is_removed(nodes: No
         assert talk.bypasses(routers)
         nodes.gone(VIP, BACKEND)
         assert not talk.arrives()
+
+
+def test_a_backend_on_the_clients_node(nodes: Nodes) -> None:
+    """If it is the client itself, the router translates both addresses."""
+    client = nodes.box(nodes.one, "10.0.1.2/24", "fd00:1::2/64").netns
+    server = nodes.box(nodes.one, f"{BACKEND}/24", f"{BACKEND6}/64").netns
+    routers = [nodes.router(nodes.one)]
+    for netns in (client, server):
+        set_offloads(netns, "eth0", on=False)
+    for vip, backend in ((VIP, BACKEND), (VIP6, BACKEND6)):
+        nodes.local(nodes.one, vip, backend)
+        for netns, udp in itertools.product((client, server), (False, True)):
+            with Conversation(netns, server, vip, udp=udp) as talk:
+                assert talk.bypasses(routers, 1001)
+        nodes.await_no_connections(backend)
+        with Conversation(client, server, vip, udp=True) as talk:
+            assert talk.bypasses(routers)
+            nodes.gone(vip, backend)
+            assert not talk.arrives(seconds=0.02)
+
+
+def test_the_handshake_is_enough_for_the_cache_and_for_tracking(nodes: Nodes) -> None:
+    client, server, routers = _service(nodes)
+
+    def is_cached_at_once() -> bool:
+        with Conversation(client, server, VIP) as talk:
+            is_cached = talk.bypasses(routers, attempts=1)
+            assert all(max(_timeouts(router)) > 4 * 24 * 3600 for router in routers)
+            return is_cached
+
+    wait_until(is_cached_at_once, seconds=20, what="first requests take the ordinary path")
+    nodes.await_no_connections(BACKEND)
+
+
+def test_it_pauses_when_the_agent_does_not_keep_up_with_resets(nodes: Nodes) -> None:
+    client, server, routers = _service(nodes)
+    with in_netns(nodes.one.netns), RouteSocket() as netlink:
+        _, program = underlay.find(netlink)
+    nodes.one.stop()
+    with libbpf.maps_of(program) as maps:
+        for number in range(tracking.MAX_RESETS - 1):
+            libbpf.update(maps["resets"], number.to_bytes(tracking._RESET.size, "big"), b"\0")
+        for _ in range(2):
+            with Conversation(client, server, VIP) as talk:
+                assert talk.bypasses(routers)
+                _reset(talk.client, talk.server)
+        with Conversation(client, server, VIP) as talk:
+            assert not talk.bypasses(routers[:1], attempts=3)
+        assert len(tracking.take(maps["resets"])) == tracking.RESETS_PER_STEP
+    nodes.one.start()
 
 
 def _timeouts(router: str) -> list[int]:

@@ -110,6 +110,34 @@ def test_connections_take_it_with_and_without_offloads(site: Site) -> None:
     assert site.one.plane.check().drift == 0
 
 
+def test_connections_within_a_node(site: Site) -> None:
+    """The containers count their packets, the tunnels do not, and the router's rules hold."""
+    near = site.world.attach(site.one, site.net, "10.0.1.9/24", "fd00:1::9/64")
+
+    def counted() -> list[int]:
+        links = (json.loads(box.sh("ip -j -s link show eth0"))[0] for box in (site.a, near))
+        return [link["stats64"][way]["bytes"] for link in links for way in ("rx", "tx")]
+
+    for address, headers in (("10.0.1.9", 66), ("fd00:1::9", 86)):
+        with Conversation(site.a.netns, near.netns, address) as talk:
+            assert talk.bypasses(site.routers, 30_000)
+            before = counted()
+            talk.exchange(1300, 200)
+            growth = [after - start for after, start in zip(counted(), before, strict=True)]
+            assert growth == pytest.approx([200 * (1300 + headers)] * 4, rel=0.07)
+    assert site.one.plane.counters(site.net.id).tx_packets < 100
+    with Conversation(site.a.netns, near.netns, "10.0.1.9", udp=True) as talk:
+        assert talk.bypasses(site.routers, 1401)
+        talk.exchange(4000, 3)  # in fragments
+        chain = "chain c { type filter hook forward priority 0; ip saddr 10.0.1.9 drop; }"
+        site.one.call(dataplanes.plane_nft, site.net.id, f"table inet t {{ {chain}; }}")
+        before = forwarded(site.routers[0])
+        for _ in range(5):
+            assert talk.arrives(seconds=20)
+            assert not talk.arrives(reply=True, seconds=0.01)
+        assert forwarded(site.routers[0]) - before >= 5
+
+
 def test_every_change_takes_effect_at_once(site: Site) -> None:
     """The agent does not know that any of these concerns the cache."""
     one, net = site.one, site.net
@@ -261,8 +289,7 @@ def test_a_packet_that_is_too_large_for_the_path_is_fragmented(site: Site) -> No
 
 
 @long
-def test_what_a_container_forwards_is_not_cached(site: Site) -> None:
-    """On its own node: the packets would stay marked as tunnelled."""
+def test_what_a_container_forwards_can_be_segmented(site: Site) -> None:
     behind = site.world.container()
     site.b.sh(
         f"ip link add in0 type veth peer name eth0 netns {behind.process.pid}; "
@@ -270,9 +297,12 @@ def test_what_a_container_forwards_is_not_cached(site: Site) -> None:
         "nft 'table ip t { chain c { type nat hook prerouting priority 0; dnat to 172.16.0.2; }; }'"
     )
     behind.sh("ip addr add 172.16.0.2/24 dev eth0; ip link set eth0 up; ip route add default via 172.16.0.1")  # fmt: skip
+    set_offloads(site.b.netns, "in0", on=False)
     with Conversation(site.a.netns, behind.netns, B) as talk:
-        assert talk.bypasses(site.routers[:1])
-        assert not talk.bypasses(site.routers[1:], attempts=10)
+        assert talk.bypasses(site.routers)
+        talk.exchange(30_000, 20)
+    (link,) = json.loads(site.b.sh("ip -j -s link show in0"))
+    assert link["stats64"]["tx"]["dropped"] == statistics(behind.netns)["TcpInErrs"] == 0
 
 
 @long

@@ -14,12 +14,15 @@ VIP = "10.0.9.1"
 ALLOWED = {"api": {}, "web": {}, "db": {ALLOW: "1024-65535, 1024-65535/udp from api"}}
 
 
-@pytest.mark.parametrize("side", [0, 1], ids=["client", "server"])
-def test_either_node_revokes_a_cached_connection_at_once(tmp_path, side):
+@pytest.mark.parametrize(
+    ("side", "home"), [(0, 1), (1, 1), (0, 0)], ids=["client", "server", "same node"]
+)
+def test_either_node_revokes_a_cached_connection_at_once(tmp_path, side, home):
     """By removing its rule, or because the client's address has a new owner."""
     with routers_in(tmp_path) as routers:
         routers.describe("enforce", ALLOWED)
-        api, db = routers.box(routers.one, task("api")), routers.box(routers.two, task("db"))
+        api = routers.box(routers.one, task("api"))
+        db = routers.box(routers.nodes[home], task("db"))
         routers.virtual(VIP, db)
         paths, nodes = [each.router(routers.net) for each in routers.nodes], [routers.nodes[side]]
         for address in (db.v4, db.v6, VIP):

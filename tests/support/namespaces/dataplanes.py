@@ -103,9 +103,9 @@ def forget_tcx() -> None:
 
 def pretend_release(release: str) -> None:
     """Have the fast path take the kernel for another version."""
-    from agent.fastpath import fastpath
+    from agent.fastpath import abilities
 
-    fastpath.platform = types.SimpleNamespace(release=lambda: release)
+    abilities.platform = types.SimpleNamespace(release=lambda: release)
 
 
 def plane_changes() -> Any:
