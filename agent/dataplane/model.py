@@ -282,6 +282,7 @@ class DataplaneSettings:
         local: the address on this host's interface, if 1:1 NAT translates it to ``vtep``.
         port: UDP port of VXLAN in this cluster.
         run_dir: directory for the routers' namespaces.
+        state_dir: directory for what must survive a reboot.
         check_interval: seconds between two comparisons of the kernel with the wanted state. Each takes about
             1 ms per endpoint.
         repair_delay: seconds between a notification of the kernel and the repair, so that another program can
@@ -303,6 +304,7 @@ class DataplaneSettings:
     outbound_pool: IPv4Network | None = None
     outbound_pool6: IPv6Network | None = None
     fast_path: bool = False
+    state_dir: Path | None = None
 
     def __post_init__(self) -> None:
         _require(

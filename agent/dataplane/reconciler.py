@@ -67,7 +67,7 @@ class Reconciler:
         self.underlay = Underlay(settings, kernel, networks)
         self.senders = Senders(settings, runner, networks)
         self.mesh = MeshConnection(runner, networks, self.forwarding)
-        self.tables = TableKeeper(self.run_in)
+        self.tables = TableKeeper(self.run_in, settings.state_dir)
 
     # --- questions ---------------------------------------------------------------------------
 

@@ -318,6 +318,7 @@ class RunningMember:
             local=ipaddress.ip_address(nat) if nat else None,
             port=self.data_path_port,
             run_dir=run_dir,
+            state_dir=self._settings.state_dir,
             fast_path=self._settings.fast_path,
         )
         settings = replace(

@@ -7,6 +7,7 @@ import functools
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -14,8 +15,9 @@ import structlog
 from agent.linux.netlink import NETLINK_NETFILTER, Message, NetlinkSocket, attributes, to_int
 from agent.nft import compare
 from agent.nft.table import Elements, Table, change_commands, replace_commands
+from agent.nft.user_rules import UserRules
 from agent.places import Place
-from swarm.errors import NotFoundError, SwarmError
+from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.linux.nftables import Nftables, NftablesError
 
 _GETGEN, _GEN_ID = 10 << 8 | 16, 1  # netfilter/nf_tables.h
@@ -38,13 +40,19 @@ class TableKeeper:
 
     Args:
         run: calls a function with nftables of a place, in its namespace; raises NotFoundError if that is gone.
+        state_dir: where the rules that users add to a table are saved.
 
     Attributes:
         repairs: how often a table was restored, by its owner.
         problems: why a table cannot be restored, by place and name.
     """
 
-    def __init__(self, run: Callable[[Place, Callable[[Nftables], object]], object]) -> None:
+    def __init__(
+        self,
+        run: Callable[[Place, Callable[[Nftables], object]], object],
+        state_dir: Path | None = None,
+    ) -> None:
+        self._user_rules = UserRules(state_dir)
         self._run = run
         self._places: dict[Place, dict[str, _Kept]] = {}
         self.repairs: Counter[str] = Counter()
@@ -63,7 +71,7 @@ class TableKeeper:
         """
         kept = self._places.get(place, {}).get(table.name)
         if kept is None:
-            self._run(place, lambda nft: _replace(nft, table, elements))
+            self._run(place, lambda nft: self._replace(nft, table, elements))
             self.adopt(place, table, elements)
             return
         before: dict[str, dict[str, str]] = {}
@@ -77,7 +85,7 @@ class TableKeeper:
                 nft.run(commands)
             except NftablesError:
                 if replaced is None:
-                    _replace(nft, table, elements)
+                    self._replace(nft, table, elements)
                 elif self._restore(nft, place, kept):
                     nft.run(commands)
                 else:
@@ -128,6 +136,8 @@ class TableKeeper:
             if force or kept.verified != generation:
                 kept.verified = None
                 self._restore(nft, place, kept)
+                if kept.table.user_chain:
+                    self._user_rules.save(nft, kept.table)
                 kept.verified = generation
 
         for name, kept in self._places.get(place, {}).items():
@@ -147,22 +157,26 @@ class TableKeeper:
         for _ in range(2):
             if not (changed := compare.difference(table, compare.read(nft, table), kept.elements)):
                 return False
-        _replace(nft, table, kept.elements)
+        self._replace(nft, table, kept.elements)
         self.repairs[table.owner] += 1
         event = f"{table.owner}.drifted"
         log.warning(event, place=str(place), table=table.name, changed=changed)
         return True
 
-
-def _replace(nft: Nftables, table: Table, elements: Elements) -> None:
-    """Write a whole table, and keep what it has recorded if its sets allow that."""
-    if table.logs:
-        with contextlib.suppress(NftablesError):
-            listing = nft.list_table(*table.name.split()) or []
-            listed = compare.listed_elements(listing)
-            nft.run("\n".join(replace_commands(table, elements, listing, listed)))
+    def _replace(self, nft: Nftables, table: Table, elements: Elements) -> None:
+        """Write a whole table, and keep what it has recorded if its sets allow that."""
+        if table.user_chain:
+            self._user_rules.write_table(nft, table, elements)
+            with contextlib.suppress(HostError):  # the next check tries again, and reports it
+                self._user_rules.save(nft, table)
             return
-    nft.run("\n".join(replace_commands(table, elements)))
+        if table.logs:
+            with contextlib.suppress(NftablesError):
+                listing = nft.list_table(*table.name.split()) or []
+                listed = compare.listed_elements(listing)
+                nft.run("\n".join(replace_commands(table, elements, listing, listed)))
+                return
+        nft.run("\n".join(replace_commands(table, elements)))
 
 
 def _generation() -> int:

@@ -34,6 +34,7 @@ class Table:
         logs: the definition of each set whose elements the kernel writes, or expires. They survive every change.
         counters: the named counters, which survive too.
         user_chain: a chain for the user's own rules. In a table that has one, other additions stay as well.
+        obsolete: in such a table, a pattern for the kind and name of what earlier releases wrote.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Table:
     logs: Mapping[str, str] = field(default_factory=dict, hash=False)
     counters: tuple[str, ...] = ()
     user_chain: str = ""
+    obsolete: str = ""
 
 
 def with_rules(chains: Mapping[str, Chain], rules: Iterable[str]) -> dict[str, Chain]:

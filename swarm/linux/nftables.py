@@ -26,10 +26,8 @@ Code that opens descriptors by the thousand moves them out of the way: :mod:`age
 _MARGIN: Final = 24
 """Descriptors that other threads may open between the check and libnftables opening its socket."""
 
-_OUTPUT_HANDLES, _OUTPUT_JSON = (
-    1 << 3,
-    1 << 4,
-)  # NFT_CTX_OUTPUT_HANDLE, _JSON, nftables/libnftables.h
+# NFT_CTX_OUTPUT_*, nftables/libnftables.h
+_OUTPUT_STATELESS, _OUTPUT_HANDLES, _OUTPUT_JSON = 1 << 2, 1 << 3, 1 << 4
 
 Listing = list[dict[str, Any]]
 
@@ -101,7 +99,19 @@ class Nftables:
 
     def text(self, command: str) -> str:
         """Return what a ``list`` command prints, with handles. Raises as :meth:`query`."""
-        self._library.nft_ctx_output_set_flags(self._context, _OUTPUT_HANDLES)
+        return self._text(command, _OUTPUT_HANDLES)
+
+    def script(self, table: str) -> str:
+        """Return a table (family and name) as nft can load it; empty if there is no such table."""
+        try:
+            return self._text(f"list table {table}", _OUTPUT_STATELESS)
+        except NftablesError as error:
+            if "No such file or directory" in str(error):
+                return ""
+            raise
+
+    def _text(self, command: str, flags: int) -> str:
+        self._library.nft_ctx_output_set_flags(self._context, flags)
         try:
             return self._run(command).decode(errors="replace")
         finally:

@@ -40,6 +40,9 @@ class FakeDataplane:
     def list_table(self, family: str, name: str) -> None:
         pass
 
+    def script(self, table: str) -> str:
+        return ""
+
     def run(self, commands: str) -> None:
         if "10.0.1.66" in commands:
             raise NftablesError("nftables rejected the change: 10.0.1.66")

@@ -1,0 +1,125 @@
+"""Saves what users add to a table, so that it returns with the table after a flush or a reboot."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from agent.nft.table import Elements, Table, replace_commands
+from swarm.errors import HostError
+from swarm.files import replace_file
+from swarm.linux.nftables import Nftables, NftablesError
+
+_OBJECT: Final = re.compile(
+    r"^(\t(\w[\w ]*) (\S+) \{\n(.*?)^\t\}\n)", re.MULTILINE | re.DOTALL | re.ASCII
+)
+_RULE: Final = re.compile(r"^\t\t(?!type |comment )", re.MULTILINE)
+
+
+class _Object(NamedTuple):
+    """A chain, set or other named object, as nft prints it."""
+
+    text: str
+    kind: str
+    name: str
+    body: str
+
+    @property
+    def has_rules(self) -> bool:
+        return self.kind == "chain" and _RULE.search(self.body) is not None
+
+
+class UserRules:
+    """Keeps an nft script in ``directory`` for each table that has additions by the user."""
+
+    def __init__(self, directory: Path | None) -> None:
+        self._directory = directory
+
+    def write_table(self, nft: Nftables, table: Table, elements: Elements) -> None:
+        """Write a table, and in the same transaction the user's part if that was lost.
+
+        Raises:
+            HostError: the user's part cannot be restored, so nothing was written.
+        """
+        present = _list(nft, table)
+        commands = [*replace_commands(table, elements), *_delete_obsolete(table, present)]
+        saved = _parse(self._read(table.name)) if _is_wiped(table, present) else []
+        intact = {(obj.kind, obj.name) for obj in present if obj.kind != "chain" or obj.has_rules}
+        lost = [obj for obj in saved if (obj.kind, obj.name) not in intact]
+        try:
+            nft.run("\n".join([*commands, _script(table, lost)]))
+        except NftablesError as error:
+            if not lost:
+                raise
+            raise self._unusable(table.name, str(error)) from error
+
+    def save(self, nft: Nftables, table: Table) -> None:
+        """Save the user's part of a table, unless another program has just wiped it."""
+        path, present = self._path(table.name), _list(nft, table)
+        if path is None or _is_wiped(table, present):
+            return
+        script = _script(table, [obj for obj in present if _is_users(table, obj)])
+        try:
+            if not script:
+                path.unlink(missing_ok=True)
+            elif not path.exists() or path.read_bytes() != script.encode():
+                replace_file(path, script.encode(), durable=True)
+        except OSError as error:
+            raise HostError(f"cannot save your rules in {path}: {error.strerror}") from error
+
+    def _path(self, name: str) -> Path | None:
+        return self._directory and self._directory / f"{name.split()[1]}.nft"
+
+    def _read(self, name: str) -> str:
+        path = self._path(name)
+        if path is None or not path.exists():
+            return ""
+        try:
+            script = path.read_text(errors="replace")
+        except OSError as error:
+            raise self._unusable(name, str(error.strerror)) from error
+        if _OBJECT.sub("", script).split() != f"table {name} {{ }}".split():
+            raise self._unusable(name, "it is not formatted like the output of 'nft list table'")
+        return script
+
+    def _unusable(self, name: str, reason: str) -> HostError:
+        return HostError(
+            f"published ports stay closed, because your rules in {self._path(name)} cannot be"
+            f" restored ({reason}); correct or delete that file"
+        )
+
+
+def _parse(script: str) -> list[_Object]:
+    return [_Object(*groups) for groups in _OBJECT.findall(script)]
+
+
+def _list(nft: Nftables, table: Table) -> list[_Object]:
+    return _parse(nft.script(table.name))
+
+
+def _script(table: Table, objects: list[_Object]) -> str:
+    return f"table {table.name} {{\n{''.join(obj.text for obj in objects)}}}\n" if objects else ""
+
+
+def _is_wiped(table: Table, present: list[_Object]) -> bool:
+    """Tell whether the whole table was deleted or flushed, and the user has not refilled it."""
+    chains = {obj.name for obj in present if obj.kind == "chain"}
+    flushed = not chains.isdisjoint(table.chains) and not any(obj.has_rules for obj in present)
+    return flushed or table.user_chain not in chains
+
+
+def _is_users(table: Table, obj: _Object) -> bool:
+    if (obj.kind, obj.name) == ("chain", table.user_chain):
+        return obj.has_rules
+    return obj.name not in (table.chains if obj.kind == "chain" else table.sets)
+
+
+def _delete_obsolete(table: Table, present: list[_Object]) -> list[str]:
+    obsolete = [obj for obj in present if re.fullmatch(table.obsolete, f"{obj.kind} {obj.name}")]
+    chains = [f"chain {table.name} {obj.name}" for obj in obsolete if obj.kind == "chain"]
+    return [
+        *(f"flush {chain}" for chain in chains),
+        *(f"delete set {table.name} {obj.name}" for obj in obsolete if obj.kind != "chain"),
+        *(f"delete {chain}" for chain in chains),
+    ]
