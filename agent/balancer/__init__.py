@@ -10,6 +10,7 @@ A connection keeps its backend, and the backend sees the client's own address.
 - :mod:`agent.balancer.hostports`: ports that are published on this host only.
 - :mod:`agent.balancer.mesh`: the routing mesh, for ports that are published on every node, with
   :mod:`agent.balancer.mesh_rules`, :mod:`agent.balancer.mesh_links` and :mod:`agent.balancer.ipv6_relay`.
+- :mod:`agent.balancer.mesh_upgrade`: connections that began under an earlier release.
 - :mod:`agent.balancer.host_addresses`: the host's addresses, for ports that are published on some of them.
 - :mod:`agent.balancer.host_listeners`: ports that host processes listen on.
 - :mod:`agent.balancer.stale_connections`: tracked connections that outlive a change of a service.

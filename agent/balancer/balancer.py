@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias
 
 import structlog
 
@@ -23,7 +23,7 @@ from agent.balancer.backends import (
 )
 from agent.balancer.host_addresses import HostAddresses
 from agent.balancer.planner import ServiceTable
-from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
+from agent.balancer.rules import MESH_PORTS, PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
 from agent.endpoints import Endpoint, EndpointTable
 from agent.linux import conntrack
@@ -40,6 +40,19 @@ RETRY_DELAY: Final = 1.0
 log = structlog.get_logger(component="balancer")
 
 
+class MeshPorts(NamedTuple):
+    """The published ports in the router of the ingress network."""
+
+    network_id: str
+
+    def __str__(self) -> str:
+        return self.network_id
+
+
+Scope: TypeAlias = RouterOrHost | MeshPorts
+"""What has a table: a network's virtual addresses, the host's ports, or those of the mesh."""
+
+
 @dataclass(slots=True)
 class _Network:
     """The services of one network.
@@ -53,7 +66,7 @@ class _Network:
         held: its backends are not complete yet.
     """
 
-    table: ServiceTable = field(default_factory=lambda: ServiceTable(VIRTUAL_ADDRESSES))
+    table: ServiceTable
     backends: BackendTable = field(default_factory=BackendTable)
     routed: set[IPAddress] = field(default_factory=set)
     serving: set[PublishedPort] = field(default_factory=set)
@@ -78,7 +91,7 @@ class Balancer:
     def __init__(self, dataplane: Dataplane) -> None:
         self._dataplane = dataplane
         host = _Network(table=ServiceTable(PUBLISHED_PORTS))
-        self._networks: dict[RouterOrHost, _Network] = {HOST: host}
+        self._networks: dict[Scope, _Network] = {HOST: host}
         self.updates = RetryLoop("load balancing", "balancer.failed", RETRY_DELAY)
         self._repairs = 0
         self.host_addresses = HostAddresses()
@@ -104,16 +117,16 @@ class Balancer:
 
         endpoints.watch(changed)
 
-    def put_backend(self, place: RouterOrHost, key: str, backend: Backend) -> None:
+    def put_backend(self, place: Scope, key: str, backend: Backend) -> None:
         """Add or replace a backend."""
         self._edit(place).backends.put(key, backend, _now())
 
-    def remove_backend(self, place: RouterOrHost, key: str, *, linger: float = LINGER) -> None:
+    def remove_backend(self, place: Scope, key: str, *, linger: float = LINGER) -> None:
         """Remove a backend, if there is one with this key; see :meth:`BackendTable.remove`."""
         if place in self._networks:
             self._edit(place).backends.remove(key, _now(), linger)
 
-    def add_network(self, place: RouterOrHost, vips: Collection[IPAddress] = ()) -> None:
+    def add_network(self, place: Scope, vips: Collection[IPAddress] = ()) -> None:
         """Start writing a network's services: its router exists, and accepts packets for ``vips``."""
         network = self._edit(place)
         network.ready, network.routed = True, set(vips)
@@ -122,6 +135,7 @@ class Balancer:
     def remove_network(self, network_id: str) -> None:
         """Forget a network: its router is gone."""
         self._networks.pop(network_id, None)
+        self._networks.pop(MeshPorts(network_id), None)
 
     def start_ports(self) -> None:
         """Start writing the published ports of this host, unless that has begun."""
@@ -130,12 +144,13 @@ class Balancer:
 
     @contextmanager
     def restoring_ports(self) -> Iterator[None]:
-        """Leave an earlier agent's table of published ports in effect while their backends are added again."""
+        """Leave an earlier agent's tables of published ports in effect while their backends are added again."""
         self._networks[HOST].held = True
         try:
             yield
         finally:
-            self._edit(HOST).held = False
+            for scope in self._networks:
+                self._edit(scope).held = False
 
     def stop_ports(self) -> None:
         """Stop writing the published ports of this host; their table stays."""
@@ -169,14 +184,15 @@ class Balancer:
             return 0
 
     def _changed_by_others(self, place: Place) -> None:
-        if place is not HOST:
+        scopes = [scope for scope in self._networks if not isinstance(scope, str)]
+        if place not in {_place(scope) for scope in scopes}:
             return
         before, self._repairs = self._repairs, self._dataplane.table_repairs["balancer"]
         if before != self._repairs:
             # UDP flows that began while the rules were missing would never be translated.
-            ports = self._edit(HOST)
-            ports.backends.changed.update(ports.serving)
-            ports.serving.clear()
+            for ports in map(self._edit, scopes):
+                ports.backends.changed.update(ports.serving)
+                ports.serving.clear()
 
     async def run(self) -> None:
         """Write changes until cancelled; the tables stay."""
@@ -186,7 +202,13 @@ class Balancer:
             await self.updates.run(self._write_changes)
 
     async def _write_changes(self) -> float | None:
-        for place, network in tuple(self._networks.items()):
+        # The host closes a port before the mesh gives it to another service. But at the start, it
+        # sends clients to the mesh only when that has its table.
+        def is_new_mesh(item: tuple[Scope, _Network]) -> bool:
+            return isinstance(item[0], MeshPorts) and item[1].table.exists is None
+
+        for scope, network in sorted(self._networks.items(), key=is_new_mesh, reverse=True):
+            place = _place(scope)
             network.backends.expire(_now())
             try:
                 if network.dirty:
@@ -266,10 +288,20 @@ class Balancer:
             await run(place, lambda _: stale_connections.delete_unbalanced(new))
         network.serving = network.serving.difference(ports) | opened
 
-    def _edit(self, place: RouterOrHost) -> _Network:
+    def _edit(self, place: Scope) -> _Network:
         """Return a network that is about to change."""
         self.updates.set()
-        return self._networks.setdefault(place, _Network())
+        if place not in self._networks:
+            is_mesh = isinstance(place, MeshPorts)
+            self._networks[place] = _Network(
+                table=ServiceTable(MESH_PORTS if is_mesh else VIRTUAL_ADDRESSES),
+                held=is_mesh and self._networks[HOST].held,
+            )
+        return self._networks[place]
+
+
+def _place(scope: Scope) -> RouterOrHost:
+    return scope.network_id if isinstance(scope, MeshPorts) else scope
 
 
 def _addresses(frontends: Iterable[Frontend]) -> Iterable[IPAddress]:

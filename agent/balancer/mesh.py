@@ -17,12 +17,13 @@ from pathlib import Path
 
 import structlog
 
-from agent.balancer import mesh_links, mesh_rules
+from agent.balancer import mesh_links, mesh_rules, mesh_upgrade
 from agent.balancer.backends import LINGER, Backend, PublishedPort
-from agent.balancer.balancer import RETRY_DELAY, Balancer
+from agent.balancer.balancer import RETRY_DELAY, Balancer, MeshPorts
 from agent.balancer.host_listeners import INTERVAL, HostListeners
 from agent.balancer.ipv6_relay import Ipv6Relay
 from agent.balancer.mesh_rules import MeshNode, Prefixes
+from agent.balancer.mesh_upgrade import EarlierConnections
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
 from agent.dataplane.kernel.features import has_egress_hook
@@ -31,6 +32,7 @@ from agent.endpoints import Endpoint, EndpointTable
 from agent.gossip.records import PeerRecord
 from agent.linux import conntrack
 from agent.linux.sockets import listeners
+from agent.nft import Elements
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
 from agent.supervision import RetryLoop
@@ -51,6 +53,7 @@ class _Ingress:
         ignored: ports in records that have another use on this host.
         connected: the network for which the data plane has the link to the host.
         nodes: the other nodes that the router knows.
+        earlier: connections that began under an earlier release.
     """
 
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
@@ -59,6 +62,7 @@ class _Ingress:
     ignored: frozenset[tuple[str, int]] = frozenset()
     connected: OverlayNetwork | None = None
     nodes: frozenset[MeshNode] = frozenset()
+    earlier: EarlierConnections = field(default_factory=EarlierConnections)
 
     @property
     def network(self) -> OverlayNetwork:
@@ -151,6 +155,7 @@ class RoutingMesh:
                 return
             for key in ingress.published:
                 self._balancer.remove_backend(HOST, key)
+                self._balancer.remove_backend(MeshPorts(ingress.network.id), key, linger=0.0)
             await self._disconnect()
         log.info("mesh.left", network=ingress.network.id)
 
@@ -199,23 +204,40 @@ class RoutingMesh:
         elements = {
             **mesh_rules.node_elements(nodes),
             **mesh_rules.task_elements(tasks.values(), engines),
+            **mesh_rules.own_elements(await self._dataplane.task_addresses(network.id)),
         }
         egress = mesh_rules.egress_table(ingress.devices.values() if egress_hook else ())
         tables, put = self._dataplane.tables, TableKeeper.put
         await tables(put, network.id, egress, mesh_rules.egress_elements(nodes))
-        await tables(put, network.id, mesh_rules.router_table(ingress.subnets, own), elements)
-        on_host = mesh_rules.host_elements(tasks.values())
-        await tables(put, HOST, mesh_rules.host_table(ingress.subnets), on_host)
-        if ingress.connected is not network or (nodes != ingress.nodes and not egress_hook):
+        in_router = mesh_rules.router_table(ingress.subnets, own, egress_hook=egress_hook)
+        await tables(put, network.id, in_router, elements)
+        await self._update_host_table(ingress, tasks.values())
+        is_new = ingress.connected is not network
+        if is_new or (nodes != ingress.nodes and not egress_hook):
             # Only now that the rules protect the host.
             await self._connect(ingress, None if egress_hook else nodes)
-        if ingress.connected is not network:
+        if is_new:
             log.info("mesh.joined", network=network.id, addresses=list(map(str, ingress.addresses)))
         left = {node.number for node in ingress.nodes} - {node.number for node in nodes}
         await self._forget_nodes(ingress, left)
         ingress.nodes = nodes
         ingress.connected = network
         await self._publish(ingress, tasks, {peer.ip for peer in peers}, engines)
+        if is_new:
+            self._balancer.add_network(MeshPorts(network.id))
+
+    async def _update_host_table(self, ingress: _Ingress, tasks: Iterable[Endpoint]) -> None:
+        subnets, earlier = ingress.subnets, ingress.earlier
+        table = mesh_rules.host_table(subnets)
+        elements: Elements = {}
+        if earlier.exist is not False:
+            addresses, now = frozenset(task.ip for task in tasks), asyncio.get_running_loop().time()
+            await self._dataplane.run_in(HOST, lambda _: earlier.update(subnets, addresses, now))
+            if earlier.exist:
+                table, elements = mesh_upgrade.with_marks(table, subnets, addresses)
+            else:
+                ingress.connected = None  # connect again, without their routes
+        await self._dataplane.tables(TableKeeper.put, HOST, table, elements)
 
     async def _publish(
         self,
@@ -258,6 +280,7 @@ class RoutingMesh:
         )
         for protocol, number in ignored - ingress.ignored:
             log.warning("mesh.port.in_use", port=number, protocol=protocol)
+        router = MeshPorts(ingress.network.id)
         for key in ingress.published.keys() - backends.keys():
             port = ingress.published[key].frontend
             in_use = isinstance(port, PublishedPort) and (
@@ -265,8 +288,11 @@ class RoutingMesh:
             )
             # The host's own program must not be refused.
             self._balancer.remove_backend(HOST, key, linger=0.0 if in_use else LINGER)
+            self._balancer.remove_backend(router, key)
         for key, backend in backends.items():
-            self._balancer.put_backend(HOST, key, backend)
+            on_host, in_router = mesh_rules.stages(backend)
+            self._balancer.put_backend(HOST, key, on_host)
+            self._balancer.put_backend(router, key, in_router)
         ingress.published, ingress.ignored = backends, frozenset(ignored)
         restricted = mesh_rules.restricted_ports(tasks.values())
         await self._relay.set_ports(
@@ -287,9 +313,10 @@ class RoutingMesh:
         network, mtu = ingress.network, ingress.network.mtu or 1450
         router = str(self._routers / names.router_name(network.id))
         versions = sorted({subnet.version for subnet in ingress.subnets})
+        earlier = mesh_upgrade.host_objects(ingress.subnets) if ingress.earlier.exist else ()
         await self._dataplane.connect_mesh(
             network.id,
-            mesh_links.host_end(ingress.subnets, mtu, router),
+            (*mesh_links.host_end(ingress.subnets, mtu, router), *earlier),
             mesh_links.router_end(ingress.devices, mtu, versions, nodes),
         )
         await self._dataplane.change_vips(network.id, [own.ip for own in ingress.addresses], ())

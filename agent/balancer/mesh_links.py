@@ -1,21 +1,22 @@
 """The routing mesh's link and routes as kernel objects, on the host and in the ingress router. Pure.
 
-A veth pair connects the host with the router of the ingress network. The host's routes to that network are in a
-table of their own, which only marked packets use: those of connections to published ports. So the ingress subnet
-never shadows a site network on the host. The router has routes into the overlay for replies that leave
-through another node (:mod:`agent.balancer.mesh_rules`).
+A veth pair connects the host with the router of the ingress network. The host has no route to that
+network, which therefore never hides a network of the site. Its only route leads to the mesh's
+address, and is in the table ``local``, which precedes the routing rules of VPNs and other programs.
+The router has routes into the overlay for replies that leave through another node
+(:mod:`agent.balancer.mesh_rules`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Final
 
 from agent.balancer.mesh_rules import HOST_ADDRESSES, LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
-from agent.balancer.rules import MARK, MARK_MASK
-from agent.dataplane.names import MESH_DEVICE, MESH_PEER, MESH_PROTOCOL, MESH_ROUTING_TABLE
+from agent.dataplane.names import MESH_DEVICE, MESH_PEER, MESH_PROTOCOL, ROUTE_PROTOCOL
 from agent.dataplane.plan.objects import (
     Address,
     KernelObject,
@@ -28,6 +29,7 @@ from agent.dataplane.plan.objects import (
 )
 from agent.linux.rtnetlink import RT_TABLE_LOCAL, Rule
 from swarm.ip import IPAddress, IPNetwork
+from swarm.mesh import MESH_ADDRESSES
 
 _HOST: Final = {4: ip_interface((HOST_ADDRESSES[4], 30)), 6: ip_interface("fe80::6:5/64")}
 _ROUTER: Final = {4: ip_interface("169.254.6.6/30"), 6: ip_interface("fe80::6:6/64")}
@@ -38,16 +40,12 @@ _PLACEHOLDER_MAC: Final = "02:00:00:00:00:01"
 _NODE_HOPS: Final = ip_network("fe80::6:0:0/96")
 """Without the egress hook: an IPv6 gateway for each node, by its number."""
 
-_HOST_PRIORITY: Final = 84
-"""Of the host's rule: before those of VPN clients, which may claim all destinations."""
 _REPLY_TABLE: Final = 100
 """Routing table for replies through the first subnet's device; those of the others follow it."""
 _REPLY_PRIORITY: Final = 99
 _SYSCTLS: Final = {
     "forwarding": "1",
     "route_localnet": "1",  # for clients on 127.0.0.1
-    # The reverse path filter finds the route to a task only by the mark, which some replies lack.
-    "src_valid_mark": "1",
     "rp_filter": "2",
 }
 
@@ -56,21 +54,26 @@ _route = partial(Route, kind="unicast", protocol=MESH_PROTOCOL)
 
 def host_end(subnets: Collection[IPNetwork], mtu: int, router: str) -> Iterator[KernelObject]:
     """Yield what the host needs for an ingress network; ``router`` is the path of its router's namespace."""
-    device, table = MESH_DEVICE, MESH_ROUTING_TABLE
+    device = MESH_DEVICE
     yield MeshLink(ifname=device, mtu=mtu, netns=router)
     for name, value in _SYSCTLS.items():
         yield Sysctl(ifname=device, path=f"net/ipv4/conf/{device}/{name}", value=value)
-    for subnet in subnets:
-        version = subnet.version
+    for version in sorted({subnet.version for subnet in subnets}):
         yield Address(ifname=device, address=_HOST[version])
-        yield _route(target=subnet, via=_ROUTER[version].ip, ifname=device, table=table)
-        yield _rule(version, table, _HOST_PRIORITY, MARK, MARK_MASK)
+        to_mesh = route_to_router(host_network(MESH_ADDRESSES[version]), RT_TABLE_LOCAL)
+        # Release 0.3.0 leaves a route with this protocol alone, so connections survive a downgrade.
+        yield replace(to_mesh, protocol=ROUTE_PROTOCOL)
         if version == 6:  # for clients on ::1
             yield Address(
                 ifname=device, address=ip_interface(HOST_ADDRESSES[6]), prefix_route=False
             )
             loopback = host_network(LOOPBACK[6])
             yield _route(target=loopback, kind="local", ifname=device, table=RT_TABLE_LOCAL)
+
+
+def route_to_router(target: IPNetwork, table: int) -> Route:
+    """Return a route of the host through the link."""
+    return _route(target=target, via=_ROUTER[target.version].ip, ifname=MESH_DEVICE, table=table)
 
 
 def router_end(
@@ -107,10 +110,6 @@ def router_end(
 
 def _steer(hop: IPAddress, device: str, table: int, mark: int, mask: int) -> Iterator[KernelObject]:
     yield _route(target=_DEFAULT[hop.version], via=hop, ifname=device, table=table)
-    yield _rule(hop.version, table, _REPLY_PRIORITY, mark, mask)
-
-
-def _rule(version: int, table: int, priority: int, mark: int, mask: int) -> RoutingRule:
-    return RoutingRule(
-        rule=Rule(version=version, table=table, priority=priority, mark=mark, mask=mask)
+    yield RoutingRule(
+        rule=Rule(version=hop.version, table=table, priority=_REPLY_PRIORITY, mark=mark, mask=mask)
     )

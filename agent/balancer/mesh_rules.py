@@ -1,7 +1,8 @@
 """The nftables tables ``overswarm-mesh`` in the router of the ingress network, and on the host. Pure.
 
-A client connects to a published port on any node, and that node sends the packets to a backend on any
-other, with the client's own address. The replies have to return through the same node:
+A client connects to a published port on any node. The host translates only the address, to that of
+the mesh, so its firewall sees the published port. The router then sends the packets to a backend on
+any node, with the client's own address. The replies have to return through the same node:
 
 1. The backend's router recognizes this node by the source MAC, and stores its number in the connection's
    mark (``ct mark``).
@@ -29,16 +30,18 @@ Source: libnetwork ``service_linux.go`` (for engines).
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from typing import Final
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort, backend_of_record
-from agent.balancer.rules import MARK
+from agent.balancer.rules import CLEAR_MARK
 from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
 from agent.endpoints import Endpoint
 from agent.nft.table import Chain, Elements, Table, with_rules
-from swarm.ip import IPAddress, IPNetwork
+from swarm.errors import InvariantError
+from swarm.ip import IPAddress, IPInterface, IPNetwork
+from swarm.mesh import MESH_ADDRESSES
 from swarm.model import PortConfig
 
 TABLE: Final = f"inet {MESH_MARK_TABLE}"
@@ -83,12 +86,15 @@ def node_number(address: IPAddress, position: int) -> int:
     return position << 24 | int(address) & 0xFFFF
 
 
-def router_table(subnets: Collection[IPNetwork], addresses: Collection[IPAddress]) -> Table:
+def router_table(
+    subnets: Collection[IPNetwork], addresses: Collection[IPAddress], *, egress_hook: bool = True
+) -> Table:
     """Return the router's table, given this node's ingress address in each IP version."""
     sets = {"nodes": "ether_addr : mark", "zones": "typeof ether saddr : ct zone"}
     for version in (4, 6):
         address = f"ipv{version}_addr"
         sets[f"engines{version}"] = address
+        sets[f"own{version}"] = f"{address} . {address}"
         sets[f"targets{version}"] = (
             f"{address} . inet_proto . inet_service : {address} . inet_service"
         )
@@ -97,6 +103,7 @@ def router_table(subnets: Collection[IPNetwork], addresses: Collection[IPAddress
     rules = ['in-mark iifname != "vx-*" ct mark != 0 ct direction reply meta mark set ct mark']
     # The router's own errors, such as those about a smaller MTU, return through the same node.
     rules.append(f"out-errors ct state related ct mark & {NODE_MARK:#x} != 0 meta mark set ct mark")
+    rules.append(f"out-source {CLEAR_MARK}")
     for version in sorted({subnet.version for subnet in subnets}):
         ip = "ip" if version == 4 else "ip6"
         own = [f"{subnet}" for subnet in subnets if subnet.version == version]
@@ -117,28 +124,36 @@ def router_table(subnets: Collection[IPNetwork], addresses: Collection[IPAddress
         rules += [
             f"forward {to_task} {port} @open{version} accept",
             f"forward {to_task} {from_client} {port} @restricted{version} accept",
+            f"forward {ip} daddr {MESH_ADDRESSES[version]} ct state new goto no-backend",
+            # A task would drop packets from an address that it has on another network.
+            f"out-source {ip} daddr . {ip} saddr @own{version} snat {ip} to {HOST_ADDRESSES[version]}",
         ]
     rules = [
         "forward ct state established,related accept",
         *rules,
         'forward oifname "vx-*" accept',  # the other node decides
         "forward drop",
+        "no-backend meta l4proto tcp reject with tcp reset",
+        "no-backend reject with icmpx port-unreachable",
     ]
     chains = {
         "in-zone": Chain("prerouting priority -290"),
         "in-mark": Chain("prerouting priority -150"),
         "in-target": Chain("prerouting priority -100", type="nat"),
         "forward": Chain("forward priority 10"),
+        "no-backend": Chain(),
         "out-errors": Chain("output priority -150", type="route"),
         # Even without rules it lets the kernel change a source port that two zones use.
         "out-source": Chain("postrouting priority 100", type="nat"),
     }
+    if not egress_hook:
+        chains["out-mark"] = Chain("postrouting priority 0", (CLEAR_MARK,))
     return Table(name=TABLE, owner="balancer", chains=with_rules(chains, rules), sets=sets)
 
 
 def egress_table(devices: Collection[str]) -> Table:
     """Return the table that addresses replies to their node; no ``devices`` if the kernel has no egress hook."""
-    rule = f"meta mark & {NODE_MARK:#x} == {NODE_MARK:#x} ether daddr set meta mark map @macs"
+    rule = f"meta mark != 0 ether daddr set meta mark map @macs {CLEAR_MARK}"
     return Table(
         name=f"netdev {MESH_MARK_TABLE}",
         owner="balancer",
@@ -148,36 +163,30 @@ def egress_table(devices: Collection[str]) -> Table:
 
 
 def host_table(subnets: Collection[IPNetwork]) -> Table:
-    """Return the host's table, which marks packets for the routes to the tasks."""
-    mark, mesh = f"meta mark set {MARK:#x}", f'"{MESH_DEVICE}"'
-    rules = ["prerouting ct status dnat goto mark-packets"]
+    """Return the host's table, for clients to whose address the router could not reply."""
+    rules = [f'oifname != "{MESH_DEVICE}" accept']
     for version in sorted({subnet.version for subnet in subnets}):
         ip, loopback = ("ip", "127.0.0.0/8") if version == 4 else ("ip6", "::1")
         inside = [f"{subnet}" for subnet in subnets if subnet.version == version]
-        to_task = f"ct direction original ct reply {ip} saddr @tasks{version} {mark}"
         rules += [
-            f"mark-packets {to_task}",
-            # For the reverse path filter, unless the host's own rules route replies by a mark.
-            f"mark-packets iifname {mesh} meta mark 0 {ip} daddr != {_one_of(inside)} {mark}",
-            f"output ct status dnat {to_task}",  # the first packet still has the mark of its slot
-            f"leave oifname {mesh} {ip} saddr {_one_of([loopback, *inside])} snat {ip} to {HOST_ADDRESSES[version]}",
+            # The host's own processes must use a published address, too.
+            f"{ip} daddr {MESH_ADDRESSES[version]} ct status & dnat == 0 drop",
+            f"{ip} saddr {_one_of([loopback, *inside])} snat {ip} to {HOST_ADDRESSES[version]}",
         ]
-    chains = {
-        "mark-packets": Chain(),
-        "prerouting": Chain("prerouting priority -98"),
-        "output": Chain("output priority -101"),  # NAT looks up the route again
-        "leave": Chain("postrouting priority 99", type="nat"),
-    }
-    sets = {"tasks4": "ipv4_addr", "tasks6": "ipv6_addr"}
-    return Table(name=TABLE, owner="balancer", chains=with_rules(chains, rules), sets=sets)
+    leave = Chain("postrouting priority 99", tuple(rules), "nat")
+    return Table(name=TABLE, owner="balancer", chains={"leave": leave})
 
 
-def host_elements(tasks: Iterable[Endpoint]) -> Elements:
-    """Return the elements of the host's table."""
-    found: dict[str, dict[str, str]] = {f"tasks{version}": {} for version in (4, 6)}
-    for ip in (task.ip for task in tasks):
-        found[f"tasks{ip.version}"][f"{ip}"] = ""
-    return found
+def own_elements(addresses: Mapping[IPAddress, Iterable[IPInterface]]) -> Elements:
+    """Return the elements for all addresses of this node's tasks, by their ingress address."""
+    elements: dict[str, dict[str, str]] = {"own4": {}, "own6": {}}
+    for task, interfaces in addresses.items():
+        for own in interfaces:
+            if own.version == task.version and own.ip != task and not own.ip.is_loopback:
+                broadcast = [own.network.broadcast_address] if own.version == 4 else []
+                for ip in (own.ip, *broadcast):
+                    elements[f"own{task.version}"][f"{task} . {ip}"] = ""
+    return elements
 
 
 def _one_of(values: Sequence[str]) -> str:
@@ -247,6 +256,10 @@ def port_backends(
     """
     found: dict[str, Backend] = {}
     restricted = restricted_ports(tasks.values())
+    # The router cannot tell at which address a client arrived. So while one service hands a port
+    # over to another, a service that restricts the port has it alone.
+    serving = restricted_ports(task for task in tasks.values() if not task.record.service_disabled)
+    owners = {(protocol, number): service for service, protocol, number in sorted(serving)}
     for key, task in tasks.items():
         ip = task.ip
         for each, prefixes in _ports_of(task, restricted) if task.local or ip in reachable else ():
@@ -261,15 +274,30 @@ def port_backends(
             hosts: Sequence[IPAddress | None] = (None, *loopback)
             if prefixes:
                 hosts = _restricted_hosts(addresses(protocol, number, prefixes), ip.version)
+            record = task.record
+            if owners.get((protocol, number), record.service_id) != record.service_id:
+                record = replace(record, service_disabled=True)
             for address in hosts:
                 found[f"{key} {protocol} {number} {address or 'all'}"] = backend_of_record(
-                    task.record,
+                    record,
                     PublishedPort(ip.version, protocol, number, address),
                     PortTarget(ip, port),
                     local=task.local,
                     silent=task.silent,
                 )
     return found
+
+
+def stages(backend: Backend) -> tuple[Backend, Backend]:
+    """Split a backend of a published port into the host's translation and the router's."""
+    port = backend.frontend
+    if not isinstance(port, PublishedPort):
+        raise InvariantError(f"{port} is not a published port")
+    mesh = MESH_ADDRESSES[port.version]
+    return (
+        Backend(frontend=port, target=PortTarget(mesh, port.number), serving=backend.serving),
+        replace(backend, frontend=replace(port, address=mesh)),
+    )
 
 
 def restricted_ports(tasks: Iterable[Endpoint]) -> Restrictions:

@@ -67,7 +67,8 @@ class ServiceTable:
                 self._services.pop(frontend, None)
                 continue
             self._services[frontend] = slots
-            if slots.targets and (name := _chain_name(frontend, slots)) not in self._table.chains:
+            balanced = self._layout.balances and slots.targets
+            if balanced and (name := _chain_name(frontend, slots)) not in self._table.chains:
                 chains = {**self._table.chains, name: self._chain(frontend, slots)}
                 self._table = replace(self._table, chains=chains)
         existed, self.exists = self.exists, bool(self._services)
@@ -88,7 +89,7 @@ class ServiceTable:
         select = f"numgen random mod {size}"
         if slots.sticky:
             select = f"jhash {group.ip} saddr mod {size} seed {HASH_SEED}"
-        mark = f"meta mark set {select} offset {self._layout.mark}"
+        mark = f"meta mark set {select}"
         return Chain(rules=(mark, f"dnat {group.ip} to {group.key} . meta mark map @slots{suffix}"))
 
     def _elements(self, frontends: Iterable[Frontend]) -> Elements:
@@ -100,11 +101,15 @@ class ServiceTable:
                 continue
             suffix = _suffix(frontend)
             found[f"known{suffix}"][f"{frontend}"] = ""
+            if not self._layout.balances:
+                if slots.targets:
+                    found[f"published{suffix}"][f"{frontend}"] = f"{slots.targets[0]}"
+                continue
             if slots.targets:
                 chain = _chain_name(frontend, slots)
                 found[f"vips{suffix}"][f"{frontend}"] = f"goto {chain}"
             targets = found[f"slots{suffix}"]
-            for mark, target in enumerate(slots.targets, self._layout.mark):
+            for mark, target in enumerate(slots.targets):
                 targets[f"{frontend} . {mark}"] = f"{target}"
         for target, gateway in self._gateways.items():
             found[f"self{gateway.version}"][f"{target} . {target}"] = f"{gateway}"

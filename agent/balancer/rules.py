@@ -1,12 +1,15 @@
 """The nftables rules that distribute new connections among backends. Pure.
 
-There are two tables: ``inet overswarm-services`` in each network's router translates virtual addresses, and
-``inet overswarm-ports`` on the host translates published ports. Both work in the same way:
+``inet overswarm-services`` in each network's router translates virtual addresses, and
+``inet overswarm-ports`` in the ingress network's router translates published ports. In both:
 
 1. The map ``vips`` leads a packet to the chain for the service's number of slots.
 2. The chain ``pick4-3`` selects one of 3 slots at random, and ``hash4-3`` by the client's address. The
    packet mark carries the number of the slot to the next rule.
 3. The map ``slots`` has the backend for each service and slot.
+
+``inet overswarm-ports`` on the host has one target for each port: the routing mesh, or a container
+in host mode. So it needs no packet mark, which on the host belongs to other programs.
 
 The set ``known`` also has the services without backends, which refuse connections.
 
@@ -19,11 +22,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE, MESH_TABLE, SERVICES_TABLE
+from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE, MESH_PEER, MESH_TABLE, SERVICES_TABLE
 from agent.nft.table import Chain, Table, with_rules
 
-MARK, MARK_MASK = 0x6F760000, 0xFFFF0000
-"""Our packet marks on the host, where other programs use marks as well. The lower bits are for a slot."""
+CLEAR_MARK: Final = "meta mark set 0"
+"""For packets that leave a router: VXLAN would apply the host's routing rules to their mark."""
+
+_PORT: Final = "meta l4proto . th dport"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,11 +50,11 @@ class Group:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """A table without services, its groups by suffix, and the ``mark`` that is added to slots in packet marks."""
+    """A table without services, its groups by suffix, and whether it chooses among targets."""
 
     table: Table
     groups: Mapping[str, Group]
-    mark: int = 0
+    balances: bool = True
 
 
 def _sets(groups: Mapping[str, Group]) -> dict[str, str]:
@@ -63,7 +68,7 @@ def _sets(groups: Mapping[str, Group]) -> dict[str, str]:
 
 def _virtual_addresses() -> Layout:
     groups, sets = {}, {}
-    rules: list[str] = []
+    rules = [f"postrouting {CLEAR_MARK}"]
     for version, ip, icmp, unreachable in (
         (4, "ip", "icmp", "host-unreachable"),
         (6, "ip6", "icmpv6", "addr-unreachable"),
@@ -95,64 +100,83 @@ def _virtual_addresses() -> Layout:
     return Layout(table=table, groups=groups)
 
 
+def _port_group(version: int, *, by_address: bool) -> Group:
+    ip, address = "ip" if version == 4 else "ip6", f"ipv{version}_addr"
+    key, key_type = _PORT, "inet_proto . inet_service"
+    if by_address:
+        key, key_type = f"{ip} daddr . {key}", f"{address} . {key_type}"
+    return Group(ip=ip, key=key, key_type=key_type, target_type=f"{address} . inet_service")
+
+
+def _mesh_ports() -> Layout:
+    groups = {f"{version}at": _port_group(version, by_address=True) for version in (4, 6)}
+    rules = tuple(
+        f'iifname "{MESH_PEER}" {group.key} vmap @vips{suffix}' for suffix, group in groups.items()
+    )
+    table = Table(
+        name=f"inet {MESH_TABLE}",
+        owner="balancer",
+        # Ahead of the router's other NAT chains, which a translated packet then skips.
+        chains={"prerouting": Chain("prerouting priority -101", rules, "nat")},
+        sets=_sets(groups),
+    )
+    return Layout(table=table, groups=groups)
+
+
 def _published_ports() -> Layout:
-    groups = {}
-    legs, port = DEVICE_GROUP, "meta l4proto . th dport"
+    groups, sets = {}, {}
     rules = [
-        # Ports published on 127.0.0.1 are for the host's processes. The container sees the host's address,
-        # and cannot reach what listens on the host's loopback addresses itself.
-        f"guard iifgroup {legs} ip daddr 127.0.0.0/8 drop",
-        f"leave oifgroup {legs} ip saddr 127.0.0.0/8 masquerade",
-        f"leave oifgroup {legs} ip6 saddr ::1 masquerade",
-        # Tasks are reached through published ports, not by other hosts that send packets to their addresses.
-        f'forward ct state new oifname "{MESH_DEVICE}" ct status & dnat == 0 drop',
-        # All of the host's traffic passes these chains, whose other rules look up routes and ports.
-        *(f"{chain} ct state != new accept" for chain in ("first", "input")),
-        *(
-            f"{chain} meta mark & {MARK_MASK:#x} == {MARK:#x} meta mark set 0"
-            for chain in ("clean", "clean-output")
-        ),
+        # Ports published on 127.0.0.1 are for the host's processes. The container sees the host's
+        # address, and cannot reach what listens on the host's loopback addresses itself.
+        f"first iifgroup {DEVICE_GROUP} ip daddr 127.0.0.0/8 drop",
+        f"leave oifgroup {DEVICE_GROUP} ip saddr 127.0.0.0/8 masquerade",
+        f"leave oifgroup {DEVICE_GROUP} ip6 saddr ::1 masquerade",
+        "first ct state != new accept",
+        # The mesh is reached through published ports, not by sending packets to its address.
+        "forward ct status dnat accept",
+        f'forward oifname "{MESH_DEVICE}" drop',
+        "no-backend iif lo accept",
     ]
     for version, ip, loopback in ((4, "ip", "127.0.0.0/8"), (6, "ip6", "::1")):
-        address = f"ipv{version}_addr"
         # Ports that are published on one address of the host come first.
-        for suffix, key, key_type, except_loopback in (
-            (f"{version}at", f"{ip} daddr . {port}", f"{address} . inet_proto . inet_service", ""),
-            (f"{version}", port, "inet_proto . inet_service", f"{ip} daddr != {loopback} "),
-        ):
-            groups[suffix] = Group(
-                ip=ip, key=key, key_type=key_type, target_type=f"{address} . inet_service"
-            )
-            to_host = f"meta nfproto ipv{version} fib daddr type local"
-            refused = f"meta nfproto ipv{version} iif != lo"
+        for suffix, by_address in ((f"{version}at", True), (f"{version}", False)):
+            group = groups[suffix] = _port_group(version, by_address=by_address)
+            sets[f"known{suffix}"] = group.key_type
+            sets[f"published{suffix}"] = f"{group.key_type} : {group.target_type}"
+            known = f"meta nfproto ipv{version} {group.key} @known{suffix}"
+            to_host = f"{known} fib daddr type local"  # the route lookup costs more, so it is last
+            translate = f"dnat {ip} to {group.key} map @published{suffix}"
+            external = f"{ip} daddr != {loopback}"
             rules += [
-                f"first {to_host} {key} @known{suffix} jump user",
+                f"first {to_host} jump user",
                 # A neighbour can send packets to 127.0.0.1, which the kernel only drops after this.
-                f"prerouting {to_host} {ip} daddr != {loopback} {key} vmap @vips{suffix}",
-                f"output {to_host} {except_loopback}{key} vmap @vips{suffix}",
-                f"input {refused} meta l4proto tcp {key} @known{suffix} reject with tcp reset",
-                f"input {refused} {key} @known{suffix} reject with icmpx port-unreachable",
+                f"prerouting {to_host} {external} {translate}",
+                f"output {to_host} {'' if by_address else external} {translate}",
+                f"no-backend {known} goto no-backend-reject",
             ]
+    reject = ("meta l4proto tcp reject with tcp reset", "reject with icmpx port-unreachable")
     chains = {
-        "guard": Chain("prerouting priority -300"),
         "first": Chain("prerouting priority -101"),
         "prerouting": Chain("prerouting priority -100", type="nat"),
-        "clean": Chain("prerouting priority -99"),
         "forward": Chain("forward priority 0"),
         "output": Chain("output priority -100", type="nat"),
-        "clean-output": Chain("output priority -99"),
-        "input": Chain("input priority 0"),
+        # Only the first packet of a connection passes a NAT chain.
+        "no-backend": Chain("input priority 99", type="nat"),
+        "no-backend-reject": Chain(rules=reject),
         "leave": Chain("postrouting priority 99", type="nat"),
     }
     table = Table(
         name=f"inet {MESH_TABLE}",
         owner="balancer",
         chains=with_rules(chains, rules),
-        sets=_sets(groups),
+        sets=sets,
         user_chain="user",
+        obsolete=r"chain (guard|input|clean(-output)?|(pick|hash)[46](at)?-\d+)"
+        r"|map (vips|slots)[46](at)?",
     )
-    return Layout(table=table, groups=groups, mark=MARK)
+    return Layout(table=table, groups=groups, balances=False)
 
 
 VIRTUAL_ADDRESSES: Final = _virtual_addresses()
+MESH_PORTS: Final = _mesh_ports()
 PUBLISHED_PORTS: Final = _published_ports()

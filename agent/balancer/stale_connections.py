@@ -18,10 +18,7 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
 
 
 def delete_to(targets: Collection[Target]) -> int:
-    """Delete the connections to removed backends.
-
-    On the host, a task's address may also be that of a machine of the site, whose connections stay.
-    """
+    """Delete the connections to removed backends."""
     ports = {(each.ip, each.port) for each in targets if isinstance(each, PortTarget)}
     if not ports:
         return conntrack.delete_to([each for each in targets if not isinstance(each, PortTarget)])

@@ -132,6 +132,7 @@ class Dataplane:
     set_members = _in_part(lambda node: node.senders.set_members)
     disable_forwarding = _in_part(lambda node: node.forwarding.disable)
     connect_mesh = _in_part(lambda node: node.mesh.connect)
+    task_addresses = _in_part(lambda node: node.mesh.task_addresses)
     disconnect_mesh = _in_part(lambda node: node.mesh.disconnect)
 
     # --- life cycle --------------------------------------------------------------------------

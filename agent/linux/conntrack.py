@@ -93,6 +93,14 @@ def count_open(backends: Collection[IPAddress]) -> int:
     return sum(each.open and each.backend in backends for each in found)
 
 
+def any_redirected_to(backends: Collection[IPAddress]) -> bool:
+    """Tell whether a connection that has not ended was translated to one of these addresses."""
+    return any(
+        entry.redirected and entry.backend in backends and (entry.open or entry.protocol != _TCP)
+        for entry in _find({ip.packed for ip in backends})
+    )
+
+
 def delete_to(backends: Collection[IPAddress]) -> int:
     """Delete the entries of all connections to these addresses; return how many there were."""
     wanted = frozenset(backends)

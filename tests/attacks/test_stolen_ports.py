@@ -53,7 +53,7 @@ def test_ports_of_the_hosts_stay_theirs(cluster: Cluster, stranger: str) -> None
     server = subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True)
 
     def published() -> str:
-        return lab.run("w2", "nft", "list", "map", "inet", "overswarm-ports", "vips4").stdout
+        return lab.run("w2", "nft", "list", "map", "inet", "overswarm-ports", "published4").stdout
 
     try:
         assert server.stdout is not None

@@ -17,7 +17,7 @@ from unit.gossip.test_hostile_input import PACKETS, STREAMS
 from agent.balancer import Balancer, mesh_rules
 from agent.balancer.mesh import RoutingMesh
 from agent.balancer.planner import ServiceTable, Update
-from agent.balancer.rules import PUBLISHED_PORTS, VIRTUAL_ADDRESSES
+from agent.balancer.rules import MESH_PORTS, PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dns import messages, records
 from agent.dns.names import NameTable
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
@@ -89,7 +89,9 @@ async def _apply(data: bytes) -> None:
     ports = balancer._networks[HOST].backends
     slots = {frontend: ports.slots(frontend) for frontend in ports.changed}
     texts.append(_commands(ServiceTable(PUBLISHED_PORTS).update(slots, {})))
-    assert all(_NFT.fullmatch(text) for text in (texts[0], texts[2])), texts
+    by_address = {port: targets for port, targets in slots.items() if port.address is not None}
+    texts.append(_commands(ServiceTable(MESH_PORTS).update(by_address, {})))
+    assert all(_NFT.fullmatch(text) for text in (texts[0], *texts[2:])), texts
     assert "%" not in texts[1]
 
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from agent.dataplane import names
 from agent.dataplane.host.host_forwarding import ForwardingControl
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.plan.objects import MESH, KernelObject, MeshLink, ScopeState, keyed
 from agent.dataplane.plan.wanted import WantedNetworks
-from swarm.errors import HostError
+from agent.linux.rtnetlink import RouteSocket
+from swarm.errors import HostError, InvalidArgumentError, NotFoundError
+from swarm.ip import IPAddress, IPInterface
+from swarm.linux.netns import in_netns
 
 
 class MeshConnection:
@@ -37,6 +41,18 @@ class MeshConnection:
     def disconnect(self) -> None:
         self.network_id, self.problem = None, ""
         self._runner.apply(MESH, {}, self._runner.kernel.observe(MESH, {}))
+
+    def task_addresses(self, network_id: str) -> dict[IPAddress, list[IPInterface]]:
+        """Return all addresses of each local task with a published port, by its ingress address."""
+        tasks: dict[IPAddress, list[IPInterface]] = {}
+        for endpoint in self._networks[network_id].endpoints.values():
+            if not (endpoint.mesh_protocols and endpoint.netns):
+                continue
+            ended = suppress(NotFoundError, InvalidArgumentError)
+            with ended, in_netns(endpoint.netns), RouteSocket() as netlink:
+                addresses = [address for _, address in netlink.addresses()]
+                tasks.update((own.ip, addresses) for own in endpoint.addresses)
+        return tasks
 
     def check(self) -> CheckResult:
         """Compare both ends with their wanted state, and repair them."""

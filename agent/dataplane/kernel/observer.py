@@ -131,6 +131,7 @@ def _mesh_objects(
     netlink: RouteSocket, wanted: ScopeState, on_host: bool
 ) -> Iterator[KernelObject]:
     """Yield what belongs to one end of the routing mesh's link."""
+    protocols = {MESH_PROTOCOL, ROUTE_PROTOCOL} if on_host else {MESH_PROTOCOL}
     end, names = MESH_DEVICE if on_host else MESH_PEER, {}
     for link in filter(None, [netlink.link(end)]) if on_host else netlink.links():
         if link.name == end:
@@ -145,14 +146,14 @@ def _mesh_objects(
             yield objects.Neighbour(ifname=names[index], ip=ip, mac=mac, permanent=False)
     for version in (4, 6):
         for route in netlink.routes(version):
-            if route.protocol == MESH_PROTOCOL and route.ifindex in names:
+            if route.protocol in protocols and route.ifindex in names:
                 yield objects.Route(
                     target=route.target,
                     kind="local" if route.kind == RTN_LOCAL else "unicast",
                     ifname=names[route.ifindex],
                     via=route.via,
                     table=route.table,
-                    protocol=MESH_PROTOCOL,
+                    protocol=route.protocol,
                 )
         for rule in netlink.rules(version):
             if rule.table == MESH_ROUTING_TABLE if on_host else 0 < rule.priority < _MAIN_PRIORITY:

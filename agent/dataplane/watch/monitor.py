@@ -76,6 +76,7 @@ from agent.linux.subscription import (
 from swarm.errors import NotFoundError
 from swarm.ip import IPAddress
 from swarm.linux.netns import in_netns, own_netns
+from swarm.mesh import MESH_ADDRESSES
 
 THREAD_NAME: Final = "swarm-dataplane"
 
@@ -107,7 +108,7 @@ _HOST_FILTERS: Final = {
         *accept(xfrm.DELPOLICY, xfrm.FLUSHPOLICY, xfrm.UPDPOLICY),
     ),
 }
-_MESH_ADDRESSES: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
+_MESH_LINK_SUBNETS: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
 
 
 class Topic(enum.Enum):
@@ -326,9 +327,11 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
         return
     if kind in {NEWROUTE, DELROUTE}:
         route = rtnetlink.parse_route(body)
+        if route.table == rtnetlink.RT_TABLE_LOCAL and route.target[0] in MESH_ADDRESSES.values():
+            yield Topic.ANYTHING
         if kind == NEWROUTE and flags & NLM_F_REPLACE:  # it does not tell what it has replaced
             ours = not on_host or route.table == names.MESH_ROUTING_TABLE
-            ours |= route.target.network_address in _MESH_ADDRESSES[0]
+            ours |= route.target.network_address in _MESH_LINK_SUBNETS[0]
             yield Topic.ANYTHING if ours else route.target.network_address
         yield from _route_subjects(route, deleted=kind == DELROUTE)
     elif kind in {NEWADDR, DELADDR}:
@@ -361,13 +364,13 @@ def _route_subjects(route: rtnetlink.RouteEntry, *, deleted: bool) -> Iterator[S
     elif route.kind == rtnetlink.RTN_UNICAST and target.num_addresses > 1:
         if not (target.is_link_local or target.is_multicast):
             yield Topic.CONFIGURATION
-        elif deleted and target.network_address in _MESH_ADDRESSES[0]:
+        elif deleted and target.network_address in _MESH_LINK_SUBNETS[0]:
             yield Topic.ANYTHING
 
 
 def _in_router(ip: IPAddress) -> Subject:
     """Return the subject of a router's address or neighbour; those of the routing mesh have none."""
-    of_mesh = ip != names.ROUTER_LINK_LOCAL.ip and any(ip in each for each in _MESH_ADDRESSES)
+    of_mesh = ip != names.ROUTER_LINK_LOCAL.ip and any(ip in each for each in _MESH_LINK_SUBNETS)
     return Topic.ANYTHING if of_mesh else ip
 
 

@@ -90,7 +90,7 @@ def test_a_published_sctp_port_leads_to_the_target_port(ingress: Ingress) -> Non
     """The INIT is written by hand, because the kernel may lack SCTP."""
     box = ingress.task(ingress.pair.two, "10.0.1.12", "b")
     ingress.record(ingress.pair.two, "10.0.1.12")
-    elements = ingress.pair.one.sh("nft list map inet overswarm-ports vips4")
+    elements = ingress.pair.one.sh("nft list map inet overswarm-ports published4")
     assert "sctp . 30868" in elements
     assert "tcp . 30080" in elements
     box.call(service_traffic.sctp_open)
@@ -261,6 +261,11 @@ def test_only_published_ports_of_tasks_can_be_reached(ingress: Ingress) -> None:
     assert ingress.client.call(service_traffic.refused, "10.0.1.11", 8000)[0] == "OSError", (
         "the host has no route"
     )
+    ingress.client.sh("ip route add 172.30.192.0 via 198.51.100.1")
+    for sender in (ingress.client, one):
+        assert sender.call(service_traffic.ask_udp, "172.30.192.0", 30080, timeout=0.5).endswith(
+            "Error"
+        )
     one.sh("ip route add 10.0.1.11 via 169.254.6.6")
     assert ingress.client.call(service_traffic.refused, "10.0.1.11", 8000)[0] == "TimeoutError"
 

@@ -11,11 +11,13 @@ from support.namespaces.balanced import Nodes
 from support.waiting import eventually
 
 from agent.gossip.records import EndpointRecord
+from swarm.balancing import Balancing
 from swarmctl.lab.processes import wait_until
 
 pytestmark = pytest.mark.netns
 
 TASK = "10.0.1.12"
+ENTRIES = {"198.51.100.1": CLIENT, "2001:db8:1::1": "2001:db8:1::9"}
 CLOSE_WAIT = 5
 
 
@@ -54,15 +56,86 @@ def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress
 
 
 @pytest.mark.long
-def test_the_route_of_an_earlier_release_is_replaced_under_a_connection(ingress: Ingress) -> None:
-    one = ingress.pair.one
+def test_connections_of_an_earlier_release_keep_their_route_until_they_end(ingress) -> None:
+    one, client = ingress.pair.one, ingress.client
     ingress.task(ingress.pair.two, TASK, "task")
     ingress.record(ingress.pair.two, TASK)
-    one.sh("ip route add 10.0.1.0/24 via 169.254.6.6 dev ovmesh0 proto 84")
-    assert ingress.client.call(service_traffic.hold, "198.51.100.1", 30080) == "task"
-    one.ingress.set_network(ingress.net)  # connects again, as a new agent does
+    one.sh(f"""nft 'table ip earlier {{ chain ports {{
+        type nat hook prerouting priority -110; tcp dport 30081 dnat to {TASK}:8000; }}; }}'""")
+    one.call(balancers.mesh_add_earlier_route, "10.0.1.0/24")
+    assert client.call(service_traffic.hold, "198.51.100.1", 30081) == "task"
+    one.call(balancers.mesh_enter, ingress.net, "10.0.1.3/24", "fd00:1::3/64")  # as a new agent
+    one.call(balancers.mesh_look_for_earlier_connections)
     assert "10.0.1.0" not in one.sh("ip route")
-    assert ingress.client.call(service_traffic.held)
+    assert client.call(service_traffic.held)
+    assert client.call(service_traffic.ask, "198.51.100.1", 30080) == ("task", CLIENT)
+    one.ingress.remove(TASK)
+    one.call(balancers.mesh_look_for_earlier_connections)
+    assert "28534" not in one.sh("ip rule; ip -6 rule; ip route show table all")
+    assert "mark" not in one.sh("nft list table inet overswarm-mesh")
+
+
+@pytest.mark.long
+def test_the_firewall_sees_the_published_port_and_a_private_destination(ingress) -> None:
+    """As under Docker. This firewall admits nothing else, and keeps its own marks."""
+    one, client = ingress.pair.one, ingress.client
+    box = ingress.task(ingress.pair.two, TASK, "task")
+    ingress.record(ingress.pair.two, TASK)
+    allowed = "iifname c1 th dport { 30080, 30868 } meta mark 7 ct mark 0 accept"
+    one.sh(f"""nft 'table inet firewall {{
+        chain early {{ type filter hook prerouting priority -150; iifname c1 meta mark set 7; }}
+        chain filter {{
+            type filter hook forward priority 0; policy drop; ct direction reply accept
+            ip saddr {CLIENT} ip daddr 172.16.0.0/12 {allowed}
+            ip6 saddr 2001:db8:1::9 ip6 daddr fd00::/8 {allowed}
+        }}
+    }}'""")
+    for version, (entry, source) in zip((4, 6), ENTRIES.items(), strict=True):
+        assert client.call(service_traffic.ask, entry, 30080) == ("task", source)
+        assert client.call(service_traffic.ask_udp, entry, 30080) == f"task {source}"
+        box.call(service_traffic.sctp_open, version)
+        client.call(service_traffic.sctp_knock, entry, 30868)
+        assert box.call(service_traffic.sctp_heard) == (source, 3868)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("egress_hook", [True, False])
+def test_routing_rules_of_other_programs_do_not_cut_the_mesh(nodes, egress_hook) -> None:
+    """A VPN claims all but the host's own links, and another program every marked packet."""
+    ingress = Ingress(nodes, egress_hook=egress_hook)
+    ingress.task(nodes.two, TASK, "task")
+    ingress.record(nodes.two, TASK, balancing=Balancing(weight=4))  # slots above 0
+    for node in (nodes.one, nodes.two):
+        node.sh(
+            "for ip in 'ip -4' 'ip -6'; do $ip route add blackhole default table 52;"
+            " $ip rule add table 52;"
+            " $ip rule add table main suppress_prefixlength 0;"
+            " $ip rule add not fwmark 0/0xffffffff table 52; done;"
+            " ip rule add to 172.30.192.0/31 table 52"
+        )
+    for entry, source in ENTRIES.items():
+        for _ in range(8):
+            assert ingress.client.call(service_traffic.ask_udp, entry, 30080) == f"task {source}"
+
+
+@pytest.mark.long
+def test_a_client_with_another_address_of_the_task_is_answered(ingress) -> None:
+    one, two, client = ingress.pair.one, ingress.pair.two, ingress.client
+    box = ingress.task(two, TASK, "task")
+    box.sh(
+        "ip link add blue up type veth peer name peer; ip link set peer up;"
+        " ip addr add 10.0.7.5/24 dev blue; ip addr add 2001:db8:1::9/128 dev blue nodad"
+    )
+    ingress.record(two, TASK)
+    client.sh("ip route add local 10.0.7.0/24 dev lo")
+    seen = {"10.0.7.5": "169.254.6.5", "10.0.7.255": "169.254.6.5", "10.0.7.6": "10.0.7.6"}
+    for node, link in ((one, "198.51.100"), (two, "203.0.113")):
+        node.sh(f"ip route add default via {link}.9")
+        for source, expected in seen.items():
+            answer = client.call(service_traffic.ask_from, source, 4444, f"{link}.1", 30080)
+            assert answer == f"task {expected}"
+    answer = client.call(service_traffic.ask_udp, "2001:db8:1::1", 30080)
+    assert answer == "task fd6f:7673:7761:726e::5"
 
 
 def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingress) -> None:

@@ -30,15 +30,13 @@ ON_HOST = (
     ),
     "nft flush chain inet overswarm postrouting",
     "nft flush set inet overswarm-tunnel senders",
-    "nft flush set inet overswarm-mesh tasks4",
-    "nft flush map inet overswarm-ports slots4",
+    "nft flush chain inet overswarm-mesh leave",
+    "nft flush map inet overswarm-ports published4",
     "sysctl -w net.ipv4.ip_forward=0",
     "sysctl -w net.ipv6.conf.all.forwarding=0",
     f"sysctl -w net.ipv4.conf.{GW}.forwarding=0",
-    "ip rule del priority 84",
-    "ip -6 rule del priority 84",
-    "ip route flush table 28534",
-    "ip -6 route flush table 28534",
+    "ip route del 172.30.192.0 table local",
+    "ip route del fd6f:7673:7761:726e::6 table local",
     "ip -6 route del local ::1 dev ovmesh0",
     *(
         command.format(device)
@@ -55,8 +53,8 @@ ON_HOST = (
     "ip route del 172.30.192.2",
     f"ip neigh del 172.30.192.2 dev {GW}",
     "ip route replace 172.30.192.2 dev eth0",
-    "ip route replace blackhole 10.0.1.0/24 table 28534",
-    "ip -6 route replace fd00:1::/64 dev eth0 table 28534",
+    "ip route replace blackhole 172.30.192.0 table local",
+    "ip -6 route replace fd6f:7673:7761:726e::6 dev eth0 table local",
     f"ip neigh replace 172.30.192.2 dev {GW} lladdr {WRONG_MAC} nud permanent",
     f"sysctl -w net.ipv4.conf.{GW}.rp_filter=2",  # as systemd does for each new interface
     f"sysctl -w net.ipv4.conf.{GW}.send_redirects=1",
@@ -164,8 +162,6 @@ def test_each_kind_of_object_returns(nodes: Nodes) -> None:
     assert one.plane.stats().drift + one.call(balancers.drift) == 0, (
         "our own changes need no repair"
     )
-    one.sh("nft delete table inet overswarm-ports")  # it has unused chains, which do not return
-    wait_until(lambda: "pick4-2" in one.sh("nft list ruleset"), seconds=20, what="no table")
 
     def in_router(command: str) -> str:
         return one.in_router(nodes.net, command)

@@ -98,6 +98,20 @@ def test_the_first_restricted_task_of_an_update_closes_the_port_for_all():
     assert published(tasks) == ({"10.1.0.5"}, set())
 
 
+def test_a_restricted_service_gets_no_clients_of_the_open_one_that_had_its_port():
+    (former,) = records({}, "10.0.0.8/24").values()
+    tasks = records({"overswarm.publish": "10.1.0.0/16"}, "10.0.0.9/24")
+    tasks["former"] = replace(former, record=replace(former.record, service_id="former"))
+    backends = mesh_rules.port_backends(
+        tasks, reachable=(), engines=(), taken=lambda *_: False, addresses=lambda *_: OWN[2:3]
+    )
+    stages = [stage for backend in backends.values() for stage in mesh_rules.stages(backend)]
+    assert [f"{stage.frontend} : {stage.target}" for stage in stages if stage.serving] == [
+        "10.1.0.5 . tcp . 30000 : 172.30.192.0 . 30000",
+        "172.30.192.0 . tcp . 30000 : 10.0.0.9 . 80",
+    ]
+
+
 def test_invalid_labels_and_records_open_nothing():
     with pytest.raises(InvalidArgumentError):
         records({"overswarm.publish": "nowhere"}, "10.0.0.9/24")

@@ -1,0 +1,104 @@
+"""Keeps connections to published ports alive that began under release 0.3.0 or earlier.
+
+Those releases translated a port to the task's own address on the host. Such a connection needs a
+route to the ingress network, which a packet mark selects so that it hides no network of the site.
+The mark, its rule and its routes are removed after the last of these connections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from typing import Final
+
+from agent.balancer.mesh_links import route_to_router
+from agent.dataplane.names import MESH_DEVICE, MESH_PROTOCOL, MESH_ROUTING_TABLE
+from agent.dataplane.plan.objects import KernelObject, RoutingRule, Sysctl
+from agent.linux import conntrack
+from agent.linux.rtnetlink import RouteSocket, Rule
+from agent.nft.table import Chain, Elements, Table, with_rules
+from swarm.ip import IPAddress, IPNetwork
+
+_CHECK_INTERVAL: Final = 60.0
+"""Minimum seconds between two searches of the host's connections."""
+_MARK, _MARK_MASK, _PRIORITY = 0x6F760000, 0xFFFF0000, 84
+
+
+class EarlierConnections:
+    """Tracks whether the host still has such connections.
+
+    Attributes:
+        exist: None before the first :meth:`update`.
+    """
+
+    def __init__(self) -> None:
+        self.exist: bool | None = None
+        self._tasks = frozenset[IPAddress]()
+        self._checked = 0.0
+
+    def update(
+        self, subnets: Collection[IPNetwork], tasks: frozenset[IPAddress], now: float
+    ) -> None:
+        """Delete the connections to removed tasks, and look for others. Runs on the host."""
+        if removed := self._tasks - tasks:
+            conntrack.delete_if(
+                lambda entry: entry.redirected and entry.backend in removed,
+                {ip.packed for ip in removed},
+            )
+        self._tasks = tasks
+        if self.exist is None:  # the earlier release's rules may still be adding connections
+            self.exist, self._checked = _has_route(subnets), now
+        elif now - self._checked >= _CHECK_INTERVAL:
+            self.exist, self._checked = conntrack.any_redirected_to(tasks), now
+
+
+def _has_route(subnets: Collection[IPNetwork]) -> bool:
+    with RouteSocket() as netlink:
+        return any(
+            route.protocol == MESH_PROTOCOL and route.target in subnets
+            for route in netlink.routes(4)
+        )
+
+
+def host_objects(subnets: Collection[IPNetwork]) -> Iterator[KernelObject]:
+    """Yield the host's routes to the ingress network, and what selects them."""
+    yield Sysctl(ifname=MESH_DEVICE, path=f"net/ipv4/conf/{MESH_DEVICE}/src_valid_mark", value="1")
+    for subnet in subnets:
+        yield route_to_router(subnet, MESH_ROUTING_TABLE)
+        yield RoutingRule(
+            rule=Rule(
+                version=subnet.version,
+                table=MESH_ROUTING_TABLE,
+                priority=_PRIORITY,
+                mark=_MARK,
+                mask=_MARK_MASK,
+            )
+        )
+
+
+def with_marks(
+    table: Table, subnets: Collection[IPNetwork], tasks: Collection[IPAddress]
+) -> tuple[Table, Elements]:
+    """Return the mesh's table on the host with rules that mark these connections."""
+    mark, rules = f"meta mark set {_MARK:#x}", []
+    for version in sorted({subnet.version for subnet in subnets}):
+        ip = "ip" if version == 4 else "ip6"
+        inside = ", ".join(str(subnet) for subnet in subnets if subnet.version == version)
+        earlier = f"ct status dnat ct reply {ip} saddr @tasks{version}"
+        reply = f'iifname "{MESH_DEVICE}" {ip} daddr != {{ {inside} }}'
+        rules += [
+            f"prerouting {earlier} ct direction original {mark}",
+            f"prerouting {earlier} {reply} meta mark 0 {mark}",  # for the reverse path filter
+            f"output {earlier} ct direction original {mark}",
+        ]
+    chains = {
+        **table.chains,
+        "prerouting": Chain("prerouting priority -98"),
+        "output": Chain("output priority -101"),  # NAT looks up the route again
+    }
+    sets = {"tasks4": "ipv4_addr", "tasks6": "ipv6_addr"}
+    elements = {
+        f"tasks{version}": {str(task): "" for task in tasks if task.version == version}
+        for version in (4, 6)
+    }
+    return replace(table, chains=with_rules(chains, rules), sets=sets), elements

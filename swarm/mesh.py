@@ -1,0 +1,13 @@
+"""What a host's firewall sees of the routing mesh."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from typing import Final
+
+MESH_ADDRESSES: Final = {4: ip_address("172.30.192.0"), 6: ip_address("fd6f:7673:7761:726e::6")}
+"""The destination of forwarded packets to ingress ports, by IP version.
+
+Firewalls such as ufw-docker recognise containers by a private destination, which under Docker is in
+172.16.0.0/12. This is the network address of the default outbound pool, so no container has it.
+"""

@@ -1,0 +1,96 @@
+"""What users add to the table of published ports returns with that table, or no port opens."""
+
+import pytest
+
+from agent.balancer.rules import PUBLISHED_PORTS
+from agent.nft.keeper import TableKeeper
+from agent.places import HOST
+from swarm.errors import HostError
+from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
+
+NAME = PUBLISHED_PORTS.table.name
+ADDITIONS = f"""table {NAME} {{
+    counter refused {{ }}
+    set office {{ type ipv4_addr; flags interval; elements = {{ 192.0.2.0/24, 10.1.2.3, 10.3.0.0/16 }}; }}
+    chain admin {{ ip saddr != @office counter name refused drop comment "a }} b"; }}
+    chain user {{ tcp dport {{ 81, 82 }} counter jump admin; meta l4proto . th dport @known4 accept; }}
+}}"""
+
+
+@pytest.fixture
+def nft(netns):
+    with in_netns(netns), Nftables() as nft:
+        yield nft
+
+
+@pytest.fixture
+def start(nft, tmp_path):
+    def start():
+        keeper = TableKeeper(lambda _, step: step(nft), tmp_path)
+        keeper.put(HOST, PUBLISHED_PORTS.table, {})
+        return keeper
+
+    return start
+
+
+@pytest.fixture
+def keeper(nft, start):
+    keeper = start()
+    nft.run(ADDITIONS)
+    assert keeper.check(HOST) == (0, [])
+    return keeper
+
+
+@pytest.mark.parametrize(
+    "damage", ["flush ruleset", f"flush table {NAME}", f"flush chain {NAME} first"]
+)
+def test_rules_return_once_with_a_running_agent_and_with_a_new_one(nft, keeper, start, damage):
+    before = nft.script(NAME)
+    for repair in (lambda: keeper.check(HOST), start):
+        nft.run(damage)
+        repair()
+        assert nft.script(NAME) == before
+
+
+def test_deleted_rules_stay_deleted(nft, keeper):
+    for command in (f"flush chain {NAME} user", "flush ruleset"):
+        nft.run(command)
+        keeper.check(HOST)
+        assert "jump admin" not in nft.script(NAME)
+
+
+def test_a_firewall_file_that_defines_the_chain_replaces_the_saved_rules(nft, keeper):
+    for command in (f"table {NAME} {{ chain user {{ udp dport 53 drop; }}; }}", ""):
+        nft.run(f"flush ruleset\n{command}")
+        assert keeper.check(HOST) == (1, [])
+        assert nft.script(NAME).count("udp dport 53 drop") == 1
+        assert "admin" not in nft.script(NAME)
+
+
+@pytest.mark.parametrize(
+    "spoil", [lambda text: text[:-9], lambda text: text.replace("tcp", 'iif "gone" tcp')]
+)
+def test_no_port_opens_without_the_rules(nft, keeper, start, tmp_path, spoil):
+    file = tmp_path / "overswarm-ports.nft"
+    file.write_text(spoil(file.read_text()))
+    nft.run("flush ruleset")
+    with pytest.raises(HostError, match=f"ports stay closed, because your rules in {file}"):
+        start()
+    assert "correct or delete that file" in keeper.check(HOST)[1][0]
+    assert not nft.script(NAME)
+    file.unlink()
+    assert keeper.check(HOST) == (1, [])
+
+
+def test_an_upgrade_saves_the_users_rules_and_removes_those_of_the_release(nft, start, tmp_path):
+    nft.run(f"""table {NAME} {{
+        chain user {{ tcp dport 81 drop; }}
+        chain pick4-2 {{ meta mark set 1; }}
+        map vips4 {{ type inet_service : verdict; elements = {{ 80 : goto pick4-2 }}; }}
+        chain prerouting {{ type nat hook prerouting priority -100; tcp dport vmap @vips4; }}
+    }}""")
+    start()
+    assert "pick4" not in nft.script(NAME)
+    saved = (tmp_path / "overswarm-ports.nft").read_text()
+    assert saved.split() == f"table {NAME} {{ chain user {{ tcp dport 81 drop }} }}".split()
