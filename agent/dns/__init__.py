@@ -7,8 +7,9 @@
 - :mod:`agent.dns.names`: the name table, filled from gossip and from this node's own endpoints.
 - :mod:`agent.dns.records`: converts endpoint records for it.
 - :mod:`agent.dns.messages`: parses queries and writes replies.
-- :mod:`agent.dns.prepared`: repeats replies without parsing.
+- :mod:`agent.dns.prepared`: repeats replies without parsing, and caches those of other servers.
 - :mod:`agent.dns.forwarder`: queries upstream DNS servers.
+- :mod:`agent.dns.quota`: queues bursts of forwarded queries.
 - :mod:`agent.dns.resolvconf`: the DNS servers of the host.
 
 More: ``docs/networking/dns.md``.

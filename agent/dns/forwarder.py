@@ -1,13 +1,17 @@
 """Forwards queries to upstream DNS servers.
 
-If a server is slow, the next one is asked as well, and the first good reply is used. Servers that failed
-recently come last. Every query has its own socket, hence a random source port, and a random message id. Only the sockets that
-lead to a container's engine are used again: they take a thread to open, and their packets never leave the container.
+The first server in the configured order that answers decides, as in Docker: a public fallback must
+not overrule a slow internal server. The next one is asked early, so that its reply is at hand.
+
+Every query has its own socket, hence a random source port, and a random message id. Only the
+sockets that lead to a container's engine are used again: they take a thread to open, and their
+packets never leave the container.
 """
 
 from __future__ import annotations
 
 import asyncio
+import resource
 import socket
 import time
 from collections import OrderedDict
@@ -23,19 +27,25 @@ from dns.rcode import FORMERR, NOTIMP, REFUSED, SERVFAIL, Rcode
 
 from agent.dns import redirect
 from agent.dns.messages import MAX_MESSAGE, Query, parse_reply_untrusted
+from agent.dns.quota import Quota
+from agent.linux.descriptors import lifted
 from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, WireError
 from swarm.net.sockets import split_target
 
 MAX_UPSTREAMS: Final = 6
 """Maximum number of servers per container; resolv.conf(5) allows three."""
-MAX_QUERIES: Final = 1024
-"""Maximum number of queries of all containers at a time."""
+MAX_QUERIES: Final = 4096
+"""Maximum number of forwarded queries of all containers at a time; further ones wait."""
 HEDGE: Final = 0.4
 """Seconds without a reply after which the next server is asked as well."""
+PATIENCE: Final = 4.0
+"""Seconds after which the reply of a later server is used, although an earlier one is pending."""
 DEADLINE: Final = 4.5
 """Seconds for a whole query; stub resolvers give up after five."""
+MAX_MISSES: Final = 3
+"""Consecutive queries that only a later server has answered, after which a server is down."""
 PENALTY: Final = 30.0
-"""Seconds for which a server that failed is asked last."""
+"""Seconds for which no reply waits for a server that is down, unless it answers again."""
 MAX_REMEMBERED: Final = 1024
 """Maximum number of failed servers that are remembered."""
 MAX_IDLE: Final = 24
@@ -145,85 +155,104 @@ class Forwarder:
     def __init__(self, *, rng: Random, clock: Callable[[], float] = time.monotonic) -> None:
         self._rng = rng
         self._clock = clock
-        self._failed: OrderedDict[Upstream, float] = OrderedDict()
-        self._active = 0
-
-    @property
-    def busy(self) -> bool:
-        """Whether further queries have to be refused."""
-        return self._active >= MAX_QUERIES
+        self._misses: OrderedDict[Upstream, tuple[int, float]] = OrderedDict()
+        """How many queries a server has missed in a row, and when it missed the last one."""
+        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self.quota = Quota(min(MAX_QUERIES, files // 4))
+        """For the queries of all containers; it leaves descriptors for the rest of the agent."""
 
     async def ask(
-        self, query: Query, upstreams: tuple[Upstream, ...], *, tcp: bool, idle: Idle | None = None
+        self,
+        query: Query,
+        upstreams: tuple[Upstream, ...],
+        *,
+        tcp: bool,
+        idle: Idle | None = None,
+        seconds: float | None = None,
     ) -> bytes:
-        """Return the first good reply of these servers, which are in order of preference.
+        """Return the good reply of the first server that has one, within ``seconds`` if given.
 
         Raises:
             UnavailableError: no server answered in time, or all of them failed.
         """
-        waiting, attempt = self.order(upstreams), partial(self._attempt, query, tcp=tcp, idle=idle)
-        self._active += 1
-        try:
-            async with asyncio.timeout(DEADLINE):
-                if reply := await (
-                    attempt(*waiting) if len(waiting) == 1 else _hedged(attempt, waiting)
-                ):
-                    return reply
-        except TimeoutError:
-            for upstream in upstreams[:MAX_UPSTREAMS]:
-                self._penalize(upstream)
-        finally:
-            self._active -= 1
-        raise UnavailableError("no DNS server answered")
-
-    def order(self, upstreams: tuple[Upstream, ...]) -> list[Upstream]:
-        """Return the servers in the order in which they are asked: those that failed come last."""
+        attempt, reply = partial(self._attempt, query, tcp=tcp, idle=idle), None
         if len(upstreams) == 1:
-            return list(upstreams)
-        now = self._clock()
-        return sorted(
-            dict.fromkeys(upstreams[:MAX_UPSTREAMS]),
-            key=lambda upstream: self._failed.get(upstream, now) > now,
-        )
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds or DEADLINE):
+                    reply = await attempt(*upstreams)
+        else:
+            servers = list(dict.fromkeys(upstreams[:MAX_UPSTREAMS]))
+            reply = await self._ask_in_order(attempt, servers, seconds or DEADLINE)
+        if not reply:
+            raise UnavailableError("no DNS server answered")
+        return reply
+
+    async def _ask_in_order(
+        self,
+        attempt: Callable[[Upstream], Coroutine[Any, Any, bytes | None]],
+        unasked: list[Upstream],
+        seconds: float,
+    ) -> bytes | None:
+        now = asyncio.get_running_loop().time
+        began = now()
+        attempts: dict[Upstream, asyncio.Task[bytes | None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while True:
+                reply, earlier = _first_reply(attempts)
+                if reply:
+                    earlier = [server for server in earlier if not self._is_down(server)]
+                    unasked.clear()
+                    seconds = min(seconds, PATIENCE)
+                pending = {attempts[server] for server in earlier if not attempts[server].done()}
+                if (left := began + seconds - now()) <= 0 or not (pending or unasked):
+                    break
+                if unasked:
+                    server = unasked.pop(0)
+                    attempts[server] = group.create_task(attempt(server))
+                    pending.add(attempts[server])
+                pause = min(HEDGE, left) if unasked else left
+                await asyncio.wait(pending, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
+            for task in attempts.values():
+                task.cancel()
+        for server in earlier if reply else ():
+            self._note_miss(server)
+        return reply
 
     async def _attempt(
         self, query: Query, upstream: Upstream, *, tcp: bool, idle: Idle | None
     ) -> bytes | None:
-        """Return a server's reply, or None if another server should be asked."""
+        """Return a server's reply; empty if it reports a failure, and None if it is unreachable."""
         exchange = _ask_tcp if tcp else partial(_ask_udp, idle=idle if upstream.is_engine else None)
         try:
             reply, code = await exchange(query, upstream, self._rng.randbytes(2))
         except (OSError, EOFError, WireError):
-            self._penalize(upstream)
             return None
-        if code in _TRY_NEXT:  # no penalty: usually only this domain is broken
-            return None
-        self._failed.pop(upstream, None)
-        return reply
+        if self._misses:
+            self._misses.pop(upstream, None)
+        return b"" if code in _TRY_NEXT else reply
 
-    def _penalize(self, upstream: Upstream) -> None:
-        self._failed[upstream] = self._clock() + PENALTY
-        self._failed.move_to_end(upstream)
-        while len(self._failed) > MAX_REMEMBERED:
-            self._failed.popitem(last=False)
+    def _is_down(self, upstream: Upstream) -> bool:
+        misses, last = self._misses.get(upstream, (0, 0.0))
+        return misses >= MAX_MISSES and self._clock() < last + PENALTY
+
+    def _note_miss(self, upstream: Upstream) -> None:
+        misses, _ = self._misses.pop(upstream, (0, 0.0))
+        self._misses[upstream] = misses + 1, self._clock()
+        while len(self._misses) > MAX_REMEMBERED:
+            self._misses.popitem(last=False)
 
 
-async def _hedged(
-    attempt: Callable[[Upstream], Coroutine[Any, Any, bytes | None]], waiting: list[Upstream]
-) -> bytes | None:
-    running: set[asyncio.Task[bytes | None]] = set()
-    async with asyncio.TaskGroup() as group:
-        while waiting or running:
-            if waiting:
-                running.add(group.create_task(attempt(waiting.pop(0))))
-            done, running = await asyncio.wait(
-                running, timeout=HEDGE if waiting else None, return_when=asyncio.FIRST_COMPLETED
-            )
-            for reply in filter(None, (task.result() for task in done)):
-                for task in running:
-                    task.cancel()
-                return reply
-    return None
+def _first_reply(
+    attempts: dict[Upstream, asyncio.Task[bytes | None]],
+) -> tuple[bytes | None, list[Upstream]]:
+    """Return the first good reply so far, and the servers before it that have not replied."""
+    silent: list[Upstream] = []
+    for server, task in attempts.items():
+        if not task.done() or task.result() is None:
+            silent.append(server)
+        elif task.result():
+            return task.result(), silent
+    return None, silent
 
 
 async def _ask_udp(
@@ -269,12 +298,18 @@ async def _connect(upstream: Upstream, kind: socket.SocketKind) -> socket.socket
             raise OSError(str(error)) from error
     else:
         sock = socket.socket(socket.AF_INET6 if ":" in upstream.host else socket.AF_INET, kind)
+    host, _, zone = upstream.host.partition("%")
     try:
+        sock = lifted(sock)
         sock.setblocking(False)
+        if zone and ip_address(host).is_link_local:  # connecting would drop the zone
+            is_index = zone.isdecimal() and len(zone) < 10
+            interface = socket.if_indextoname(int(zone)) if is_index else zone
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
         if kind == socket.SOCK_DGRAM:
-            sock.connect((upstream.host, upstream.port))
+            sock.connect((host, upstream.port))
         else:
-            await asyncio.get_running_loop().sock_connect(sock, (upstream.host, upstream.port))
+            await asyncio.get_running_loop().sock_connect(sock, (host, upstream.port))
     except BaseException:
         sock.close()
         raise

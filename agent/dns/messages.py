@@ -44,12 +44,13 @@ MAX_OPTIONS: Final = 16
 MAX_OTHER_DATA: Final = 32
 """Maximum size of an additional record's data in a query, except for EDNS and signatures."""
 MAX_ANSWERS: Final = 128
-"""Maximum number of records that :func:`parse_answer_untrusted` reads."""
+"""Maximum number of records that :func:`parse_answer_untrusted` reads, and of a cached reply."""
 
 HEADER_SIZE: Final = 12
 
 _HEADER: Final = struct.Struct(">HHHHHH")  # id, flags, and the four counts
 _OPCODE: Final = 0x7800
+_INCOMPLETE: Final = 0x020F  # truncated, or any error code
 _COPIED_FLAGS: Final = _OPCODE | dns.flags.RD | dns.flags.CD
 _RECORD: Final = struct.Struct(">HHHIH")  # owner, type, class, TTL, length of the data that follows
 _FIELDS: Final = struct.Struct(">HHiH")  # the same without the owner; a huge TTL counts as none
@@ -100,6 +101,16 @@ class Answer(NamedTuple):
     name: str
     aliases: tuple[tuple[str, int], ...] = ()
     addresses: tuple[tuple[IPAddress, int], ...] = ()
+
+
+class RecordSpan(NamedTuple):
+    """A record's type and TTL, and the offsets of its start, its TTL and its end in a message."""
+
+    kind: int
+    ttl: int
+    start: int
+    ttl_offset: int
+    end: int
 
 
 def parse_query_untrusted(data: bytes) -> Query:
@@ -316,6 +327,31 @@ def parse_answer_untrusted(data: bytes, query: Query) -> Answer:
         aliases.append((name.to_text(omit_final_dot=True).lower(), longest))
     own = ((address, min(ttl, longest)) for owner, address, ttl in addresses if owner == name)
     return Answer(query.name, tuple(aliases), tuple(own))
+
+
+def positive_records_untrusted(data: bytes, query: Query) -> list[RecordSpan]:
+    """Locate the records of a complete reply that has the requested type; otherwise return none.
+
+    The EDNS record is left out.
+    """
+    records = []
+    with suppress(*_PARSER_ERRORS):
+        _, flags, _, *counts = _HEADER.unpack_from(data)
+        if flags & _INCOMPLETE or sum(counts) > MAX_ANSWERS or not _repeats_question(data, query):
+            return []
+        end = _name_end(data, HEADER_SIZE) + 4
+        requested = int.from_bytes(data[end - 4 : end - 2], "big")
+        for index in range(sum(counts)):
+            start, fields = end, _name_end(data, end)
+            kind, _, ttl, length = _FIELDS.unpack_from(data, fields)
+            end = fields + _FIELDS.size + length
+            if kind != dns.rdatatype.OPT:
+                records.append(RecordSpan(kind, ttl, start, fields + 4, end))
+            elif ttl >> 24 or index < counts[0]:  # the upper bits of the response code
+                return []
+        if end == len(data) and any(record.kind == requested for record in records[: counts[0]]):
+            return records
+    return []
 
 
 def _repeats_question(data: bytes, query: Query) -> bool:

@@ -2,20 +2,30 @@
 
 Parsing a query and writing its reply with dnspython costs far more than receiving and sending them. So the first reply is
 taken apart, and later ones are put together from its parts and the query's own id and spelling of the name.
+
+Positive replies of other servers are kept in the same way, for a few seconds. Containers share
+nothing, so none can see or poison the answers of another.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from random import Random
 from typing import Final, NamedTuple
 
-from agent.dns.messages import HEADER_SIZE, Query
+import dns.rdatatype
+
+from agent.dns.messages import HEADER_SIZE, Query, RecordSpan, positive_records_untrusted
 
 MAX_PREPARED_BYTES: Final = 256 << 10
 """Memory for the prepared replies of one container. At the limit, all are dropped."""
+MAX_CACHE_SECONDS: Final = 5
+"""Longest time for which a forwarded reply is repeated; at most half of its shortest TTL."""
+ENGINE_TTL: Final = 600
+"""Docker's TTL for its own containers. They come and go, so such replies of it are not cached."""
 
-_ENTRY_BYTES, _RECORD_BYTES = 400, 80  # with Python's overhead
+_ENTRY_BYTES, _RECORD_BYTES = 400, 52  # with Python's overhead
 _OPT, _COOKIE = b"\0\0\x29", b"\0\x0a"  # how the EDNS record and that option begin
 
 
@@ -27,6 +37,8 @@ class Prepared(NamedTuple):
         header: without the id; empty if the query is forwarded.
         records: the answers that are shuffled, of which the first ``fitting`` are sent.
         rest: everything after them.
+        aliases: the answers before them.
+        expires: when a forwarded reply must no longer be used.
     """
 
     name: str
@@ -35,6 +47,12 @@ class Prepared(NamedTuple):
     records: tuple[bytes, ...] = ()
     fitting: int = 0
     rest: bytes = b""
+    aliases: bytes = b""
+    expires: float = math.inf
+
+    @property
+    def is_cached(self) -> bool:
+        return self.expires < math.inf
 
     def reply(self, data: bytes, rng: Random) -> bytes:
         """Return the reply to a query."""
@@ -42,7 +60,8 @@ class Prepared(NamedTuple):
         records = list(self.records)
         if len(records) > 1:
             rng.shuffle(records)
-        return b"".join((data[:2], self.header, question, *records[: self.fitting], self.rest))
+        answers = records[: self.fitting]
+        return b"".join((data[:2], self.header, question, self.aliases, *answers, self.rest))
 
     def query(self, data: bytes) -> Query:
         """Return a query without parsing it."""
@@ -84,14 +103,62 @@ class PreparedReplies:
                 fitting=fitting,
                 rest=reply[end:],
             )
-        size = _ENTRY_BYTES + 2 * len(query.data) + len(prepared.rest)
-        size += _RECORD_BYTES * len(records)
+        self._store(query, prepared, tcp=tcp)
+
+    def cache(self, query: Query, reply: bytes, now: float, *, tcp: bool, of_engine: bool) -> None:
+        """Keep another server's reply to a query that :meth:`get` knows, if it may be repeated.
+
+        Its TTLs are reduced by the time for which it is kept, so no client uses it for too long.
+        """
+        spans = positive_records_untrusted(reply, query)
+        seconds = min(MAX_CACHE_SECONDS, min((span.ttl for span in spans), default=0) // 2)
+        if seconds <= 0 or (of_engine and spans[0].ttl == ENGINE_TTL):
+            return
+        aged = bytearray(reply)
+        for span in spans:
+            aged[span.ttl_offset : span.ttl_offset + 4] = (span.ttl - seconds).to_bytes(4, "big")
+        reply = bytes(aged)
+        shuffled = _final_addresses(reply, spans[: int.from_bytes(reply[6:8], "big")])
+        prepared = Prepared(
+            query.name,
+            query.udp_limit,
+            header=reply[2:HEADER_SIZE],
+            aliases=reply[spans[0].start : shuffled[0].start],
+            records=tuple(reply[span.start : span.end] for span in shuffled),
+            fitting=len(shuffled),
+            rest=reply[shuffled[-1].end :],
+            expires=now + seconds,
+        )
+        self._store(query, prepared, tcp=tcp)
+
+    def _store(self, query: Query, prepared: Prepared, *, tcp: bool) -> None:
+        key, size = _key(query.data, tcp), _size(query, prepared)
         if size > MAX_PREPARED_BYTES:
             return
+        if replaced := self._replies.get(key):
+            self._size -= _size(query, replaced)
         if self._size + size > MAX_PREPARED_BYTES:
             self.clear()
         self._size += size
-        self._replies[_key(query.data, tcp)] = prepared
+        self._replies[key] = prepared
+
+
+def _size(query: Query, prepared: Prepared) -> int:
+    parts = (query.data, query.data, prepared.aliases, *prepared.records, prepared.rest)
+    return _ENTRY_BYTES + _RECORD_BYTES * len(prepared.records) + sum(map(len, parts))
+
+
+def _final_addresses(reply: bytes, answers: list[RecordSpan]) -> list[RecordSpan]:
+    """Return the last answer, and those before it that differ from it only in their address.
+
+    Shuffling them keeps round-robin names working, and moves no target of a compressed name.
+    """
+    last, first = answers[-1], len(answers) - 1
+    if last.kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
+        fields = reply[last.start : last.ttl_offset + 6]
+        while first and reply.startswith(fields, answers[first - 1].start):
+            first -= 1
+    return answers[first:]
 
 
 def _is_plain(data: bytes, name: bytes) -> bool:

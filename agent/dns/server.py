@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from random import Random
@@ -21,11 +22,12 @@ from agent.dns import messages
 from agent.dns.forwarder import Forwarder, Idle, Upstream
 from agent.dns.messages import MAX_MESSAGE, Answer, Query
 from agent.dns.names import TASKS_PREFIX, NameTable, is_slot
-from agent.dns.prepared import PreparedReplies
+from agent.dns.prepared import Prepared, PreparedReplies
+from agent.dns.quota import OverloadedError, Quota
 from swarm.errors import UnavailableError
 
-MAX_FORWARDED: Final = 256
-"""Maximum number of forwarded queries of one container at a time."""
+MAX_FORWARDED: Final = 1024
+"""Maximum number of forwarded queries of one container at a time; further ones wait."""
 MAX_CONNECTIONS: Final = 128
 """Maximum number of TCP connections of one container."""
 MAX_PIPELINED: Final = 32
@@ -51,7 +53,7 @@ class Server:
     """Answers the queries of one container.
 
     The ids of its networks are in its order of preference. ``group`` owns the tasks of this server. A forwarded
-    reply waits for ``admit``.
+    reply waits for ``admit``, also if it is cached. ``clock`` returns monotonic seconds.
     """
 
     def __init__(
@@ -64,8 +66,11 @@ class Server:
         rng: Random,
         group: asyncio.TaskGroup,
         admit: Admit | None = None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.admit = admit
+        self._clock = clock
+        self._quota = Quota(MAX_FORWARDED)
         self._networks = networks
         self._upstreams = upstreams
         self._names = names
@@ -174,12 +179,15 @@ class Server:
             self._prepared.clear()
         if (prepared := self._prepared.get(data, tcp=tcp)) is None:
             self._handle_new(data, reply, tcp=tcp)
-        elif prepared.header:
+        elif self._is_fresh(prepared) and not (self.admit and prepared.is_cached):
             reply(prepared.reply(data, self._rng))
             return len(prepared.records) or 1
         else:
             return self._start_forwarding(prepared.query(data), reply, tcp=tcp)
         return MAX_BATCH
+
+    def _is_fresh(self, prepared: Prepared) -> bool:
+        return bool(prepared.header) and self._clock() < prepared.expires
 
     def _handle_new(self, data: bytes, reply: Reply, *, tcp: bool) -> None:
         try:
@@ -206,28 +214,50 @@ class Server:
         limit = MAX_MESSAGE if tcp else query.udp_limit
         if not self._upstreams:
             reply(messages.reply_code(query, dns.rcode.SERVFAIL, limit))
-        elif self._forwarder.busy or len(self._forwarded) >= MAX_FORWARDED:
-            reply(messages.reply_code(query, dns.rcode.REFUSED, limit))
-        else:
-            task = self._group.create_task(self._forward(query, reply, limit, tcp=tcp))
-            self._forwarded.add(task)
-            task.add_done_callback(self._forwarded.discard)
-            return FORWARD_COST
-        return MAX_BATCH  # the library has written a reply
+            return MAX_BATCH  # the library has written a reply
+        known = self._prepared.get(query.data, tcp=tcp)
+        task = self._group.create_task(self._forward(query, known, reply, limit, tcp=tcp))
+        self._forwarded.add(task)
+        task.add_done_callback(self._forwarded.discard)
+        # Beyond the quota, the library may have to write a refusal.
+        return FORWARD_COST if len(self._forwarded) <= MAX_FORWARDED else MAX_BATCH
 
-    async def _forward(self, query: Query, reply: Reply, limit: int, *, tcp: bool) -> None:
-        is_label = _is_label(query)
+    async def _forward(
+        self, query: Query, known: Prepared | None, reply: Reply, limit: int, *, tcp: bool
+    ) -> None:
         try:
-            async with asyncio.timeout(LABEL_SECONDS) if is_label else nullcontext():
-                found = await self._forwarder.ask(query, self._upstreams, tcp=tcp, idle=self._idle)
-        except (UnavailableError, TimeoutError):
-            code = dns.rcode.NXDOMAIN if is_label else dns.rcode.SERVFAIL
+            message = await self._resolve(query, known, limit, tcp=tcp)
+        except OverloadedError:
+            reply(messages.reply_code(query, dns.rcode.REFUSED, limit))
+            return
+        except UnavailableError:
+            code = dns.rcode.NXDOMAIN if _is_label(query) else dns.rcode.SERVFAIL
             reply(messages.reply_code(query, code, limit))
             return
-        admit = None if self._has_engine else self.admit  # the container could forge such a reply
-        if admit and not await admit(messages.parse_answer_untrusted(found, query)):
-            found = messages.reply_code(query, dns.rcode.SERVFAIL, limit)
-        reply(messages.truncate(found, query, limit))
+        reply(messages.truncate(message, query, limit))
+
+    async def _resolve(
+        self, query: Query, known: Prepared | None, limit: int, *, tcp: bool
+    ) -> bytes:
+        """Return the cached or a new reply, once the container may use it."""
+        async with self._quota, self._forwarder.quota:
+            has_engine = self._has_engine
+            if known and self._is_fresh(known):
+                message = known.reply(query.data, self._rng)
+            else:
+                seconds = LABEL_SECONDS if _is_label(query) else None
+                message = await self._forwarder.ask(
+                    query, self._upstreams, tcp=tcp, idle=self._idle, seconds=seconds
+                )
+                # The entry is gone if names or servers have changed meanwhile.
+                is_current = known and self._prepared.get(query.data, tcp=tcp) is known
+                if is_current and len(message) <= limit:
+                    now = self._clock()
+                    self._prepared.cache(query, message, now, tcp=tcp, of_engine=has_engine)
+            admit = None if has_engine else self.admit  # the container could forge such a reply
+            if admit and not await admit(messages.parse_answer_untrusted(message, query)):
+                return messages.reply_code(query, dns.rcode.SERVFAIL, limit)
+            return message
 
 
 def _send(udp: socket.socket, client: tuple[str, int], message: bytes) -> None:

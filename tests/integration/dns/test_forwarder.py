@@ -69,6 +69,7 @@ class FakeServer(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         query = dns.message.from_wire(data)
         self.seen.append(query)
+        self.client = addr
         self.arrived.set()
         for reply in self.behave(query):
             self.transport.sendto(reply, addr)
@@ -115,13 +116,49 @@ async def test_only_the_first_server_is_asked_if_it_answers(forwarder: Forwarder
         assert not two.seen
 
 
-async def test_the_next_server_is_asked_if_the_first_is_slow(
-    forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(module, "HEDGE", 0.02)
+@pytest.mark.parametrize(
+    "fallback", [code(dns.rcode.NXDOMAIN), code(dns.rcode.NOERROR), good("192.0.2.2")]
+)
+async def test_a_fallback_does_not_overrule_a_slow_server(forwarder, monkeypatch, fallback):
+    monkeypatch.setattr(module, "HEDGE", 0.001)
+    async with servers(silent, fallback) as (one, two):
+        assert await answer_late(forwarder, one, two) == "192.0.2.1"
+
+
+async def answer_late(forwarder, one, two):
+    """Return the address that counts if the first server replies after the second."""
+    one.arrived.clear()
+    two.arrived.clear()
+    asking = asyncio.ensure_future(forwarder.ask(QUERY, (one.upstream, two.upstream), tcp=False))
+    await one.arrived.wait()
+    await two.arrived.wait()
+    for _ in range(20):  # the second reply has arrived; let it take effect
+        await asyncio.sleep(0)
+    one.transport.sendto(good("192.0.2.1")(one.seen[-1])[0], one.client)
+    return address(await asking)
+
+
+async def test_a_dead_server_is_not_waited_for_until_it_is_back(monkeypatch):
+    now = 1000.0
+    forwarder = Forwarder(rng=random.Random(5), clock=lambda: now)
+    monkeypatch.setattr(module, "HEDGE", 0.001)
+
+    async def miss(times):
+        with monkeypatch.context() as patched:
+            patched.setattr(module, "PATIENCE", 0.005)
+            for _ in range(times):
+                reply = await forwarder.ask(QUERY, (one.upstream, two.upstream), tcp=False)
+                assert address(reply) == "192.0.2.2"
+
     async with servers(silent, good("192.0.2.2")) as (one, two):
-        found = await forwarder.ask(QUERY, (one.upstream, two.upstream), tcp=False)
-        assert address(found) == "192.0.2.2"
+        for _ in range(2):  # a reply resets the count
+            await miss(module.MAX_MISSES - 1)
+            assert await answer_late(forwarder, one, two) == "192.0.2.1"
+        await miss(module.MAX_MISSES)
+        now += module.PENALTY - 1
+        assert await answer_late(forwarder, one, two) == "192.0.2.2"
+        now += 1
+        assert await answer_late(forwarder, one, two) == "192.0.2.1"
 
 
 @pytest.mark.parametrize("rcode", [dns.rcode.SERVFAIL, dns.rcode.REFUSED])
@@ -155,21 +192,13 @@ async def test_error_if_all_servers_fail(
             await forwarder.ask(QUERY, (one.upstream, two.upstream), tcp=False)
 
 
-async def test_a_closed_port_fails_at_once_and_is_asked_last_for_a_while(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    now = 1000.0
-    forwarder = Forwarder(rng=random.Random(5), clock=lambda: now)
-    monkeypatch.setattr(module, "HEDGE", 3600.0)
+async def test_a_closed_port_fails_at_once(forwarder: Forwarder) -> None:
     async with servers(good("192.0.2.1"), good("192.0.2.2")) as (one, two):
         dead, alive = one.upstream, two.upstream
         one.transport.abort()
         await asyncio.sleep(0)
         found = await forwarder.ask(QUERY, (dead, alive), tcp=False)
         assert address(found) == "192.0.2.2"
-        assert forwarder.order((dead, alive)) == [alive, dead]
-        now += module.PENALTY
-        assert forwarder.order((dead, alive)) == [dead, alive]
 
 
 async def test_a_tcp_query_is_forwarded_over_tcp(forwarder: Forwarder) -> None:
@@ -190,13 +219,15 @@ async def test_a_tcp_query_is_forwarded_over_tcp(forwarder: Forwarder) -> None:
 
 async def test_the_number_of_remembered_failures_is_limited(forwarder: Forwarder) -> None:
     for number in range(module.MAX_REMEMBERED + 50):
-        forwarder._penalize(Upstream("127.0.0.1", number))
-    assert len(forwarder._failed) == module.MAX_REMEMBERED
+        forwarder._note_miss(Upstream("127.0.0.1", number))
+    assert len(forwarder._misses) == module.MAX_REMEMBERED
 
 
-def test_the_number_of_servers_is_limited(forwarder: Forwarder) -> None:
-    many = tuple(Upstream("127.0.0.1", number) for number in range(1, 20))
-    assert forwarder.order(many) == list(many[: module.MAX_UPSTREAMS])
+async def test_the_number_of_servers_is_limited(forwarder: Forwarder) -> None:
+    async with servers(*[code(dns.rcode.SERVFAIL)] * (module.MAX_UPSTREAMS + 1)) as many:
+        with pytest.raises(UnavailableError):
+            await forwarder.ask(QUERY, tuple(server.upstream for server in many), tcp=False)
+        assert [len(server.seen) for server in many] == [1] * module.MAX_UPSTREAMS + [0]
 
 
 @pytest.mark.parametrize(

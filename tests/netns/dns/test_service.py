@@ -8,6 +8,7 @@ import random
 import resource
 import socket
 import struct
+import subprocess
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -382,24 +383,30 @@ async def test_other_names_fail_without_upstreams(netns: str) -> None:
         assert (await ask(netns, "example.org")).rcode() == dns.rcode.SERVFAIL
 
 
-async def test_too_many_forwarded_queries_are_refused(
-    netns: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "MAX_FORWARDED", 8)
-    async with upstream() as (peer, address), running() as service:
-        peer.silent = True
-        await service.serve("c1", netns, networks=("n1",), upstreams=(address,))
+@pytest.mark.parametrize("zone", ["lo", "1"])
+def test_a_link_local_server_is_asked_on_its_interface(netns: str, zone: str) -> None:
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        query = dns.message.from_wire((await reader.read(512))[2:])
+        writer.write(dns.message.make_response(query).to_wire(prepend_length=True))
+        writer.close()
 
-        def flood() -> dns.message.Message:
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-                client.settimeout(5)
-                client.connect(("127.0.0.11", 53))
-                for number in range(9):
-                    client.send(dns.message.make_query(f"x{number}.org", "A").to_wire())
-                return dns.message.from_wire(client.recv(512))
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        udp, _ = await loop.create_datagram_endpoint(Upstream, local_addr=("::", 53))
+        async with await asyncio.start_server(echo, "::", 53), running() as service:
+            await service.serve("c1", netns, networks=(), upstreams=(f"fe80::1%{zone}",))
+            assert texts(await ask(netns, "example.org")) == ["192.0.2.80"]
+            assert (await ask(netns, "example.org", tcp=True)).rcode() == dns.rcode.NOERROR
+        udp.abort()
 
-        assert (await inside(netns, flood)).rcode() == dns.rcode.REFUSED
-        assert texts(await ask(netns, "db")) == ["10.0.1.9"]
+    def on_host() -> None:
+        with in_netns(netns):
+            loopback_up()
+            subprocess.run(["ip", "address", "add", "fe80::1/64", "dev", "lo", "nodad"], check=True)
+            uvloop.run(main())
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(on_host).result()
 
 
 async def test_a_burst_of_queries_waits_while_the_loop_is_busy(netns: str) -> None:
