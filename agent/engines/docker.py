@@ -13,6 +13,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+import structlog
+
 from agent.engines.adapter import Adapter, Podman
 from agent.engines.detect import TASK_LABEL, EngineVersion, Event
 from agent.engines.facts import engine_facts
@@ -20,6 +22,7 @@ from agent.engines.plugin import NAME
 from agent.engines.userns import IdMap, id_maps
 from agent.networks.attachment import MAX_ALIASES, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
+from swarm.docker import process
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import SwarmError, UnavailableError
 from swarm.ip import IPNetwork
@@ -27,6 +30,8 @@ from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 
 JOIN_SECONDS: Final = 0.25
 """Time for questions from inside a call of dockerd. While it starts the containers of its last run, it answers none."""
+
+PING_SECONDS: Final = 10.0
 
 INSPECT_SECONDS: Final = 120.0
 """Docker describes a container only after its start is over."""
@@ -46,6 +51,8 @@ _EVENTS: Final = {
 }
 
 T = TypeVar("T")
+
+log = structlog.get_logger(component="engines")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,6 +188,19 @@ class Docker(Adapter):
             with contextlib.suppress(TimeoutError, SwarmError):
                 await asyncio.wait_for(self.describe(), JOIN_SECONDS)
         return self._data_root or DATA_ROOT
+
+    async def name_servers(self) -> tuple[str, ...]:
+        """Return the name servers that dockerd is set to use instead of the host's."""
+
+        def read() -> tuple[str, ...]:
+            pid = process.answering_process(self.path, PING_SECONDS)
+            return process.name_servers(Path(f"/proc/{pid}"))
+
+        try:
+            return await asyncio.to_thread(read)
+        except (SwarmError, OSError) as error:
+            log.warning("engine.dns.unknown", reason=str(error), remedy="give the service --dns")
+            return ()
 
     async def endpoints(self, network_id: str) -> dict[str, str]:
         """Return the ids of the containers on one of Docker's networks, by the id of their endpoint.

@@ -62,6 +62,7 @@ class DockerPlugin:
             joining=docker.joining,
             settled=self._settled,
             data_root=docker.data_root,
+            name_servers=docker.name_servers,
             group=self._group,
             # Docker 28 and later do, and one that has not answered yet may.
             checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),

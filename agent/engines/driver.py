@@ -135,6 +135,7 @@ class Driver:
             is not known yet.
         settled: is called with the ids of Docker's network and the endpoint once the container has its interface.
         data_root: returns the directory of dockerd's files, below ``root``.
+        name_servers: returns those in dockerd's configuration.
         group: owns the tasks that wait for interfaces.
         checks_mac: returns whether dockerd fails if a MAC address changes while it sets a link up.
 
@@ -150,6 +151,7 @@ class Driver:
         joining: Callable[[str, str], Awaitable[Container | None]],
         settled: Callable[[str, str], Awaitable[None]],
         data_root: Callable[[], Awaitable[str]],
+        name_servers: Callable[[], Awaitable[tuple[str, ...]]],
         group: asyncio.TaskGroup,
         checks_mac: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -160,6 +162,7 @@ class Driver:
         self._joining = joining
         self._settled = settled
         self._data_root = data_root
+        self._name_servers = name_servers
         self._checks_mac = checks_mac
         self._group = group
         self._leases: list[_Lease] = []
@@ -318,14 +321,16 @@ class Driver:
         else:
             wanted = task.request
         # Docker's resolver asks other servers from inside the container, which outbound rules would refuse.
-        is_limited = policy.OUTBOUND in (wanted.labels or ())
+        upstreams: tuple[str, ...] = (ENGINE_RESOLVER,)
+        if policy.OUTBOUND in (wanted.labels or ()):
+            upstreams = wanted.upstreams or await self._name_servers()
         wanted = replace(
             wanted,
             netns=netns,
             interface=interface,
             mac="" if lease.derives_mac else lease.mac,
             owner=NetnsOwner.DOCKER,
-            upstreams=wanted.upstreams if is_limited else (ENGINE_RESOLVER,),
+            upstreams=upstreams,
             endpoint_id=endpoint_id,
         )
         if task is None:

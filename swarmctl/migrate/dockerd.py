@@ -12,22 +12,25 @@ import contextlib
 import json
 import os
 import signal
-import socket
-import struct
 import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from swarm.docker.process import (
+    DEFAULT_CONFIG,
+    answering_process,
+    flag_values,
+    parse_settings,
+    read_strings,
+)
 from swarm.errors import HostError
 from swarm.files import replace_file
 from swarmctl.migrate.docker import CALL_TIMEOUT, Docker
 
 LIVE_RESTORE: Final = "live-restore"
-DEFAULT_CONFIG: Final = "/etc/docker/daemon.json"
 
-_CREDENTIALS: Final = struct.Struct("3i")
 _NAMESPACES: Final = {"mnt": "mount", "pid": "pid", "net": "net", "uts": "uts", "ipc": "ipc"}
 _SUPERVISORS: Final = frozenset({"runsv", "s6-supervise", "supervisord", "supervise-daemo"})
 
@@ -40,13 +43,13 @@ class Config:
     original: str | None
 
     def set_live_restore(self, *, value: bool) -> None:
-        settings = {**_settings(_read(self.path)), LIVE_RESTORE: value}
+        settings = {**parse_settings(_read(self.path)), LIVE_RESTORE: value}
         self._write(json.dumps(settings, indent=2) + "\n")
 
     def put_back(self) -> None:
         """Restore the file, unless somebody has changed other settings in it since."""
         ignored = {LIVE_RESTORE: False}
-        if _settings(_read(self.path)) | ignored != _settings(self.original) | ignored:
+        if parse_settings(_read(self.path)) | ignored != parse_settings(self.original) | ignored:
             return
         if self.original is None:
             Path(self.path).unlink(missing_ok=True)
@@ -70,9 +73,9 @@ class Dockerd:
 
     def __init__(self, docker: Docker) -> None:
         with _errors(f"find the process behind {docker.path}"):
-            self.pid = _answering_process(docker.path)
+            self.pid = answering_process(docker.path, CALL_TIMEOUT)
             self._proc = Path(f"/proc/{self.pid}")
-            self._argv = _strings(self._proc / "cmdline")
+            self._argv = read_strings(self._proc / "cmdline")
             self._program = (self._proc / "exe").readlink()
             groups = (self._proc / "cgroup").read_text().split()
         self.root = self._proc / "root"
@@ -85,7 +88,7 @@ class Dockerd:
 
     def netns_dir(self) -> str:
         """Return where it keeps network namespaces, below :attr:`root`."""
-        chosen = self._flag("exec-root") or _settings(self.config().original).get("exec-root")
+        chosen = self._flag("exec-root") or parse_settings(self.config().original).get("exec-root")
         # Below another root, /var/run would lead back to ours.
         return f"{chosen or '/run/docker'}/netns".replace("/var/run/", "/run/", 1)
 
@@ -105,7 +108,7 @@ class Dockerd:
             yield f"Docker's command line sets --{LIVE_RESTORE}"
         try:
             config = self.config()
-            _settings(config.original)
+            parse_settings(config.original)
         except HostError as error:
             yield str(error)
             return
@@ -154,7 +157,7 @@ class Dockerd:
                 descriptors.append(os.open(self._proc / "ns" / kind, os.O_RDONLY))
                 stack.callback(os.close, descriptors[-1])
                 command.append(f"--{option}=/proc/self/fd/{descriptors[-1]}")
-        pairs = (each.partition("=") for each in _strings(self._proc / "environ"))
+        pairs = (each.partition("=") for each in read_strings(self._proc / "environ"))
         environment = {name: value for name, _, value in pairs}
         log = self._proc / "fd/2"
         output = stack.enter_context((log if log.is_file() else Path(os.devnull)).open("ab"))
@@ -174,11 +177,7 @@ class Dockerd:
         return start
 
     def _flag(self, name: str) -> str:
-        for word, following in zip(self._argv, [*self._argv[1:], ""], strict=True):
-            key, has_value, value = word.partition("=")
-            if key == f"--{name}":
-                return value if has_value else following
-        return ""
+        return next(flag_values(self._argv, name), "")
 
     def _parent(self) -> str:
         with contextlib.suppress(OSError):
@@ -194,20 +193,6 @@ def is_mount_point(path: Path) -> bool:
     return any(line.split()[4] == escaped for line in lines)
 
 
-def _answering_process(path: Path) -> int:
-    """Return who answers on a socket. Its owner may be another process, such as systemd."""
-    with socket.socket(socket.AF_UNIX) as client:
-        client.settimeout(CALL_TIMEOUT)
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-        client.connect(str(path))
-        client.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
-        _, messages, _, _ = client.recvmsg(1024, socket.CMSG_SPACE(_CREDENTIALS.size))
-    pid: int = _CREDENTIALS.unpack(messages[0][2])[0] if messages else 0
-    if pid <= 1:
-        raise HostError(f"the process behind {path} is not visible from here")
-    return pid
-
-
 def _show(unit: str, properties: str) -> str:
     command = ["systemctl", "show", "--value", f"--property={properties}", "--", unit]
     try:
@@ -216,22 +201,10 @@ def _show(unit: str, properties: str) -> str:
         return ""
 
 
-def _strings(path: Path) -> list[str]:
-    return [os.fsdecode(each) for each in path.read_bytes().split(b"\0")[:-1]]
-
-
 def _read(path: str) -> str | None:
     with _errors(f"read {path}"), contextlib.suppress(FileNotFoundError):
         return Path(path).read_bytes().decode(errors="surrogateescape")
     return None
-
-
-def _settings(text: str | None) -> dict[str, Any]:
-    with contextlib.suppress(ValueError):
-        settings = json.loads((text or "").lstrip("\ufeff").strip().encode() or b"{}")
-        if isinstance(settings, dict):
-            return settings
-    raise HostError("Docker's configuration file is not a JSON object, so Docker would not start")
 
 
 @contextlib.contextmanager

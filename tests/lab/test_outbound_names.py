@@ -85,10 +85,12 @@ def test_a_service_adopts_rules_by_name_and_keeps_them_while_the_daemon_restarts
         machines.form("m1")
         lab, cluster = machines.lab, Cluster(machines.lab)
         with outside(lab) as name_server:
+            config = machines.engines["m1"].folder / "daemon.json"
+            config.write_text(json.dumps({**json.loads(config.read_text()), "dns": [name_server]}))
             cluster.network("net", "--policy", "audit")
             machines.docker(
                 "m1", "service", "create", "-d", "--no-resolve-image", "--name", "api",
-                "--network", "net", "--dns", name_server, "--label", "overswarm.outbound=all to any",
+                "--network", "net", "--label", "overswarm.outbound=all to any",
                 "busybox", "sh", "-c", "echo page > /index.html; exec httpd -f -p 8080 -h /",
             )  # fmt: skip
             machines.until("m1", ["service", "ls", "--format", "{{.Replicas}}"], "1/1")

@@ -104,7 +104,14 @@ async def engine(world: World) -> AsyncIterator[Dockerd]:
     async with world.start() as networks, asyncio.TaskGroup() as group:
         with gate.open(networks):
             yield Dockerd(
-                Driver(gate, joining=joining, settled=settled, data_root=data_root, group=group),
+                Driver(
+                    gate,
+                    joining=joining,
+                    settled=settled,
+                    data_root=data_root,
+                    name_servers=None,
+                    group=group,
+                ),
                 networks,
                 started,
             )
@@ -247,7 +254,7 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
     async with engine(world) as dockerd:
         await dockerd.run()
     gate = NetworksGate(lambda: "the swarm is locked")
-    driver = Driver(gate, joining=None, settled=None, data_root=None, group=None)
+    driver = Driver(gate, joining=None, settled=None, data_root=None, name_servers=None, group=None)
     offline = Dockerd(driver, None, [])
     await offline.remove("10.0.1.2")
     pool = {"Pool": "10.0.1.0/24", "Options": {"network": NETWORK}}

@@ -1,0 +1,72 @@
+"""What dockerd's API does not tell: its process, command line and configuration file."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, Final
+
+from swarm.errors import HostError
+
+DEFAULT_CONFIG: Final = "/etc/docker/daemon.json"
+
+_CREDENTIALS: Final = struct.Struct("3i")
+
+
+def answering_process(path: Path, timeout: float) -> int:
+    """Return who answers on a socket. Its owner may be another process, such as systemd."""
+    with socket.socket(socket.AF_UNIX) as client:
+        client.settimeout(timeout)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        client.connect(str(path))
+        client.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
+        _, messages, _, _ = client.recvmsg(1024, socket.CMSG_SPACE(_CREDENTIALS.size))
+    pid: int = _CREDENTIALS.unpack(messages[0][2])[0] if messages else 0
+    if pid <= 1:
+        raise HostError(f"the process behind {path} is not visible from here")
+    return pid
+
+
+def read_strings(path: Path) -> list[str]:
+    """Read the ``cmdline`` or ``environ`` of a process."""
+    return [os.fsdecode(word) for word in path.read_bytes().split(b"\0")[:-1]]
+
+
+def flag_values(argv: Sequence[str], name: str) -> Iterator[str]:
+    for word, following in zip(argv, [*argv[1:], ""], strict=False):
+        key, has_value, value = word.partition("=")
+        if key == f"--{name}":
+            yield value if has_value else following
+
+
+def parse_settings(text: str | None) -> dict[str, Any]:
+    with contextlib.suppress(ValueError):
+        settings = json.loads((text or "").lstrip("\ufeff").strip().encode() or b"{}")
+        if isinstance(settings, dict):
+            return settings
+    raise HostError("Docker's configuration file is not a JSON object, so Docker would not start")
+
+
+def name_servers(proc: Path) -> tuple[str, ...]:
+    """Return the setting ``dns`` of the dockerd with this directory in ``/proc``.
+
+    Raises:
+        HostError, OSError: its configuration cannot be read.
+    """
+    argv = read_strings(proc / "cmdline")
+    servers = [server for value in flag_values(argv, "dns") for server in value.split(",")]
+    if not servers:
+        name = next(flag_values(argv, "config-file"), DEFAULT_CONFIG)
+        path = proc / ("root" if name.startswith("/") else "cwd") / name.lstrip("/")
+        with contextlib.suppress(FileNotFoundError):
+            servers = parse_settings(path.read_text(errors="replace")).get("dns") or []
+    try:
+        return tuple(str(ip_address(str(server).strip())) for server in servers)
+    except (TypeError, ValueError) as error:
+        raise HostError("Docker's setting dns must be a list of IP addresses") from error
