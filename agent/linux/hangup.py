@@ -5,6 +5,9 @@ death by a signal for the crash of a backend. So a process gets its signal only 
 reaped its children. But by then a shell would be running its next command, such as the ``mv``
 after an incomplete dump. Therefore the processes are held with ptrace(2), and each parent
 advances one system call at a time until its children are gone.
+
+If the host forbids ptrace, only a command without children gets the signal. A daemon in a container
+without the host's PID namespace sends none. ``init: true`` makes any remaining orphans harmless.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The rename of Docker's directory is the commit point of the migration. Before it, a repeated command starts over;
 after it, the command continues.
+
+Uninstalling leaves these files in place. If Docker later enters another swarm, the next migration
+renames the saved directory and starts afresh.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from swarm.docker.json_fields import FORMS
 SCENARIOS = load_all()
 STEPS = [step for scenario in SCENARIOS for step in scenario.steps]
 DOCUMENT = Path(__file__).parents[2] / "docs/reference/differences.md"
+COMPOSE_PAGE = DOCUMENT.with_name("compose.md")
 
 NOT_IN_JSON = {
     "Annotations.indices",
@@ -115,6 +116,32 @@ def test_every_key_of_a_stack_file_is_used():
     assert schemas
     files = "\n".join(step.command for step in STEPS if "services:" in step.command)
     assert not set(keys_of(schemas)) - set(re.findall(r"([\w-]+):", files))
+    definitions = [schema["definitions"] for schema in schemas]
+    keys = {
+        key
+        for definition in definitions
+        for part in ("service", "deployment")
+        for key in definition[part]["properties"]
+    }
+    assert not keys - set(re.findall(r"`(\w+)", COMPOSE_PAGE.read_text()))
+
+
+def test_the_manual_says_which_keys_a_deployment_keeps():
+    """The scenario shows what the spec has of each of these two services."""
+    (stack,) = (step.command for step in STEPS if "\n  dropped:\n" in step.command)
+
+    def deployed(service):
+        body = re.search(rf"\n  {service}:\n((?:    .*\n)+)", stack)[1]
+        return set(re.findall(r"(?m)^ {4,6}(\w+):", body)) - {"image", "deploy"}
+
+    def documented(heading, column):
+        section = COMPOSE_PAGE.read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
+        cells = [row.split("|")[column] for row in section.splitlines() if row.startswith("|")]
+        return set(re.findall(r"`(\w+)`", " ".join(cells)))
+
+    assert documented("Ignored", 1) == deployed("dropped")
+    assert deployed("all") - documented("Supported", 2) == {"credential_spec", "isolation"}
+    assert not documented("Supported", 2) & deployed("dropped")
 
 
 def inner_message(field):

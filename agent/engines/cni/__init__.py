@@ -9,6 +9,17 @@
 - ``server``: handles the plugin's requests; ``restarts`` starts Podman's containers that it had to refuse.
 - ``files``: installs the plugin, and writes a configuration for each network; ``service`` keeps these up to date.
 
+Networks go into ``/etc/cni/net.d`` and ``/etc/containers/networks``, or into ``runtimes`` below a
+non-default run directory. The CNI commands:
+
+- ``ADD`` extends the ``prevResult`` of earlier plugins in a chain.
+- ``CHECK`` verifies the interface, its addresses and its routes. The daemon repairs what is
+  missing, so a later check may succeed.
+- ``STATUS`` fails with code 50 while the daemon, its networks or the managers are unavailable, and
+  with 51 if the networks cannot carry traffic.
+- ``GC`` detaches containers whose namespace is gone. It ignores ``cni.dev/valid-attachments``,
+  because several runtimes may share a network.
+
 The user guide is ``docs/networking/podman.md``.
 
 Source: the CNI specification 1.1; netavark ``src/network/plugin.rs`` and ``types.rs``.
