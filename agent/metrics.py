@@ -6,10 +6,12 @@ prometheus_client serves HTTP in its own threads. Each scrape has the event loop
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import TimeoutError as ScrapeTimeoutError
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import structlog
@@ -26,6 +28,7 @@ from agent.member.member import Member
 from agent.member.running import RunningMember
 from agent.session.events import SessionPhase
 from swarm.errors import HostError, NotFoundError
+from swarm.facts import PeerFacts
 from swarm.flows import ALLOWED, AUDITED, REFUSED
 from swarm.job_health import last_success
 from swarm.net.sockets import join_address
@@ -245,6 +248,18 @@ def _flows(flows: FlowRecorder) -> Iterator[Metric]:
     yield _counter("policy_unrecorded_connections", "Connections beyond the limits.", lost)
 
 
+def _encryption(peers: list[PeerFacts]) -> Iterator[Metric]:
+    formats = {(peer.vtep, peer.encryption): 1 for peer in peers}
+    yield _gauge("peer_encryption_info", "1 for the format in use.", formats, "peer", "format")
+    silent = {peer.vtep: peer.encrypted_silent for peer in peers}
+    yield _gauge("peer_encrypted_silent", "Whether encrypted probes get lost.", silent, "peer")
+    errors = {}
+    with contextlib.suppress(FileNotFoundError):  # without CONFIG_XFRM_STATISTICS
+        lines = Path("/proc/thread-self/net/xfrm_stat").read_text(encoding="ascii").splitlines()
+        errors = {cause: int(count) for cause, count in map(str.split, lines)}
+    yield _counter("ipsec_errors", "Packets that the kernel's IPsec dropped.", errors, "cause")
+
+
 async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metric]:
     stats = dataplane.stats()
     found = [
@@ -263,6 +278,7 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
     found += [
         _gauge("peer_silent", "Whether another node does not answer probes.", silent, "peer"),
         _counter("peer_received_bytes", "Bytes in VXLAN from another node.", received, "peer"),
+        *_encryption([peer for peer in peers if peer.encryption]),
     ]
     networks = running.networks
     if networks is None:

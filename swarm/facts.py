@@ -169,6 +169,10 @@ class ProbeFacts:
     device_mtu: int = 0
     heard: bool = False
     drops: tuple[str, ...] = ()
+    encryption: str = ""
+    encrypted_loss: str = ""
+    host_ipsec: str = ""
+    ipsec_conflict: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,6 +226,8 @@ class PeerFacts:
     vtep: str = ""
     silent: bool = False
     received_bytes: int = 0
+    encryption: str = ""
+    encrypted_silent: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -44,6 +44,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} gets no answers from {{ $labels.peer }}"
           description: "Containers on the two hosts cannot reach each other. 'swarm trace' between two of them shows where packets are lost."
+      - alert: OverswarmEncryptedPathCut
+        expr: overswarm_peer_encrypted_silent == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Encrypted packets from {{ $labels.instance }} do not reach {{ $labels.peer }}"
+          description: "Unencrypted ones do. 'swarm doctor' on a manager says what to allow."
+      - alert: OverswarmIpsecErrors
+        expr: rate(overswarm_ipsec_errors_total[5m]) > 0.1 and on (instance) overswarm_peer_encryption_info
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps dropping IPsec packets ({{ $labels.cause }})"
+          description: "They are damaged or replayed, or a key is missing. Run 'swarm doctor' on a manager."
       - alert: OverswarmAgentWithoutManager
         expr: overswarm_session_active == 0
         for: 2m

@@ -99,6 +99,7 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
                 for each in found.results
             ],
             "Cause": list(map(as_json, found.cause)),
+            "Encryption": list(map(as_json, found.encryption)),
         }
         print_objects([fields], form=form)
     else:

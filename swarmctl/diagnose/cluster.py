@@ -15,6 +15,7 @@ from swarm.model import NodeState
 from swarmctl.diagnose.check import Check, Status, failed, note, passed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.confinement import judge_confinement
+from swarmctl.diagnose.encryption import judge_encrypted_paths
 from swarmctl.diagnose.members import judge_managers, judge_nodes
 from swarmctl.diagnose.path import judge_probe
 from swarmctl.diagnose.policy_findings import judge_specs
@@ -70,6 +71,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
         if facts.answers or facts.errors:
             is_tested = facts.probes or name not in {"ports", "tunnels"}
             yield from _or_passed(problems, name, text if is_tested else "no other node was tested")
+    yield from judge_encrypted_paths(facts.probes)
     yield from _judge_fast_path(facts)
     yield from _judge_warnings(facts)
     yield from judge_confinement(facts.answers)

@@ -13,13 +13,16 @@ from swarm.errors import PreconditionError, SwarmError
 from swarm.facts import (
     ConnectQuestion,
     EndpointFacts,
+    ProbeQuestion,
     Question,
+    StatusQuestion,
     Target,
 )
 from swarm.model import NodeAvailability, NodeState
 from swarm.net.sockets import split_target
 from swarmctl.diagnose import echo
-from swarmctl.diagnose.check import Check
+from swarmctl.diagnose.check import Check, first_failure, unknown
+from swarmctl.diagnose.encryption import judge_encrypted_paths
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.trace import trace
 from swarmctl.diagnose.workload import Workload, workload
@@ -79,6 +82,7 @@ class Connectivity:
         skipped: why others were not, by host name.
         broken: why a node lacks its test container, by host name.
         cause: what is wrong with the first connection that failed, hop by hop.
+        encryption: the findings about nodes that share an encrypted network.
     """
 
     nodes: tuple[str, ...]
@@ -86,10 +90,12 @@ class Connectivity:
     broken: Mapping[str, str]
     results: tuple[Result, ...]
     cause: tuple[Check, ...] = ()
+    encryption: tuple[Check, ...] = ()
 
     @property
     def works(self) -> bool:
-        return not self.broken and not any(each.error for each in self.results)
+        has_errors = any(result.error for result in self.results)
+        return not (self.broken or has_errors or first_failure(self.encryption))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +138,7 @@ def check_connectivity(
                 broken[nodes.name(node_id)] = reason
         cases = list(_cases(nodes, containers, outbound or _manager(client)))
         results = _run(nodes, cases, progress)
+        encryption = tuple(_check_encryption(nodes, containers))
         try:
             cause = _find_cause(client, containers, cases, results, progress)
         except SwarmError as error:  # one of the nodes may have died
@@ -143,6 +150,7 @@ def check_connectivity(
         broken=broken,
         results=results,
         cause=cause,
+        encryption=encryption,
     )
 
 
@@ -244,6 +252,25 @@ def _run_once(nodes: Nodes, cases: Iterable[_Case]) -> Iterator[tuple[_Case, Res
         for case, facts in zip(part, answer.connections(len(part)), strict=True):
             error = answer.error or "not tested" if facts is None else facts.error
             yield case, replace(case.result, error=error)
+
+
+def _check_encryption(nodes: Nodes, containers: Workload) -> Iterator[Check]:
+    """Probe the paths of existing encrypted networks; the test's own network is a plain one."""
+    names = {end.vtep: nodes.name(node_id) for node_id, end in containers.endpoints.items()}
+    calls = []
+    for answer in nodes.ask(Question(status=StatusQuestion()), *containers.endpoints):
+        peers = answer.facts.status.peers if answer.facts.status else ()
+        vteps = tuple(peer.vtep for peer in peers if peer.encryption and peer.vtep in names)
+        for start in range(0, len(vteps), MAX_TARGETS):
+            question = ProbeQuestion(vteps=vteps[start : start + MAX_TARGETS])
+            calls.append(nodes.ask(Question(probe=question), answer.node_id))
+    probes = {}
+    for (answer,) in calls:
+        if answer.error:
+            yield unknown("encryption", f"{answer.node} was not tested: {answer.error}")
+        for probe in answer.facts.probes:
+            probes[answer.node, names.get(probe.vtep, probe.vtep)] = probe
+    yield from judge_encrypted_paths(probes)
 
 
 def _find_cause(

@@ -74,6 +74,7 @@ def print_connectivity(found: Connectivity) -> None:
         works = sum(not each.error for each in results)
         status = Status.OK if works == len(results) else Status.FAILED
         click.echo(f"{_mark(status)} {works:>4} of {len(results):<4} {description}")
+    print_checks(found.encryption, fixes=True)
     for kind, untested in ((Status.FAILED, found.broken), (Status.UNKNOWN, found.skipped)):
         for node, reason in untested.items():
             click.echo(f"{_mark(kind)} {printable(node)} was not tested: {printable(reason)}")

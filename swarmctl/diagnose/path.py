@@ -11,6 +11,7 @@ from typing import Final
 
 from swarm.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
 from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
+from swarmctl.diagnose.encryption import judge_encrypted_path
 from swarmctl.diagnose.names import Located, Names
 from swarmctl.diagnose.policy import judge_policy
 
@@ -70,16 +71,25 @@ def judge_path(path: Path) -> Iterator[Check]:
     """Yield a check for each hop."""
     source, target = path.source, path.target
     remote = source.node != target.node
+    # Without a handshake there are no keys, and the encrypted path's hop says why.
+    has_keys = not any(
+        probe and probe.encryption == "pending" for probe in (path.probe, path.probe_back)
+    )
     yield from _judge_agent(path, source.node)
     if path.there is not None:
-        yield from _judge_node(source, target, path.there, path.back, remote=remote)
+        hops = _judge_node(source, target, path.there, path.back, remote=remote)
+        yield from (hop for hop in hops if has_keys or hop.fault != "keys")
     if remote:
         yield from _judge_agent(path, target.node)
         yield from _judge_tunnel(path)
     if path.back is not None:
         for each in _judge_node(target, source, path.back, path.there, remote=remote):
+            if each.fault == "keys" and not has_keys:
+                continue
             if remote or each.name == "interface":  # the router is the same on the same node
                 yield replace(each, name=f"remote {each.name}" if remote else f"other {each.name}")
+    if remote and any(facts and facts.encrypted for facts in (path.there, path.back)):
+        yield from _judge_encrypted_tunnel(path)
     if path.policy is not None:
         yield (verdict := judge_policy(path.policy, source.endpoint.network, path.port))
         if verdict.status is Status.FAILED:
@@ -207,6 +217,16 @@ def _judge_tunnel(path: Path) -> Iterator[Check]:
     ]
 
 
+def _judge_encrypted_tunnel(path: Path) -> Iterator[Check]:
+    """Yield a check for each direction that was probed."""
+    for node, peer, probe, back in (
+        (*path.ends, path.probe, path.probe_back),
+        (*path.ends[::-1], path.probe_back, path.probe),
+    ):
+        if probe is not None and probe.encryption:
+            yield replace(judge_encrypted_path(node, peer, probe, back), name="encrypted path")
+
+
 def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
     """Yield what the probes of ``node`` prove when ``peer`` cannot be asked."""
     if probe.answered:
@@ -309,7 +329,8 @@ def _judge_container(path: Path) -> Check:
         fix = (
             "a firewall rule in one of the containers drops them: look at 'nft list ruleset' there"
         )
-        if path.there is not None and path.there.encrypted:
+        is_probed = all(probe and probe.encryption for probe in (path.probe, path.probe_back))
+        if path.there is not None and path.there.encrypted and not is_probed:
             fix = f"a firewall between the hosts drops ESP, IP protocol 50: allow it. Or {fix}"
         return failed(
             "container",

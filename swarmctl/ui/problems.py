@@ -43,6 +43,8 @@ def _cut_paths(state: Json) -> Iterator[Json]:
         if all(hosts[each]["state"] == "ready" for each in path["hosts"])
     }
     cut = {key: ends for key, ends in paths.items() if state["paths"][key]["state"] == "cut"}
+    for key in [key for key in cut if state["paths"][key].get("only_encrypted")]:
+        yield _cut_encrypted_path(state, key, *cut.pop(key))
     total = Counter(host for ends in paths.values() for host in ends)
     failing = Counter(host for ends in cut.values() for host in ends)
     alone = [host for host, count in failing.items() if count == total[host] > 1]
@@ -78,10 +80,26 @@ def _cut_paths(state: Json) -> Iterator[Json]:
         yield problem | _way_to_trace(state, one, [other])
 
 
-def _way_to_trace(state: Json, host: str, others: Iterable[str]) -> Json:
+def _cut_encrypted_path(state: Json, key: str, one: str, other: str) -> Json:
+    between = f"between {state['hosts'][one]['name']} and {state['hosts'][other]['name']}"
+    return {
+        "id": f"encrypted path {key}",
+        "severity": "bad",
+        "title": f"Encrypted networks are cut {between}",
+        "recovered": f"Encrypted networks work {between} again",
+        "effect": "Their containers can communicate on unencrypted networks only.",
+        "cause": f"A firewall is probably blocking {state['paths'][key]['encryption']}.",
+        "fix": "Run 'swarm doctor' to see what to allow.",
+        "hosts": [one, other],
+    } | _way_to_trace(state, one, [other], encrypted=True)
+
+
+def _way_to_trace(
+    state: Json, host: str, others: Iterable[str], *, encrypted: bool = False
+) -> Json:
     """Return two containers to trace the path between, and the command that does it; nothing if there are none."""
     for other in others:
-        if pair := _connected(state, host, other):
+        if pair := _connected(state, host, other, encrypted=encrypted):
             names = shlex.join(_full_name(state, each) for each in pair)
             return {"trace": pair, "command": f"swarm trace {names}"}
     return {}
@@ -145,13 +163,14 @@ def _full_name(state: Json, container_id: str) -> str:
     return f"{name}.{container['host']}.{container_id}" if is_global else f"{name}.{container_id}"
 
 
-def _connected(state: Json, one: str, other: str) -> list[str]:
+def _connected(state: Json, one: str, other: str, *, encrypted: bool) -> list[str]:
     """Return a container on each of two hosts that are on the same network; none if there are none."""
     first: dict[str, str] = {}
     for container_id, container in state["containers"].items():
         if container["host"] == one and container["state"] == "running":
             for network_id in container["addresses"]:
-                first.setdefault(network_id, container_id)
+                if not encrypted or state["networks"].get(network_id, {}).get("encrypted"):
+                    first.setdefault(network_id, container_id)
     for container_id, container in state["containers"].items():
         if container["host"] == other and container["state"] == "running":
             for network_id in container["addresses"]:

@@ -228,7 +228,15 @@ class Source:
             then, received = self._received.get((node_id, each.vtep), (now, each.received_bytes))
             self._received[node_id, each.vtep] = now, each.received_bytes
             rate = max(each.received_bytes - received, 0) / (now - then) if now > then else 0.0
-            peers.append(PeerReport(address=each.vtep, silent=each.silent, rate=rate))
+            peers.append(
+                PeerReport(
+                    address=each.vtep,
+                    silent=each.silent,
+                    rate=rate,
+                    encryption=each.encryption,
+                    encrypted_silent=each.encrypted_silent,
+                )
+            )
         names = {each.id: each.name for each in facts.containers}
         return NodeReport(containers=names, peers=tuple(peers))
 

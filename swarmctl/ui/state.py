@@ -24,6 +24,7 @@ from swarm.model import (
 from swarm.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarm.scheduler import ClusterState
 from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.encryption import FORMATS
 from swarmctl.ui.service_details import details_of, task_name
 
 Json: TypeAlias = dict[str, Any]
@@ -46,11 +47,15 @@ class PeerReport:
         address: tunnel address of the other node.
         silent: it does not answer probes.
         rate: bytes per second received from it.
+        encryption: the format of encrypted packets; empty without a shared encrypted network.
+        encrypted_silent: it answers only unencrypted probes.
     """
 
     address: str
     silent: bool = False
     rate: float = 0.0
+    encryption: str = ""
+    encrypted_silent: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,9 +240,17 @@ def _paths(nodes: Iterable[Node], reports: Mapping[str, NodeReport]) -> Json:
         # Docker engines do not answer probes.
         answering = all(each in reports and not reports[each].error for each in (one, other))
         if both:
-            found[f"{one} {other}"] = {
+            path = found[f"{one} {other}"] = {
                 "hosts": [one, other],
                 "state": "cut" if any(each.silent for each in both) and answering else "open",
                 "rate": round(sum(each.rate for each in both)),
             }
+            if encryption := max(peer.encryption for peer in both):
+                path["encryption"] = FORMATS.get(encryption, encryption)
+            if (
+                path["state"] == "open"
+                and answering
+                and any(peer.encrypted_silent for peer in both)
+            ):
+                path.update(state="cut", only_encrypted=True)
     return found

@@ -123,6 +123,14 @@ async def test_the_page_says_first_what_is_wrong_and_traces_it(browser: Browser)
     assert source.traced == [("c1", "c2")]
     assert page.url.endswith("#select=c1&select=c2"), "the address can be shared"
     await page.keyboard.press("Escape")
+    paths = {
+        key: path | {"encryption": "ESP in UDP"} for key, path in source.state["paths"].items()
+    }
+    paths["h2 h3"]["only_encrypted"] = True
+    await source.change(paths=paths)
+    await expect(page.locator("#paths")).to_contain_text("no encrypted packets arrive")
+    await page.locator('button[data-id="h1"]').click()
+    await expect(page.locator(".facts")).to_contain_text("ESP in UDP with h2, h3")
     await source.change(problems=[], paths={})
     await expect(page.locator("h1")).to_have_text("All is well")
 

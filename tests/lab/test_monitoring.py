@@ -133,3 +133,29 @@ def test_a_job_is_overdue_when_its_time_stays_in_the_past(tmp_path: Path) -> Non
     path = tmp_path / "rules.yml"
     path.write_text(json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": [case]}))
     subprocess.run(["promtool", "test", "rules", path], check=True)
+
+
+def test_lasting_ipsec_errors_alert_on_nodes_with_encrypted_networks(tmp_path: Path) -> None:
+    errors, peer = 'overswarm_ipsec_errors_total{instance="%s"}', 'overswarm_peer_%s{instance="%s"}'
+    series = {
+        errors % "broken": "0+60x20",
+        errors % "rebooted": "0 900+0x20",
+        errors % "vpn-only": "0+60x20",
+        peer % ("encryption_info", "broken"): "1+0x20",
+        peer % ("encryption_info", "rebooted"): "1+0x20",
+        peer % ("encrypted_silent", "broken"): "1+0x20",
+    }
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {
+                "expr": 'count by (instance) (ALERTS{alertstate="firing"})',
+                "eval_time": "15m",
+                "exp_samples": [{"labels": '{instance="broken"}', "value": 2}],
+            }
+        ],
+    }
+    path = tmp_path / "rules.yml"
+    path.write_text(json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": [case]}))
+    subprocess.run(["promtool", "test", "rules", path], check=True)

@@ -58,8 +58,8 @@ function cables(model, view, paths, boxes) {
       line = `M${a.x} ${a.bottom}V${y - r}q0 ${r} ${r} ${r}H${b.x - r}q${r} 0 ${r} ${-r}V${b.bottom}`
     }
     markup.push(html`<path class="${kind}" ${thickness} d="${line}"/>`)
-    if (cut) markup.push(cross(x, y, 17), html`<text class="failing" x="${x}" y="${y + 36}">No packets arrive</text><text class="failing" x="${x}" y="${y + 52}">${since}</text>`)
-    else markup.push(html`<text x="${x}" y="${y - 7}">${label}</text>`)
+    if (cut) markup.push(cross(x, y, 17), html`<text class="failing" x="${x}" y="${y + 36}">${path.only_encrypted ? 'Encryption fails' : 'No packets arrive'}</text><text class="failing" x="${x}" y="${y + 52}">${since}</text>`)
+    else markup.push(html`<text x="${x}" y="${y - 7}">${label}</text>${path.encryption && html`<text x="${x}" y="${y + 18}">${path.encryption.split(' (')[0]}</text>`}`)
   }
   return { markup, depth: depth ? 34 * depth + 20 : 0 }
 }

@@ -71,7 +71,7 @@ function drawPaths(model) {
   const order = (a, b) => (b.state === 'cut') - (a.state === 'cut') || (b.rate ?? 0) - (a.rate ?? 0)
   put($('paths'), model.paths.filter(each => each.state === 'cut' || each.rate).sort(order).slice(0, 6).map(path => {
     const [a, b] = path.hosts.map(id => model.host.get(id)?.name ?? id)
-    return path.state === 'cut' ? html`<li>${icon('bad')}<span>${a} – ${b}</span><span class="bad">no packets arrive</span></li>`
+    return path.state === 'cut' ? html`<li>${icon('bad')}<span>${a} – ${b}</span><span class="bad">no ${path.only_encrypted && 'encrypted '}packets arrive</span></li>`
       : html`<li><span>${a} – ${b}</span><span class="soft">${rate(path.rate)}</span></li>`
   }).join(''))
 }

@@ -83,6 +83,14 @@ function traffic(model) {
     <p class="axis"><span>${clock(model.time - seconds, { hour: '2-digit', minute: '2-digit' })}</span><span>now ${rate(samples.at(-1))}</span></p>`
 }
 
+// Each format that a host uses on encrypted networks, with its peers.
+function encryption(model, id) {
+  const paths = model.paths.filter(path => path.encryption && path.hosts.includes(id))
+  const peer = path => model.host.get(path.hosts.find(other => other !== id))?.name
+  return [...groupBy(paths, path => path.encryption)].map(([format, same]) =>
+    `${format} with ${same.length > 5 ? plural(same.length, 'host') : same.map(peer).join(', ')}`)
+}
+
 function selected(model, id) {
   if (id === FINDINGS) return html`<section><h2>Findings <span class="right"><button class="button" data-clear="">Close</button></span></h2>${model.findings.map(finding)}</section>`
   const object = model.find(id)
@@ -97,7 +105,8 @@ function selected(model, id) {
     party: () => [],
     host: () => [
       fact('Address', object.address), fact('Role', object.role), fact('State', object.state !== 'ready' ? html`<b class="bad">${object.state}</b>` : object.state),
-      fact('Zone', object.zone), fact('Message', object.message), object.rate > 0 && fact('Traffic', rate(object.rate)), fact('Note', object.note)],
+      fact('Zone', object.zone), fact('Message', object.message), object.rate > 0 && fact('Traffic', rate(object.rate)), fact('Note', object.note),
+      encryption(model, id).map(text => fact('Encryption', text))],
   }[model.kind(id)]()
   const containers = object.containers ?? []
   return html`<section><h2>${object.name} <span class="soft">${model.where(id)}</span><span class="right"><button class="button" data-clear="">Close</button></span></h2>

@@ -29,7 +29,15 @@ def member_with(gossip: Gossip | None) -> Any:
     """Return a stand-in for Member, in a cluster only if there is gossip."""
 
     async def peers() -> tuple[PeerFacts, ...]:
-        return (PeerFacts(vtep="192.0.2.2", silent=True, received_bytes=9),)
+        return (
+            PeerFacts(
+                vtep="192.0.2.2",
+                silent=True,
+                received_bytes=9,
+                encryption="esp",
+                encrypted_silent=True,
+            ),
+        )
 
     async def cluster_status() -> ClusterStatus:
         return ClusterStatus(
@@ -111,6 +119,8 @@ async def test_metrics_of_a_member() -> None:
     assert found["overswarm_node_lifecycle"][("active",)] == 1
     assert found["overswarm_session_active"] == {(): 1.0}
     assert found["overswarm_peer_silent"] == {("192.0.2.2",): 1.0}
+    assert found["overswarm_peer_encrypted_silent"] == {("192.0.2.2",): 1.0}
+    assert found["overswarm_peer_encryption_info"] == {("esp", "192.0.2.2"): 1.0}
     assert found["overswarm_cluster_node_ready"] == {("m1",): 1.0, ("w1",): 0.0}
     assert found["overswarm_cluster_managers_reachable"] == {(): 2.0}
     assert found["overswarm_service_tasks_wanted"] == {("web",): 3.0}

@@ -122,6 +122,14 @@ DIFFERENCE = DifferenceFacts(kind="neighbour", text="something")
         ({"back": replace(PATH.back, differences=(DIFFERENCE,))}, "neighbour", "on w2"),
         ({"there": replace(PATH.there, vtep="")}, "stale", "does not know"),
         ({"there": replace(PATH.there, vtep="192.0.2.7")}, "stale", "192.0.2.7"),
+        (
+            {
+                "there": replace(PATH.there, encrypted=True),
+                "probe": replace(PROBE, encryption="pending"),
+            },
+            "handshake",
+            "from w1 to w2",
+        ),
         ({"probe": SILENT, "probe_back": SILENT}, "blocked", "nor in the other direction"),
         (
             {"probe": SILENT, "probe_back": replace(SILENT, heard=True)},

@@ -187,6 +187,18 @@ def test_a_path_that_fails_in_one_direction_is_cut() -> None:
     assert problem["command"] == "swarm trace web.1.t1 web.2.t2"
 
 
+def test_a_cut_encrypted_path_is_traced_on_an_encrypted_network() -> None:
+    peer = PeerReport(address="192.0.2.2", encryption="esp", encrypted_silent=True)
+    reports = _reports() | {"w2": NodeReport(peers=(peer,))}
+    state = _state(_task("t1", W1, 1), _task("t2", W2, 2), reports=reports)
+    (problem,) = state["problems"]
+    assert problem["title"] == "Encrypted networks are cut between w1 and w2"
+    assert "ESP (IP protocol 50)" in problem["cause"]
+    assert "trace" not in problem
+    state["networks"]["blue"]["encrypted"] = True
+    assert find_problems(state, 0)[0]["trace"] == ["t1", "t2"]
+
+
 def test_a_host_that_reaches_no_other_one_is_one_problem() -> None:
     tasks = _task("t1", W1, 1), _task("t2", W2, 2)
     state = _state(*tasks, reports=_reports(w2_w1=True, w2_m1=True))

@@ -1,0 +1,112 @@
+"""Findings about the encrypted paths between nodes, from their probes. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Final
+
+from swarm.facts import ProbeFacts
+from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
+
+NAME: Final = "encryption"
+_PROTOCOL_50: Final = "ESP (IP protocol 50)"
+FORMATS: Final = {
+    "esp-in-udp": "ESP in UDP",
+    "pending": "ESP in UDP",
+    "esp": _PROTOCOL_50,
+    "upgrading": _PROTOCOL_50,
+}
+_OPEN_PORT: Final = (
+    "let all UDP packets to the data path port (4789 by default) pass {}, not only VXLAN or "
+    "decrypted ones; or set 'esp-in-udp = false' in daemon.toml and allow IP protocol 50"
+)
+
+
+def judge_encrypted_paths(probes: Mapping[tuple[str, str], ProbeFacts]) -> Iterator[Check]:
+    """Yield each kind of problem once for each receiver, or else the formats in use."""
+    problems: dict[tuple[str, str, str], list[Check]] = {}
+    formats: dict[frozenset[str], str] = {}
+    for (node, peer), probe in sorted(probes.items()):
+        if not probe.encryption:
+            continue
+        check = judge_encrypted_path(node, peer, probe, probes.get((peer, node)))
+        if check.status is Status.OK:
+            formats[frozenset((node, peer))] = _format(probe)
+        else:
+            problems.setdefault((peer, check.fault, probe.encryption), []).append(check)
+    for first, *others in problems.values():
+        more = f" (and likewise from {len(others)} more)" if others else ""
+        yield replace(first, text=first.text + more)
+    if formats and not problems:
+        counts = ", ".join(
+            f"{name} between {count} pair{'s' * (count != 1)} of nodes"
+            for name, count in sorted(Counter(formats.values()).items())
+        )
+        yield passed(NAME, f"full-size encrypted packets pass: {counts}")
+
+
+def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts | None) -> Check:
+    """Return whether encrypted packets from a node arrive; ``back`` is the peer's own probe."""
+    way, between = f"from {node} to {peer}", f"between {node} and {peer}"
+    if probe.ipsec_conflict:
+        return failed(
+            NAME,
+            f"the host's own IPsec policy '{probe.host_ipsec}' competes with that of encrypted "
+            f"networks {way}",
+            f"on {node}, give that policy a priority above 0; see 'ip xfrm policy'",
+            "host-ipsec",
+        )
+    if probe.encryption == "pending":
+        return failed(
+            NAME,
+            f"no encrypted packets are sent {way}: the handshake of ESP in UDP gets no answer",
+            f"if the daemon on {peer} is running, {_OPEN_PORT.format(between)}",
+            "handshake",
+        )
+    if not probe.answered:
+        return unknown(NAME, f"{_format(probe)} {way} was not tested: probes get no answer")
+    if probe.encrypted_loss == "large":
+        return failed(
+            NAME,
+            f"small encrypted packets pass {way}, but full-size ones get lost",
+            f"let IP fragments pass {between}, or create the network with a lower "
+            "com.docker.network.driver.mtu",
+            "mtu",
+        )
+    if probe.encrypted_loss:
+        return _judge_loss(node, peer, probe, back or ProbeFacts())
+    if probe.encryption == "upgrading":
+        return warning(
+            NAME,
+            f"{_PROTOCOL_50} is still in use {way}, and will stop at the next reboot: the "
+            "handshake of ESP in UDP gets no answer",
+            _OPEN_PORT.format(between),
+            "handshake",
+        )
+    return passed(NAME, f"full-size packets pass {way} as {_format(probe)}")
+
+
+def _judge_loss(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts) -> Check:
+    way = f"from {node} to {peer}"
+    text = f"{_format(probe)} {way} gets lost, although unencrypted packets pass"
+    fix = f"allow IP protocol 50 {way}, on both hosts and in the firewalls between them"
+    if probe.encryption == "esp-in-udp":
+        fix = _OPEN_PORT.format(way)
+    for host, rules in ((peer, back.drops), (node, probe.drops)):
+        if rules:
+            return failed(NAME, f"{text}: on {host}, {rules[0]} drops it", fix, "esp-blocked")
+    if probe.host_ipsec:
+        return failed(
+            NAME,
+            f"{text}; it is sent through the host's own IPsec policy '{probe.host_ipsec}'",
+            f"let that policy cover all protocols and ports on both hosts, and {fix}",
+            "host-ipsec",
+        )
+    fix += f". If it does arrive, /proc/net/xfrm_stat on {peer} shows why it is rejected"
+    return failed(NAME, text, fix, "esp-blocked")
+
+
+def _format(probe: ProbeFacts) -> str:
+    return FORMATS.get(probe.encryption, probe.encryption)
