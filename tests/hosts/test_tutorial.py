@@ -1,0 +1,104 @@
+"""The tutorial's commands, taken from the page, print what the page shows.
+
+The hosts cannot reach the internet, so the example uses the equivalents of its public images.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from support.application import images
+from support.application.registry import ADDRESS, PASSWORD, USER, Registry
+from support.releases import PROJECT
+from support.systemd_hosts import booted_hosts
+from support.waiting import eventually
+
+PAGE = (PROJECT / "docs/start/tutorial.md").read_text()
+STEPS = re.findall(r"(?m)^(\w+)\$ (.*)\n((?:(?!\w+\$ |```).*\n)*)", PAGE)
+"""Host, command and output. Where the page shows no output, the command only has to succeed."""
+
+REPEATABLE = ("docker node ls", "docker stack services", "curl", "swarm flows")
+USE_LAB_IMAGES = rf"""
+sed -Ei 's,image: (traefik|postgres),image: {ADDRESS}/public/\1,' stack.yml
+sed -i 's,^FROM ,FROM {ADDRESS}/public/,; /^RUN pip/d' web/Dockerfile
+"""
+
+
+class Reader:
+    """Types the page's commands, with the lab's addresses and credentials."""
+
+    def __init__(self, hosts):
+        self.hosts = {host.name: host for host in hosts}
+        self.shell_state = dict.fromkeys(self.hosts, "")
+        self.placeholders = {"192.0.2.10": hosts[0].address, "registry.example.com": ADDRESS}
+
+    def type(self, host, command):
+        for placeholder, value in self.placeholders.items():
+            command = command.replace(placeholder, value)
+        if command.startswith("docker login"):
+            command = f"echo {PASSWORD} | {command} --username {USER} --password-stdin"
+        output = self.hosts[host].run(self.shell_state[host] + command)
+        if command.startswith(("cd ", "export ")):
+            self.shell_state[host] += f"{command}\n"
+        if command == "cd shop":
+            self.type(host, USE_LAB_IMAGES)
+        if token := re.search(r"SWMTKN-1-\S+", output):
+            self.placeholders["SWMTKN-1-..."] = token[0]
+        output = output.replace(f"{ADDRESS}/public/", "")
+        for placeholder, value in self.placeholders.items():
+            output = output.replace(value, placeholder)
+        return output
+
+    def follow(self, host, command, shown):
+        if command.startswith(REPEATABLE):
+            eventually(
+                lambda: comparable(self.type(host, f"{command} || echo failed")),
+                comparable(shown),
+                seconds=180,
+            )
+        else:
+            output = self.type(host, command)
+            assert not shown or comparable(output) == comparable(shown), command
+
+
+def comparable(output):
+    """Return the words of an output, without IDs and the engine's version."""
+    return re.sub(r"\b([a-z0-9]{25}|[a-z0-9]{12}|[\d.]+\+dfsg\d)\b", "*", output).split()
+
+
+@pytest.fixture
+def reader(package, host_image, tmp_path):
+    with (
+        booted_hosts("tut", ("m1", "w1", "w2"), host_image, tmp_path) as hosts,
+        Registry(hosts[0]._lab) as registry,
+    ):
+        registry.publish("public/traefik:v3.7", images.traefik())
+        registry.publish("public/postgres:17-alpine", images.postgres())
+        registry.publish("public/python:3.13-alpine", images.web("1"))
+        settings = json.dumps({"insecure-registries": [ADDRESS]}).encode()
+        for host in hosts:
+            host.run("cat > /etc/docker/daemon.json; systemctl reload docker", settings)
+            host.run(f"cat > {package.name}", package.read_bytes())
+        hosts[0].run("cat > /usr/bin/docker", Path(shutil.which("docker")).read_bytes())
+        yield Reader(hosts)
+
+
+@pytest.mark.lab
+@pytest.mark.long
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+@pytest.mark.xdist_group("package")
+def test_the_tutorial_works_as_written(reader):
+    assert len(STEPS) == PAGE.count("$ ") > 0
+    for step in STEPS:
+        reader.follow(*step)
+
+
+def test_the_excerpt_is_from_the_example():
+    (excerpt,) = re.findall(r"(?s)```yaml\n(.*?)```", PAGE)
+    remaining = iter((images.EXAMPLE / "stack.yml").read_text().splitlines())
+    assert [line for line in excerpt.splitlines() if line not in remaining] == []
