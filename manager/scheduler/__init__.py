@@ -8,6 +8,7 @@ gRPC API (``manager.rpc.scheduler``).
 - ``planner``: which slots a service has, and what happens to each; ``plan`` and ``slots`` are its data;
 - ``restarts``, ``updates``: restart policies and rolling updates; ``rebalance``: which slots to move;
 - ``runs``: the runs of a scheduled job; ``drain``: what a drain would do;
+- ``clock_steps``: corrects stored times after the clock was set back;
 - ``starts``: when a task may start; ``volumes``: why it waits for its data;
 - ``nodes``, ``capacity``: which node gets a task, and why none does.
 

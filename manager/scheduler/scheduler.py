@@ -14,6 +14,7 @@ from manager.clock import Clock
 from manager.cluster.changes import BATCH_SIZE, ChangeFeed, transact_in_batches
 from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, is_live
+from manager.scheduler import clock_steps
 from manager.scheduler.executor import (
     hand_over,
     is_waiting,
@@ -59,6 +60,8 @@ class Scheduler:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._now = clock.wall
+        self._latest: int | None = None
+        """No stored event is later than this; None if that is not known."""
         self._due: dict[str, dict[int | None, int]] = {}
         """By service: when to plan each slot, or all of them (None)."""
         self._caches: dict[str, _Cache] = {}
@@ -71,6 +74,7 @@ class Scheduler:
         while True:
             found = await changes.next(self._seconds_left())
             started = loop.time()
+            await self._follow_clock()
             if found is None:
                 self._plan_all()
             else:
@@ -91,7 +95,27 @@ class Scheduler:
 
     # When to plan
 
+    async def _follow_clock(self) -> None:
+        now, latest = self._now(), self._latest
+        if latest is not None and latest <= now + clock_steps.TOLERANCE:
+            self._latest = max(latest, now)
+            return
+        self._latest = None
+        self._caches = {service_id: _Cache() for service_id in self._caches}
+        self._plan_all()
+        try:
+            if ahead := clock_steps.ahead_of(self._store.view, now):
+                log.warning("scheduler.clock_set_back", objects=len(ahead))
+                await transact_in_batches(self._store, ahead, clock_steps.correct)
+            self._latest = now
+        except InvariantError:
+            raise
+        except SwarmError as error:
+            log.warning("scheduler.failed", detail=str(error))
+
     def _seconds_left(self) -> float | None:
+        if self._latest is None:
+            return RETRY_PAUSE / SECOND
         if not self._due:
             return None
         first = min(min(times.values()) for times in self._due.values())

@@ -74,6 +74,7 @@ class World:
 
     def __init__(self, seed, *, nodes=3, history=5, checker=Checker):
         self.rng = random.Random(seed)
+        self.offset = 0  # of the wall clock
         self.clock = VirtualClock()
         self.loop = VirtualLoop(self.clock)
         self.store = Store(clock_ns=self.now)
@@ -95,7 +96,7 @@ class World:
         self.restart_duties()
 
     def now(self):
-        return EPOCH + self.clock.now * MS
+        return EPOCH + self.offset + self.clock.now * MS
 
     def run(self, seconds):
         self.clock.run(int(seconds * 1000))
