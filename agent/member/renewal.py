@@ -43,6 +43,9 @@ DEMAND_DELAY: Final = 0.5
 FILE_CHECK: Final = 30.0
 """Seconds between checks of the files that the manager process renews."""
 
+CLOCK_CHECK: Final = 60.0
+"""Seconds between looks at the wall clock, which jumps when it is set or the host resumes."""
+
 FAST_FILE_CHECK: Final = 0.5
 FAST_FILE_CHECKS: Final = 40
 """The same, and how often, when the manager process is expected to renew them."""
@@ -73,6 +76,14 @@ class RenewalSchedule:
     def failed(self, now: float) -> None:
         """Try again after 5 s, 10 s, 20 s ... at most an hour."""
         self.at = now + self._backoff.failed()
+
+
+async def wait_until(event: asyncio.Event, at: float) -> None:
+    """Wait for an event or a wall-clock time. Setting the clock back does not prolong the wait."""
+    left = max(at - time.time(), 0.0)
+    while left >= 0 and not event.is_set():
+        await wait_for(event, min(left, CLOCK_CHECK))
+        left = min(left - CLOCK_CHECK, at - time.time())
 
 
 class CertificateRenewer:
@@ -135,9 +146,9 @@ class CertificateRenewer:
             if follows_files:
                 delay = FAST_FILE_CHECK if self._fast_checks else FILE_CHECK
                 self._fast_checks = max(self._fast_checks - 1, 0)
+                await wait_for(self._wake, delay)
             else:
-                delay = max(self._schedule.at - time.time(), 0.0)
-            await wait_for(self._wake, delay)
+                await wait_until(self._wake, self._schedule.at)
             if self._wake.is_set():
                 self._wake.clear()
                 if self._offered_root:
