@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
 from agent.diagnostics.connections import Place, connect
+from agent.diagnostics.disks import engine_disks
 from agent.diagnostics.listeners import listeners
 from agent.dns.names import fold
 from agent.flows import FlowRecorder
@@ -186,17 +187,19 @@ class Answers:
     # -- the node ----------------------------------------------------------------------------
 
     async def _node(self) -> NodeFacts:
+        disks = await engine_disks(self._member.engine.last)
         member, running = self._member, self._member.running
         state_dir = member.settings.state_dir  # may not exist outside a swarm
         disk = shutil.disk_usage(next(filter(Path.exists, (state_dir, *state_dir.parents))))
         facts = NodeFacts(
-            hostname=member.settings.hostname,
+            hostname=member.settings.node_name,
             version=version(),
             kernel=platform.release(),
             time=time.time_ns(),
             error=member.error,
             disk_free=disk.free,
             disk_size=disk.total,
+            engine_disks=disks,
             unconfined={
                 container.spec.name: container.spec.labels.get("com.docker.swarm.service.name", "")
                 for container in self._runtime.list()

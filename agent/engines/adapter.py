@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agent.engines.detect import EngineVersion, Event
+from agent.engines.facts import data_paths
 from agent.engines.userns import IdMap
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import PreconditionError
@@ -55,6 +56,7 @@ class Adapter(ABC):
         self.version = version
         self.path = api.path
         self.root = Path("/")
+        self._data_paths: tuple[str, ...] = ()
         self._pulls: WeakValueDictionary[tuple[str, str], _Pull] = WeakValueDictionary()
 
     @abstractmethod
@@ -78,6 +80,11 @@ class Adapter(ABC):
     async def has_interrupted(self, finished_at: float) -> bool:
         """Return whether a container has ended with the host or the engine, and not by itself."""
         return finished_at < time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+
+    async def data_paths(self) -> tuple[str, ...]:
+        """Return the directories of images, containers and volumes, as the engine sees them."""
+        self._data_paths = self._data_paths or data_paths(await self.api.call("GET", "/info"))
+        return self._data_paths
 
     async def is_in_swarm_mode(self) -> bool:
         return False

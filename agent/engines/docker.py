@@ -17,7 +17,7 @@ import structlog
 
 from agent.engines.adapter import Adapter, Podman
 from agent.engines.detect import TASK_LABEL, EngineVersion, Event
-from agent.engines.facts import engine_facts
+from agent.engines.facts import data_paths, engine_facts
 from agent.engines.plugin import NAME
 from agent.engines.userns import IdMap, id_maps
 from agent.networks.attachment import MAX_ALIASES, MAX_NAME
@@ -122,6 +122,7 @@ class Docker(Adapter):
         info = await self.api.call("GET", "/info")
         facts = engine_facts(info, await self.api.call("GET", "/plugins") or ())
         self._data_root = str(info.get("DockerRootDir") or "")
+        self._data_paths = data_paths(info)
         self.keeps_containers = bool(info.get("LiveRestoreEnabled"))
         return facts
 
