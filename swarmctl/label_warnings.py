@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from swarm import addressing
+from swarm import addressing, client_lists
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError
@@ -73,7 +73,8 @@ def _correction(key: str, value: str, meant: Label, place: Place | None) -> str:
 
 def _why_idle(label: Label, key: str, spec: specs_pb2.ServiceSpec) -> str:
     labels = spec.annotations.labels
-    if addressing.is_publish_key(key) and not spec.endpoint.ports:
+    is_for_ports = addressing.is_publish_key(key) or label.key == client_lists.CLIENTS
+    if is_for_ports and not spec.endpoint.ports:
         return "the service publishes no port"
     if label.for_scheduler and SCHEDULER_LABEL in labels:
         return "the service has an external scheduler"

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from swarm import addressing
+from swarm import addressing, client_lists
 from swarm.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP
 from swarmctl.cli.options import option, repeatable
 from swarmctl.cli.ports import Port, matches_target, service_ports
@@ -85,6 +85,8 @@ def edit_ports(spec: Json, added: Sequence[str], removed: Sequence[str]) -> None
             _change_labels(spec, {_label(port): ",".join(addresses)})
     for port in new:
         port.pop("Addresses", None)
+    if removed:
+        _drop_unused_lists(spec, ports, new)
     if ports or had_ports:
         spec.setdefault("EndpointSpec", {})["Ports"] = ports
 
@@ -110,10 +112,28 @@ def published_on(labels: Mapping[str, str], port: Mapping[str, Any]) -> list[str
     return [addressing.show_prefix(each) for each in settings.prefixes_of(*_number(port))]
 
 
+def clients_of(labels: Mapping[str, str], port: Mapping[str, Any]) -> list[str] | None:
+    """Return the client list of a port of a service's spec; None if it admits everyone."""
+    clients = client_lists.clients_of(labels, *_number(port))
+    return None if clients is None else list(map(addressing.show_prefix, clients))
+
+
 def _drop_unused_labels(spec: Json, ports: Sequence[Port]) -> None:
     used = {key for port in ports for key in (PUBLISH, _label(port), _label(port).split("/")[0])}
     unused = set(filter(addressing.is_publish_key, spec.get("Labels") or ())) - used
     _change_labels(spec, dict.fromkeys(unused, ""))
+
+
+def _drop_unused_lists(spec: Json, ports: Sequence[Port], new: Sequence[Port]) -> None:
+    """Remove the client lists of removed ports, unless a new port may have been meant to get them.
+
+    The managers then refuse the update, instead of opening a port that has only been renumbered.
+    """
+    labels = spec.get("Labels") or {}
+    if all(client_lists.key_of(labels, *_number(port)) for port in new):
+        used = {key for port in ports for key in client_lists.keys_for(*_number(port))}
+        lists = {key for key, value in labels.items() if client_lists.is_setting(key, value)}
+        _change_labels(spec, dict.fromkeys(lists - used - {client_lists.CLIENTS}, ""))
 
 
 def _merged(ports: Sequence[Port]) -> list[Port]:

@@ -10,6 +10,7 @@ import click
 
 from swarm.errors import NotFoundError
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.client_flags import client_options
 from swarmctl.cli.device_flags import device_options
 from swarmctl.cli.help import SectionedCommand
 from swarmctl.cli.image_hint import looks_like_image
@@ -45,7 +46,7 @@ _HEADINGS: Final = {
     "Health and restarts": "health-* no-healthcheck restart-*",
     "Updates and rollbacks": "update-* rollback-*",
     "Jobs": "schedule* max-concurrent",
-    "Security": "allow* outbound* user group* read-only cap-* privileged",
+    "Security": "clients* allow* outbound* user group* read-only cap-* privileged",
 }
 
 
@@ -59,6 +60,7 @@ def _options(*, for_update: bool) -> list[Any]:
         *_collection_options(for_update=for_update),
         *label_options(),
         *device_options(for_update=for_update),
+        *client_options(for_update=for_update),
         *policy_options(for_update=for_update),
         *addressing_options(for_update=for_update),
         *(

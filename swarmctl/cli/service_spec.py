@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 
 from swarm.contract import PROCESS_KIND
+from swarmctl.cli.client_flags import edit_clients
 from swarmctl.cli.device_flags import edit_devices
 from swarmctl.cli.inputs import env_file
 from swarmctl.cli.label_flags import edit_labels
@@ -113,6 +114,8 @@ class _Editor:
             name = collection.names.split()[-1]
             added, removed = self._flags[name + suffix], self._flags.get(f"{name}-rm", ())
             given = name + suffix if added else f"{name}-rm"
+            if collection.path == PORTS:
+                edit_clients(self._spec, self._flags)
             try:
                 if (added or removed) and collection.path == PORTS:
                     edit_ports(self._spec, added, removed)

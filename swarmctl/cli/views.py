@@ -225,10 +225,10 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
 
 
 def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[Row]:
-    """Add ``Addresses`` to those ports of a service or its tasks that are published on some addresses only."""
-    spec = service["Spec"]
-    if any(key.startswith("overswarm.publish") for key in spec.get("Labels") or ()):
-        from swarmctl.cli.service_addressing import published_on  # slow to import
+    """Add ``Addresses`` and ``Clients`` to the ports of a service or its tasks that have such limits."""
+    spec, families = service["Spec"], ("overswarm.publish", "overswarm.clients")
+    if any(key.startswith(families) for key in spec.get("Labels") or ()):
+        from swarmctl.cli.service_addressing import clients_of, published_on  # slow to import
 
         chosen = {
             (each["Protocol"], each.get("PublishedPort"))
@@ -239,6 +239,8 @@ def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[R
             in_spec = port if is_chosen else {**port, "PublishedPort": 0}
             if addresses := published_on(spec["Labels"], in_spec):
                 port["Addresses"] = addresses
+            if (clients := clients_of(spec["Labels"], in_spec)) is not None:
+                port["Clients"] = clients
     return ports
 
 
@@ -321,6 +323,14 @@ def _print_pretty(service: Row, network_name: Callable[[str], str]) -> None:
             ("Published", show_ports(ports, "ingress")),
             ("Client address", show_source_address(endpoint["SourceAddress"])),
             ("Published on hosts", show_ports(ports, "host")),
+            *(
+                (
+                    f"Clients of {port.get('PublishedPort', 0)}/{port['Protocol']}",
+                    ", ".join(port["Clients"]) or "none",
+                )
+                for port in ports
+                if "Clients" in port
+            ),
         ]
     )
 

@@ -27,6 +27,7 @@ from swarm.facts import (
 from swarmctl.diagnose import delivery
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import Check, first_failure, passed
+from swarmctl.diagnose.client_lists import explain_refusal, from_outside
 from swarmctl.diagnose.names import Located, Names, describe, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.path import Path, judge_outside, judge_path
@@ -66,7 +67,7 @@ def trace(
 
     Args:
         client: of this host's daemon. On a worker, only this node is asked.
-        source: name, id or address of a container.
+        source: name, id or address of a container, or the address of a published port's client.
         target: the same, or that of a service, or anything outside.
         port: TCP port that must accept connections; 0 for none.
         progress: called with a description before each step.
@@ -90,7 +91,11 @@ def trace(
             if first_failure(hops) is None:
                 hops += _follow(nodes, names, port, progress)
     if len(hops) == 2 and not nodes.limit:  # the target was not found, or is outside
-        hops[1] = explain(hops[1], names, port, client.services())
+        services = client.services()
+        refusal = explain_refusal(hops[1], names, port, services, nodes.all)
+        hops[1] = explain(refusal, names, port, services)
+    elif _is_address(source) and not names.sources and not nodes.limit:
+        hops = from_outside(names, port, client.services(), nodes.all) or hops
     return Trace(source=source, target=target, port=port, hops=tuple(hops))
 
 

@@ -9,7 +9,8 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from swarm import policy
+from swarm import client_lists, model, policy
+from swarm.api import codec
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.errors import InvalidArgumentError
@@ -164,13 +165,21 @@ class Specs:
 
     def of_service(self, name: str) -> Iterator[Finding]:
         spec, subject = self.services[name], _Subject(SERVICE, name)
-        yield from subject.invalid(
-            _errors(policy.check_labels, spec.annotations.labels, Place.SERVICE)
-        )
+        errors = _errors(policy.check_labels, spec.annotations.labels, Place.SERVICE)
+        yield from subject.invalid(dict.fromkeys((*errors, *self._client_list_errors(spec))))
         if mode := spec.WhichOneof("mode"):
             yield from subject.invalid(mode_errors(spec.annotations.labels, mode))
         yield from subject.ignored(ignored_service_labels(spec))
         yield from self.rules_of_service(name)
+
+    def _client_list_errors(self, spec: ServiceSpec) -> Iterator[str]:
+        labels = spec.annotations.labels
+        if any(key.startswith(client_lists.CLIENTS) for key in labels):
+            targets = {config.target for config in (*spec.task.networks, *spec.networks)}
+            networks = (self._by_id.get(target, self.networks.get(target)) for target in targets)
+            drivers = {network.driver_config.name for network in networks if network is not None}
+            ports = [codec.decode(model.PortConfig, port) for port in spec.endpoint.ports]
+            yield from client_lists.errors(labels, ports, drivers | (targets & {"host"}))
 
     def rules_of_network(self, name: str) -> Iterator[Finding]:
         """Yield the findings about a network's rules for standalone containers and prefixes."""
@@ -205,7 +214,8 @@ class Specs:
             )
             yield from self._unmatched(subject, name, rules, _stack(spec), networks)
         if set(modes.values()) - {Mode.OPEN}:
-            yield from _published(subject, spec.endpoint.ports, rules, restricted=ALLOW in labels)
+            unlisted = [port for port in spec.endpoint.ports if not _has_client_list(labels, port)]
+            yield from _published(subject, unlisted, rules, restricted=ALLOW in labels)
         yield from _wrong_ports(subject, spec.endpoint.ports, rules)
 
     def networks_of(self, service: str) -> list[str]:
@@ -339,9 +349,16 @@ def _published(
             Fault.PUBLISHED,
             f"{subject.name} publishes port {listed}, which the network's policy does not cover",
             "whoever reaches the published address can connect without a rule. If that is"
-            f" intended, add the rule '{exposed[0]} from any'",
+            f" intended, add the rule '{exposed[0]} from any'; if not, list its clients in the"
+            f" label {client_lists.CLIENTS}.PORT",
             is_problem=restricted,
         )
+
+
+def _has_client_list(labels: Mapping[str, str], port: PortConfig) -> bool:
+    number = port.published_port or port.target_port
+    clients = client_lists.clients_of(labels, number, _ports(port, number).protocol)
+    return clients is not None and all(prefix.prefixlen for prefix in clients)
 
 
 def _only_confirms(rules: Sequence[Rule], ports: Iterable[PortConfig]) -> bool:

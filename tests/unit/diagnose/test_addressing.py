@@ -8,10 +8,12 @@ from swarm import model
 from swarm.facts import EndpointFacts
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import failed
+from swarmctl.diagnose.client_lists import explain_refusal
 from swarmctl.diagnose.names import Located, Names, judge_target
 
 PORTS = (model.PortConfig(target_port=80, published_port=8080),)
 LABELS = {"overswarm.address.2": "10.0.1.12", "overswarm.publish": "10.1.0.0/16"}
+LABELS["overswarm.clients.8080"] = "10.1.0.1, 10.1.0.2"
 SERVICE = model.Service(
     spec=model.ServiceSpec(
         annotations=model.Annotations(name="shop_db", labels=LABELS),
@@ -53,3 +55,20 @@ def test_the_tasks_of_a_service_may_share_a_name(other, fault):
     targets = [located("2", "shop_db"), located("3", other)]
     names = Names(source="c", target="db", sources=[located("1", "")], targets=targets)
     assert judge_target(names).fault == fault
+
+
+@pytest.mark.parametrize(
+    ("node_id", "target", "text"),
+    [
+        ("1", "10.1.0.1", "only if their bridge is listed"),
+        ("2", "10.1.0.1", "unexplained"),
+        ("3", "10.1.0.1", "does not admit 10.1.0.3"),
+        ("3", "192.0.2.9", "unexplained"),
+    ],
+)
+def test_a_container_is_a_client_with_the_address_of_its_node(node_id, target, text):
+    nodes = [model.Node(id=n, status=model.NodeStatus(addr=f"10.1.0.{n}")) for n in "123"]
+    source = Located(node="w", node_id=node_id, endpoint=EndpointFacts())
+    names = Names(source="c", target=target, sources=[source])
+    check = failed("outside", "unexplained", "", "outside")
+    assert text in explain_refusal(check, names, 8080, [SERVICE], nodes).text

@@ -63,6 +63,20 @@ def test_sound_settings_have_no_findings(server):
     assert found(server) == []
 
 
+@pytest.mark.parametrize(
+    ("port", "clients", "faults"),
+    [
+        (8080, "10.0.0.0/8", []),
+        (8080, "10.0.0.0/8, ::/0", ["published-port"]),
+        (8080, "10.0.0.1/8", ["invalid"]),
+        (80, "10.0.0.0/8", ["invalid", "published-port"]),
+    ],
+)
+def test_a_client_list_covers_its_published_port(port, clients, faults):
+    web = service("web", ports=[(8080, 80)], labels={f"overswarm.clients.{port}": clients})
+    assert [finding.fault for finding in found(web)] == faults
+
+
 def test_the_advice_for_a_published_port_brings_no_other_finding():
     def findings(rules):
         return found(service("shop_web", rules, ("front", "back"), ports=[(8080, 80)]))

@@ -1,0 +1,99 @@
+"""What the client lists of published ports mean for a trace. Pure."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import ip_address
+from typing import Final
+
+from swarm import client_lists
+from swarm.client_lists import CLIENTS
+from swarm.ip import IPAddress
+from swarm.model import Node, Service
+from swarmctl.diagnose.check import Check, failed, passed, unknown
+from swarmctl.diagnose.names import Names
+
+FAULT: Final = "unlisted-client"
+
+
+def from_outside(
+    names: Names, port: int, services: Iterable[Service], nodes: Sequence[Node]
+) -> list[Check]:
+    """Return the hops from an address that no container has to a port with a client list.
+
+    The target is a service or a node. The result is empty if this is another kind of trace.
+    """
+    client = _address(names.source)
+    if client is None or names.sources:
+        return []
+    node = _node_at(names, nodes)
+    meant = [service for service in services if node or _name(service) == names.target]
+    if not (verdicts := list(_judge(meant, port, client))):
+        return []
+    if node is not None and node.status.addr == str(client):
+        verdicts = [passed("clients", "a node's own processes may use all of its ports")]
+    return [
+        passed("source", f"no container has {client}, so it counts as a client outside the swarm"),
+        *verdicts,
+        unknown("path", f"not tested: no packet can be sent from {client}"),
+    ]
+
+
+def explain_refusal(
+    check: Check, names: Names, port: int, services: Iterable[Service], nodes: Sequence[Node]
+) -> Check:
+    """Return why a node's port does not answer a container, if its list is why; else ``check``."""
+    node = _node_at(names, nodes)
+    if check.fault != "outside" or not port or node is None:
+        return check
+    # Containers are masqueraded on the way to other nodes only.
+    others = {other.id: other.status.addr for other in nodes if other is not node}
+    client = _address(others.get(names.sources[0].node_id, ""))
+    return next((verdict for verdict in _judge(services, port, client) if verdict.fault), check)
+
+
+def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -> Iterator[Check]:
+    """Yield a check for each list of a port, or of all for 0. None is a container on that node."""
+    for service in services:
+        name, labels = _name(service), service.spec.annotations.labels
+        for port, in_labels in client_lists.named_ports(service.endpoint):
+            key = client_lists.key_of(labels, *in_labels)
+            if not key or number not in {0, port.published_port}:
+                continue
+            clients = client_lists.clients_of(labels, *in_labels)
+            subject = f"port {port.published_port}/{in_labels[1]} of service {name}"
+            listed = f"{key}: {client_lists.show(clients)}"
+            if clients is None or (client and client_lists.admits(clients, client)):
+                yield passed("clients", f"{subject} admits {client} ({listed})")
+            elif client is None:
+                text = f"{subject} admits containers only if their bridge is listed ({listed})"
+                yield failed("clients", text, f"connect to {name} on one of its networks", FAULT)
+            else:
+                selector = in_labels[0] if key == CLIENTS else key.removeprefix(f"{CLIENTS}.")
+                yield failed(
+                    "clients",
+                    f"{subject} does not admit {client} ({listed})",
+                    f"run 'swarm service update --clients-add {selector}={client} {name}'",
+                    FAULT,
+                )
+
+
+def _node_at(names: Names, nodes: Iterable[Node]) -> Node | None:
+    targets = {names.target, *(names.resolved.addresses if names.resolved else ())}
+    for node in nodes:
+        if node.status.addr in targets or (
+            node.description and node.description.hostname in targets
+        ):
+            return node
+    return None
+
+
+def _name(service: Service) -> str:
+    return service.spec.annotations.name
+
+
+def _address(text: str) -> IPAddress | None:
+    with contextlib.suppress(ValueError):
+        return ip_address(text)
+    return None
