@@ -36,6 +36,10 @@ case $* in
       copy "$here$file" "$file"
     done < $home/FILES
     rm -rf $home.old
+    # Under SELinux, copies inherit their directory's label, with which systemd cannot run the daemon.
+    if command -v restorecon >/dev/null; then
+      xargs restorecon -RF $home < $home/FILES || echo "warning: run 'restorecon -R $home' if the daemon does not start" >&2
+    fi
     create_group
     $finish
     ;;
