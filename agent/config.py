@@ -44,6 +44,7 @@ class Options:
     outbound_pool: IPv4Network | None = None
     outbound_pool6: IPv6Network | None = None
     fast_path: bool = True
+    esp_in_udp: bool = True
     service_exec: bool = True
     allow_devices: tuple[str, ...] = ()
     allow_privileged: bool = False

@@ -34,7 +34,9 @@ from agent.diagnostics.listener import listen
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN
+from agent.keeper.handover import ESP
 from agent.keeper.keeper import SocketKeeper
+from agent.keeper.kept_socket import KeptSocket
 from agent.linux.descriptors import allow_many
 from agent.member.addressing import follow_host
 from agent.member.member import Member
@@ -100,7 +102,8 @@ async def serve(
     settings = replace(
         options, state_dir=state_dir, run_dir=run_dir, hostname=hostname, engine=engine
     )
-    member = Member(settings, dns=dns, runtime=runtime)
+    esp_socket = KeptSocket(keeper, ESP, run_dir)
+    member = Member(settings, dns=dns, runtime=runtime, esp_socket=esp_socket)
     containers = Containers(runtime, member)
     api = ApiServer(
         run_dir / DAEMON_SOCKET,
@@ -134,6 +137,7 @@ async def serve(
             group.create_task(redirect.run())
         else:
             redirect.undo()
+        esp_socket.take_over()
         group.create_task(keeper.run())
         group.create_task(dns.run())
         group.create_task(member.run(follow_host, partial(listen, Answers(member, runtime))))

@@ -98,6 +98,9 @@ RETRY_AFTER_KEY: Final = "overswarm-retry-after"
 
 # Labels and driver options
 
+WORN_KEY_LABEL: Final = "overswarm.worn-key"
+"""Engine label of a node that asks for a key rotation: the Lamport time of the IPsec key in use."""
+
 ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
 """Engine label of a node whose container engine is down: since when, and what to do."""
 ENGINE_PROBLEM_PREFIX: Final = "the container engine at "

@@ -296,8 +296,7 @@ class LocalService:
         if running is None or running.networks is None or running.dataplane is None:
             return response
         for network in running.networks.local.in_use():
-            path_mtu = await running.dataplane.default_mtu(encrypted=network.overlay.encrypted)
-            mtu = min(network.overlay.mtu or path_mtu, path_mtu)
+            mtu = await running.dataplane.default_mtu(network.overlay)
             traffic = await running.networks.local.counters(network.id)
             response.networks.append(convert.network(network, mtu, traffic))
         return response

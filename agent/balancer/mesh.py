@@ -169,6 +169,7 @@ class RoutingMesh:
             endpoint_ip=str(ingress.addresses[0]),
             endpoint_mac=names.vxlan_mac(self._vtep, ingress.vni),
             tunnel_endpoint_ip=str(self._vtep),
+            esp_in_udp=ingress.network.encrypted and self._dataplane.esp_in_udp,
         )
         return ingress.network.id, key, record.encode()
 

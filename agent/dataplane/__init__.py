@@ -26,6 +26,7 @@ container. There is no bridge: each container has a host route, so there is no p
 - ``reconciler`` (routers and local endpoints), ``remote`` and ``takeover`` run in the thread of
   ``worker``. ``repair`` checks what other programs may have changed, together
   with the tables of :mod:`agent.nft`. ``paths`` probes the paths to other nodes, and ``mtu`` derives the MTU.
+  ``key_exchange`` negotiates the associations of ESP inside UDP (``plan.esp_link``).
 - ``plan``: kernel objects as values (``objects``), those that a network needs (``wanted``, with ``firewall``, ``multicast``
   and ``gateways``), and the ``planner``. ``examination`` and ``delivery`` explain where packets are lost.
   ``roll_call`` is the packet that tells an absent agent from a dead host.

@@ -14,6 +14,7 @@ from agent.dataplane import remote, takeover
 from agent.dataplane.drivers import drops
 from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.kernel import preflight
+from agent.dataplane.key_exchange import KeyExchange
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, IpsecKey, LocalEndpoint
 from agent.dataplane.names import HOST_SCOPE
 from agent.dataplane.paths import Paths
@@ -21,6 +22,7 @@ from agent.dataplane.plan.objects import Sysctl
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.worker import Worker
+from agent.keeper.kept_socket import KeptSocket
 from agent.nft import Table
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST, ContainerNetns, Place
@@ -61,6 +63,7 @@ class Dataplane:
             detached. They are already forgotten.
         routes_changed: called in the event loop when the host reaches a subnet that it did not reach before.
         problem_changed: called in the event loop when ``problem`` has changed.
+        esp_socket: keeps encrypted networks receiving while no data plane runs.
 
     Attributes:
         problem: why no network can work on this node, with the remedy; empty if nothing is wrong.
@@ -73,6 +76,7 @@ class Dataplane:
         gone: Callable[[tuple[str, ...]], None] = lambda _: None,
         routes_changed: Callable[[], None] = lambda: None,
         problem_changed: Callable[[], None] = lambda: None,
+        esp_socket: KeptSocket | None = None,
     ) -> None:
         self._settings = settings
         self._problem_changed = problem_changed
@@ -85,6 +89,8 @@ class Dataplane:
         self.check, self.run_in = self._repairs.check, self._worker.run_in
         self.probe_paths, self.examine_tunnels, self.peers = paths.probe, paths.examine, paths.peers
         self.answering = paths.answering
+        self._key_exchange = KeyExchange(settings, self._worker, esp_socket)
+        self.esp_in_udp = settings.esp_in_udp
         self._attach_seconds = 0.0
         self.problem = ""
 
@@ -97,6 +103,11 @@ class Dataplane:
     def fast_path(self) -> str:
         """``on``, or ``off:`` and the reason; empty while the data plane is not running."""
         return self._worker.kernel.fast_path_status if self._worker.reconciler else ""
+
+    @property
+    def worn_key(self) -> int | None:
+        """The lamport time of an IPsec key that has carried so many packets that it must rotate."""
+        return self._worker.reconciler.encryption.worn_key if self._worker.reconciler else None
 
     @property
     def intact_networks(self) -> set[str]:
@@ -128,6 +139,7 @@ class Dataplane:
     set_routes = _in_worker(Reconciler.set_routes)
     examine_path = _in_worker(Reconciler.examine_path)
     default_mtu = _in_part(lambda node: node.underlay.default_mtu)
+    encryption_formats = _in_part(lambda node: node.encryption.formats)
     outbound_addresses = _in_part(lambda node: node.outbound.addresses)
     set_members = _in_part(lambda node: node.senders.set_members)
     disable_forwarding = _in_part(lambda node: node.forwarding.disable)
@@ -148,13 +160,16 @@ class Dataplane:
                 await self.run_in(HOST, drops.stop)
                 await self._call(lambda node: node.routes.read())
                 await self._call(lambda node: node.underlay.has_changed())
+                await self._key_exchange.start()
                 self._ready.set()
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._repairs.run())
                     group.create_task(self._paths.run())
+                    group.create_task(self._key_exchange.run())
             finally:
                 self._ready.clear()
                 self._paths.close()
+                self._key_exchange.close()
 
     async def ready(self) -> None:
         """Wait until calls are served."""
@@ -256,4 +271,5 @@ class Dataplane:
         self._repairs.watchers.clear()  # they would restore what is removed
         async with self._paths.paused():
             await self._call(Reconciler.destroy)
+        await self._key_exchange.follow_socket()
         log.info("dataplane.destroyed")

@@ -251,6 +251,8 @@ class RemoteEndpoint:
         prefixlen: prefix length of its subnet.
         mac: MAC of the container's interface.
         vtep: the node's tunnel address.
+        esp_in_udp: whether that node announces ESP inside UDP.
+        stale: on encrypted networks, whether gossip has lost the agent that announced it.
     """
 
     network_id: str
@@ -258,6 +260,8 @@ class RemoteEndpoint:
     prefixlen: int
     mac: str
     vtep: IPAddress
+    esp_in_udp: bool = False
+    stale: bool = False
 
     def __post_init__(self) -> None:
         _check_mac(self.mac)
@@ -292,6 +296,7 @@ class DataplaneSettings:
             that this host has no route to.
         outbound_pool6: the same for IPv6. None: a unique local /64.
         fast_path: whether established connections may take the fast path (:mod:`agent.fastpath`).
+        esp_in_udp: whether to use ESP inside UDP with nodes that announce it, or only Docker's format.
     """
 
     vtep: IPAddress
@@ -304,6 +309,7 @@ class DataplaneSettings:
     outbound_pool: IPv4Network | None = None
     outbound_pool6: IPv6Network | None = None
     fast_path: bool = False
+    esp_in_udp: bool = True
     state_dir: Path | None = None
 
     def __post_init__(self) -> None:

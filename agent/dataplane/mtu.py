@@ -10,6 +10,9 @@ VXLAN_OVERHEAD: Final = {4: 50, 6: 70}
 ESP_OVERHEAD: Final = 26
 """Bytes: ESP header 8, IV 8, trailer 2, ICV 8 (transport mode, AES-GCM, 64-bit ICV)."""
 
+ESP_IN_UDP_EXTRA: Final = 16
+"""Bytes more than that: a second UDP header, and the other half of a 128-bit ICV."""
+
 ETHERNET_MTU: Final = 1500
 """What Docker's engines assume of every underlay."""
 

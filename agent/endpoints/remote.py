@@ -11,6 +11,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from agent.dataplane import OverlayNetwork, RemoteEndpoint
 from agent.dataplane.names import vxlan_mac
@@ -99,6 +100,8 @@ class RemoteEndpoints:
         if endpoint is not None and key not in self._stale:
             with self._track(endpoint.ip):
                 self._stale.add(key)
+                if self.network.encrypted:  # its host may return with another format
+                    self.by_key[key] = replace(endpoint, stale=True)
                 self._keys[endpoint.ip].sort(key=self._stale.__contains__)
 
     def is_stale(self, key: str) -> bool:
@@ -129,6 +132,7 @@ class RemoteEndpoints:
                 prefixlen=interface.network.prefixlen,
                 mac=record.endpoint_mac,
                 vtep=ipaddress.ip_address(record.tunnel_endpoint_ip),
+                esp_in_udp=record.esp_in_udp,
             )
             endpoint.check(self.network, self._vtep)
         except InvalidArgumentError as error:

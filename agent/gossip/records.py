@@ -128,12 +128,14 @@ class PeerRecord:
         endpoint_ip: with prefix length.
         tunnel_endpoint_ip: data path address of the endpoint's host.
         owner: None in the records of engines and of release 0.1.0.
+        esp_in_udp: the host uses this format with all others that announce it.
     """
 
     endpoint_ip: str
     endpoint_mac: str
     tunnel_endpoint_ip: str
     owner: Owner | None = None
+    esp_in_udp: bool = False
 
     def encode(self) -> bytes:
         owner = self.owner
@@ -141,6 +143,7 @@ class PeerRecord:
             endpoint_ip=self.endpoint_ip,
             endpoint_mac=self.endpoint_mac,
             tunnel_endpoint_ip=self.tunnel_endpoint_ip,
+            esp_in_udp=self.esp_in_udp,
             owner=None
             if owner is None
             else peer_pb2.Owner(
@@ -206,6 +209,7 @@ def decode_peer_untrusted(value: bytes) -> PeerRecord:
         endpoint_mac=message.endpoint_mac.lower(),
         tunnel_endpoint_ip=_required_address(message.tunnel_endpoint_ip),
         owner=_owner(message.owner) if message.HasField("owner") else None,
+        esp_in_udp=message.esp_in_udp,
     )
 
 

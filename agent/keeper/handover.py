@@ -20,7 +20,8 @@ DNS: Final = "dns"
 API: Final = "api"
 PORT: Final = "port"
 GUARD: Final = "guard"
-KINDS: Final = (DNS, API, PORT, GUARD)
+ESP: Final = "esp"
+KINDS: Final = (DNS, API, ESP, PORT, GUARD)
 
 CONTROL_SOCKET: Final = "dns.sock"  # where release 0.3.0 looks for it
 TIMEOUT: Final = 10.0

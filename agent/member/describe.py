@@ -9,7 +9,13 @@ from datetime import UTC, datetime
 from typing import Final
 
 from agent.engines.host import HostEngine
-from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL, PROCESS_KIND, RUNTIME_PLUGIN
+from swarm.contract import (
+    AGENT_VERSION_LABEL,
+    ENGINE_PROBLEM_LABEL,
+    PROCESS_KIND,
+    RUNTIME_PLUGIN,
+    WORN_KEY_LABEL,
+)
 from swarm.devices import DEVICES, PRIVILEGED
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, certificates_untrusted, tls_info
@@ -66,6 +72,7 @@ def describe(
     facts: NodeDescription,
     routes: str,
     offer: Mapping[str, str],
+    worn_key: int | None = None,
 ) -> NodeDescription:
     """Describe this node. The result changes only with the issuer of the certificate, the hardware, the engine or the routes.
 
@@ -76,6 +83,7 @@ def describe(
         facts: what that engine says; see :mod:`agent.member.engine`.
         routes: the subnets that the host reaches; see :mod:`swarm.routes`.
         offer: the labels for its devices and privileges, which the engine's own labels cannot replace.
+        worn_key: the lamport time of an IPsec key that the managers should rotate early.
 
     Raises:
         CertificateError: the certificate was not issued under the trusted roots.
@@ -98,6 +106,7 @@ def describe(
                 **{k: v for k, v in engine.labels.items() if k not in {DEVICES, PRIVILEGED}},
                 **offer,
                 **({ENGINE_PROBLEM_LABEL: problem} if problem else {}),
+                **({} if worn_key is None else {WORN_KEY_LABEL: str(worn_key)}),
                 ROUTES_LABEL: routes,
                 FEATURES_LABEL: SUPPORTED,
                 AGENT_VERSION_LABEL: version(),

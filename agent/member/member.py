@@ -16,6 +16,7 @@ from agent.dns.service import DnsService
 from agent.engines.cni.files import RuntimeFiles
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
+from agent.keeper.kept_socket import KeptSocket
 from agent.member import backup
 from agent.member.address import Addresses
 from agent.member.certificate import is_manager, load_credentials
@@ -114,7 +115,14 @@ class Member:
         changes: of the membership, and of what runs.
     """
 
-    def __init__(self, settings: Options, *, dns: DnsService, runtime: Runtime) -> None:
+    def __init__(
+        self,
+        settings: Options,
+        *,
+        dns: DnsService,
+        runtime: Runtime,
+        esp_socket: KeptSocket | None = None,
+    ) -> None:
         self.settings = settings
         self.info: MemberInfo | None = None
         self.manager: ManagerProcess | None = None
@@ -122,6 +130,7 @@ class Member:
         self.ready = asyncio.Event()
         self._companions: Sequence[Companion] = ()
         self._dns = dns
+        self._esp_socket = esp_socket
         self._runtime = runtime
         self.engine = HostEngine(settings.engine)
         self._plugins = Plugins(
@@ -375,6 +384,8 @@ class Member:
                 await remove_dataplane(self.settings.run_dir, vtep)
             except SwarmError as error:
                 log.warning("dataplane.destroy.failed", reason=str(error))
+        if self._esp_socket is not None:
+            self._esp_socket.keep(None)
         await self._plugins.withdraw()
         self.info = None
         self.changes.notify()
@@ -561,6 +572,7 @@ class Member:
             self.info,
             credentials,
             dns=self._dns,
+            esp_socket=self._esp_socket,
             runtime=self._runtime,
             plugins=self._plugins,
             install=self._install,

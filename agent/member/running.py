@@ -20,6 +20,7 @@ from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
 from agent.gossip import Gossip
+from agent.keeper.kept_socket import KeptSocket
 from agent.member.certificate import expiry_problem, is_manager, load_credentials
 from agent.member.describe import describe
 from agent.member.engine import EngineWatcher
@@ -88,6 +89,7 @@ class RunningMember:
         install: stores a renewed certificate and follows a change of role.
         changes: is notified after each event of the session, when a part has started or failed, and when ``problem`` changes.
         address_problem: returns which of its addresses the host has lost, if any.
+        esp_socket: holds the socket of encrypted networks between two data planes.
         accepted: on the first run after init or join, resolved once a manager has accepted this node and
             networks and gossip run. Until then every failure is final.
 
@@ -108,6 +110,7 @@ class RunningMember:
         install: Callable[[Credentials], Awaitable[None]],
         changes: Changes,
         address_problem: Callable[[], str] = str,
+        esp_socket: KeptSocket | None = None,
         accepted: asyncio.Future[None] | None = None,
     ) -> None:
         rng = random.SystemRandom()
@@ -116,6 +119,7 @@ class RunningMember:
         self._state_dir = StateDirectory(settings.state_dir)
         self._run_dir = RunDirectory(settings.run_dir)
         self._dns = dns
+        self._esp_socket = esp_socket
         self._runtime = runtime
         self._plugins = plugins
         self._accepted = accepted
@@ -158,6 +162,7 @@ class RunningMember:
                 facts=self._engine.facts,
                 routes=self._routes,
                 offer=self._devices.labels,
+                worn_key=self.dataplane.worn_key if self.dataplane else None,
             ),
             on_event=self._on_event,
             problem=lambda: self.problem,
@@ -320,6 +325,7 @@ class RunningMember:
             run_dir=run_dir,
             state_dir=self._settings.state_dir,
             fast_path=self._settings.fast_path,
+            esp_in_udp=self._settings.esp_in_udp,
         )
         settings = replace(
             settings,
@@ -331,6 +337,7 @@ class RunningMember:
             gone=self._endpoints_gone,
             routes_changed=self._routes_changed,
             problem_changed=self._changes.notify,
+            esp_socket=self._esp_socket,
         )
         self._dns.dataplane = dataplane
         group.create_task(dataplane.run())

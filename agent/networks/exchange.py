@@ -92,7 +92,9 @@ class EndpointExchange:
 
     def publish_location(self, attachment: Attachment) -> None:
         """Publish where an endpoint is, so that other nodes can already send packets to it."""
-        for key, record in peer_records(attachment, self._vtep).items():
+        network = self._networks.get(attachment.network_id)
+        in_udp = network is not None and network.overlay.encrypted and self._dataplane.esp_in_udp
+        for key, record in peer_records(attachment, self._vtep, esp_in_udp=in_udp).items():
             self.put(PEER_TABLE, attachment.network_id, key, record.encode())
 
     def publish(self, attachment: Attachment) -> None:

@@ -38,7 +38,9 @@ def addresses_by_key(attachment: Attachment) -> dict[str, str]:
     return dict(zip((endpoint_id, second_key), attachment.addresses, strict=False))
 
 
-def peer_records(attachment: Attachment, vtep: IPAddress) -> dict[str, PeerRecord]:
+def peer_records(
+    attachment: Attachment, vtep: IPAddress, *, esp_in_udp: bool = False
+) -> dict[str, PeerRecord]:
     """Return the records that say where an endpoint is, by key."""
     owner = owner_of(attachment)
     return {
@@ -47,6 +49,7 @@ def peer_records(attachment: Attachment, vtep: IPAddress) -> dict[str, PeerRecor
             endpoint_mac=attachment.mac,
             tunnel_endpoint_ip=str(vtep),
             owner=owner,
+            esp_in_udp=esp_in_udp,
         )
         for key, address in addresses_by_key(attachment).items()
     }

@@ -9,17 +9,19 @@ Source: SwarmKit ``manager/keymanager``.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
 from manager.store import Transaction
-from swarm.contract import KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM
-from swarm.model import Cluster, EncryptionKey
+from swarm.contract import IPSEC_KEYS, KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM, WORN_KEY_LABEL
+from swarm.model import Cluster, EncryptionKey, Node
 
 KEY_BYTES: Final = 16
 ROTATION_PERIOD: Final = timedelta(hours=12)
+WORN_KEY_PERIOD: Final = timedelta(minutes=5)
+"""The shortest period that nodes can ask for. No link carries 2^32 packets in that time."""
 GENERATION_PAUSE: Final = timedelta(seconds=10)
 """Minimum time between two rotations: every node must have a key before others encrypt with it."""
 
@@ -53,6 +55,15 @@ def has_exposed_keys(cluster: Cluster) -> bool:
     oldest = min((key.lamport_time for key in cluster.network_bootstrap_keys), default=0)
     exposed = cluster.exposed_key_clock
     return exposed > 0 and oldest < exposed + len(KEY_SUBSYSTEMS)
+
+
+def has_worn_key(cluster: Cluster, nodes: Iterable[Node]) -> bool:
+    """Return whether a node reports that the IPsec key in use is running out of sequence numbers."""
+    keys = cluster.network_bootstrap_keys
+    times = sorted(key.lamport_time for key in keys if key.subsystem == IPSEC_KEYS)
+    in_use = set(map(str, times[1:2]))
+    engines = (node.description.engine for node in nodes if node.description)
+    return any(engine.labels.get(WORN_KEY_LABEL) in in_use for engine in engines if engine)
 
 
 def next_keys(

@@ -17,12 +17,14 @@ import structlog
 from manager.cluster.changes import ChangeFeed
 from manager.cluster.network_keys import (
     GENERATION_PAUSE,
+    WORN_KEY_PERIOD,
     has_exposed_keys,
+    has_worn_key,
     rotate_network_keys,
 )
 from manager.process.leadership import transact_until_successful
 from manager.store import Store
-from swarm.model import Cluster
+from swarm.model import Cluster, Node
 
 MAX_FILE: Final = 4096
 MAX_SLEEP: Final = 3600.0
@@ -78,14 +80,17 @@ async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:
     """Rotate the keys every ``period`` seconds, on the leader, until cancelled.
 
     While a removed node knows a key that is still accepted, they are rotated as fast as the nodes can follow.
+    They also rotate early before a link in Docker's format reaches its packet limit.
     """
-    changes = ChangeFeed(store, Cluster)
+    changes = ChangeFeed(store, Cluster, Node)
     while True:
         cluster = store.view.clusters.only()
         lamport = cluster.encryption_key_lamport_clock
         age.record(lamport)
         exposed = has_exposed_keys(cluster)
         left = age.seconds_left(GENERATION_PAUSE.total_seconds() if exposed else period)
+        if worn := has_worn_key(cluster, store.view.nodes.all()):
+            left = min(left, age.seconds_left(WORN_KEY_PERIOD.total_seconds()))
         if left > 0:
             await changes.next(min(left, MAX_SLEEP))
             continue
@@ -93,4 +98,4 @@ async def rotate_keys(store: Store, age: KeyAge, period: float) -> None:
             store,
             lambda tx, lamport=lamport: rotate_network_keys(tx, lamport),  # type: ignore[misc]
         )
-        log.info("network_keys.rotated", exposed=exposed)
+        log.info("network_keys.rotated", exposed=exposed, worn=worn)

@@ -51,6 +51,7 @@ _UNIT: Final = "swarm.service"
 )
 @option("--outbound-pool6", "IPv6 addresses for containers' outbound interfaces", metavar="CIDR")
 @flag("--fast-path/--no-fast-path", "Carry established connections on the fast path", default=True)
+@flag("--esp-in-udp/--no-esp-in-udp", "Send encrypted traffic on the data path port", default=True)
 @flag("--service-exec/--no-service-exec", "Accept 'swarm service exec' for its tasks", default=True)
 @repeatable("--allow-devices", "Device, directory or pattern below /dev that tasks may use", "PATH")
 @flag("--allow-privileged/--no-allow-privileged", "Run privileged tasks")

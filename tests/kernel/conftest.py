@@ -7,9 +7,13 @@ which runs all that were selected; the others read their outcome from its report
 
 from __future__ import annotations
 
+import compileall
 import contextlib
 import gc
+import inspect
 import os
+import shutil
+import subprocess
 import sys
 import xml.etree.ElementTree as ET
 from collections.abc import Iterator
@@ -18,6 +22,7 @@ from typing import Any
 
 import pytest
 from kernel import machine
+from support import releases
 from support.labs import ForkingLab
 from support.namespaces import child
 from support.namespaces.world import Child, Node, World, network_of
@@ -25,7 +30,7 @@ from support.namespaces.world import Child, Node, World, network_of
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 3000
 """Seconds after which a guest counts as hung."""
-LAST = ("test_demo", "test_engine")
+LAST = ("test_esp_daemons", "test_demo", "test_engine")
 """These start gRPC's threads in pytest, which the other tests fork."""
 REAL_TIME = ("half_migrated",)
 """These have their timeouts and heartbeat period for the real clock."""
@@ -38,6 +43,7 @@ class GuestItem(pytest.Item):
     """A test function that runs in the guest, with all its parameters."""
 
     line = 0
+    needs_release = False
 
     def runtest(self) -> None:
         """Take the outcome from the guest's report, and boot the guest first if nobody has."""
@@ -71,8 +77,12 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
         return None
     item = GuestItem.from_parent(collector, name=name)
     item.line = obj.__code__.co_firstlineno
+    item.needs_release = "previous_release" in inspect.signature(obj).parameters
     item.add_marker(pytest.mark.kernel)
     item.add_marker(pytest.mark.long)
+    marks = (*getattr(obj, "pytestmark", ()), *collector.iter_markers())
+    if any(mark.name == "release" for mark in marks):
+        item.add_marker(pytest.mark.release)
     return [item]
 
 
@@ -93,6 +103,10 @@ def _boot(session: pytest.Session) -> Results:
     items.sort(key=lambda item: (item.path.stem in LAST, item.path, item.line))
     factory: Any = session.config._tmp_path_factory  # type: ignore[attr-defined]  # public as a fixture
     share = factory.mktemp("guest")
+    if any(item.needs_release for item in items):  # building it in the guest takes minutes
+        source = releases.Release.extract(releases.LAST, share / "release").source
+        compileall.compile_dir(source, quiet=2)
+        shutil.make_archive(str(source), "tar", source)
     result = machine.run(
         [
             sys.executable,
@@ -230,3 +244,11 @@ def nodes(world: World, watching: None) -> Any:
 def network() -> Any:
     """The maker of network records."""
     return network_of
+
+
+@pytest.fixture
+def previous_release(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
+    """The latest release, which was prepared outside the guest."""
+    source = tmp_path_factory.mktemp("release")
+    subprocess.run(["tar", "-xf", "/run/out/release.tar", "-C", source], check=True)
+    return releases.Release(releases.LAST, source)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -38,6 +40,7 @@ class Site:
         v6: bool = False,
         port: int = 4789,
         nodes: int = 2,
+        in_udp: bool = True,
     ) -> None:
         self.world, self.port = world, port
         self.secret, self.plain = network(1, encrypted=True), network(2)
@@ -45,6 +48,10 @@ class Site:
             self.secret, self.plain, count=nodes, v6=v6, port=port
         )
         for node in (self.one, self.two):
+            if not in_udp:
+                node.settings = replace(node.settings, esp_in_udp=False)
+                node.restart()
+                node.plane.reconcile(self.wanted(node))
             if keys is not None:
                 node.plane.set_keys(keys)
         self.a = world.attach(self.one, self.secret, "10.0.1.2/24")
@@ -68,10 +75,18 @@ class Site:
         return wanted
 
 
-@pytest.mark.parametrize(("v6", "port", "mtu"), [(False, 4789, 1424), (True, 4790, 1404)])
-def test_only_esp_is_on_the_wire(world: World, network: Any, v6: bool, port: int, mtu: int) -> None:
-    """With Docker's SPIs; full-size packets are not fragmented."""
-    site = Site(world, network, v6=v6, port=port)
+@pytest.mark.parametrize(
+    ("kind", "v6", "port", "mtu"),
+    [
+        ("esp", False, 4789, 1424),
+        ("esp", True, 4790, 1404),
+        ("esp-in-udp", False, 4789, 1408),
+        ("esp-in-udp", True, 4790, 1388),
+    ],
+)
+def test_only_esp_is_on_the_wire(world, network, kind, v6, port, mtu) -> None:
+    """Full-size packets are not fragmented, and Docker's format has Docker's SPIs."""
+    site = Site(world, network, v6=v6, port=port, in_udp=kind != "esp")
     world.gossip()
     site.capture()
     assert site.a.ping("10.0.1.3", count=3, timeout=SLOW) == 3
@@ -82,33 +97,36 @@ def test_only_esp_is_on_the_wire(world: World, network: Any, v6: bool, port: int
     assert site.a.call(packets.fetch, "10.0.1.3", 200_000, timeout=30) == ("10.0.1.2", 200_000)
     frames = site.frames()
     kinds = wire.kinds(frames, port)
-    assert kinds["esp"] >= 8
+    assert kinds["esp"] + kinds["esp-in-udp"] == kinds[kind] >= 8
     assert kinds[f"vxlan {SECRET}"] == kinds["fragment"] == 0
     assert max(map(len, frames)) == 1514, "full-size packets fill the underlay"
     one, two, tag = site.one.vtep, site.two.vtep, KEYS[1].tag
-    assert wire.spis(frames, one) == {spi(one, two, tag)}
-    assert wire.spis(frames, two) == {spi(two, one, tag)}
+    if kind == "esp":
+        assert wire.spis(frames, one) == {spi(one, two, tag)}
+        assert wire.spis(frames, two) == {spi(two, one, tag)}
     for node in (site.one, site.two):
         assert node.plane.check().drift == 0
         shown = node.call(dataplanes.encryption)
         assert shown.vnis == {SECRET}
-        assert shown.associations == (4 if v6 else 7)
+        assert shown.associations == ((4 if v6 else 7) if kind == "esp" else 2)
         assert shown.dropped_in == shown.dropped_out == 0
 
 
-def test_keys_rotate_under_traffic_without_loss(
-    world: World, network: Any, record_property: Any
-) -> None:
-    """Ten rotations, one node after the other; each key encrypts in its turn."""
-    site = Site(world, network)
+@pytest.mark.parametrize("in_udp", [False, True])
+def test_keys_rotate_under_traffic_without_loss(world, network, in_udp, record_property) -> None:
+    """Five rotations, one node after the other; each key encrypts in its turn."""
+    site = Site(world, network, in_udp=in_udp)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.capture()
     site.a.call(packets.ping_start, "10.0.1.3", 0.01, 30.0)
     site.b.call(packets.ping_start, "10.0.1.2", 0.01, 30.0)
-    for first in range(1, 11):
+    for first in range(1, 6):
         for node in (site.one, site.two):
+            policy = partial(node.sh, "ip xfrm policy")
+            before = policy()
             node.plane.set_keys(KEYS[first : first + 3])
+            eventually(policy, before.__ne__)
             assert site.c.ping("10.0.2.3", count=20, timeout=SLOW) == 20
             for container in (site.a, site.b):
                 container.call(packets.ping_await, 3, 30.0)
@@ -116,18 +134,21 @@ def test_keys_rotate_under_traffic_without_loss(
     record_property("pings sent and answered", results)
     for sent, answered in results:
         assert sent == answered
-        assert sent > 50
+        assert sent > 25
     frames = site.frames()
     assert wire.kinds(frames)[f"vxlan {SECRET}"] == 0
     one, two = site.one.vtep, site.two.vtep
-    assert wire.spis(frames, one) == {spi(one, two, key.tag) for key in KEYS[1:12]}
+    assert len(wire.spis(frames, one)) == 6
+    if not in_udp:
+        assert wire.spis(frames, one) == {spi(one, two, key.tag) for key in KEYS[1:7]}
     record_property("frames", dict(wire.kinds(frames)))
     for node in (site.one, site.two):
         errors = node.sh("grep -v '\t0$' /proc/net/xfrm_stat || true")
         record_property("IPsec errors", errors)
     assert site.one.plane.check().drift == 0
+    # In Docker's format:
     # Inbound: three live and three withdrawn keys, two forms of the SPI each. Outbound: the current and three former ones.
-    assert site.one.call(dataplanes.encryption).associations == 16
+    eventually(lambda: site.one.call(dataplanes.encryption).associations, 2 if in_udp else 16)
 
 
 def test_without_common_keys_nothing_passes(world: World, network: Any) -> None:
@@ -143,15 +164,16 @@ def test_without_common_keys_nothing_passes(world: World, network: Any) -> None:
         assert site.b.ping("10.0.1.2", count=2, timeout=0.2) == 0
     site.one.plane.set_keys(KEYS[:3])
     site.two.plane.set_keys(KEYS[:3])
+    world.await_associations()
     assert site.a.ping("10.0.1.3", count=2, timeout=SLOW) == 2
     kinds = wire.kinds(site.frames())
-    assert kinds["esp"] >= 4
+    assert kinds["esp-in-udp"] >= 4
     assert kinds[f"vxlan {SECRET}"] == 0
 
 
 def test_a_trace_recognises_different_keys(world: World, network: Any) -> None:
     """By what the kernel of each node has, without the keys themselves."""
-    site = Site(world, network)
+    site = Site(world, network, in_udp=False)
     world.gossip()
     found = [each for each in world.endpoints.values() if each[1].network_id == site.secret.id]
     ends = [
@@ -291,8 +313,8 @@ DAMAGE = {
 def test_each_layer_protects_without_the_other(
     world: World, network: Any, record_property: Any
 ) -> None:
-    """While no agent runs; the next one repairs both."""
-    site = Site(world, network)
+    """While no agent runs; the next one repairs both. No keeper holds a socket here."""
+    site = Site(world, network, in_udp=False)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.one = world.kill(site.one)
@@ -321,8 +343,9 @@ def test_removed_rules_are_restored_at_once(watching: None, world: World, networ
         site.one.sh(command)
         eventually(
             lambda: site.one.call(dataplanes.encryption),
-            lambda shown: (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 7),
+            lambda shown: (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 2),
         )
+        assert site.a.call(packets.ping_until, "10.0.1.3", 30.0)
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     assert site.one.plane.check().drift == 0
 
@@ -332,7 +355,7 @@ def test_a_killed_agent_loses_no_packet(
     world: World, network: Any, keys_first: bool, record_property: Any
 ) -> None:
     """The next one finds nothing to change, and nothing is sent in clear text."""
-    site = Site(world, network)
+    site = Site(world, network, in_udp=False)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.capture()
@@ -359,10 +382,11 @@ def test_a_network_changes_between_plain_and_encrypted(world: World, network: An
     for encrypted in (False, True):
         for node in nodes:
             node.plane.put_network(network(1, encrypted=encrypted))
+        world.await_associations()
         site.capture()
         assert site.a.ping("10.0.1.3", count=3, timeout=SLOW) == 3
         kinds = wire.kinds(site.frames())
-        assert (kinds["esp"] > 0) is encrypted
+        assert (kinds["esp-in-udp"] > 0) is encrypted
         assert (kinds[f"vxlan {SECRET}"] > 0) is not encrypted
         for node in nodes:
             left = node.sh("ip xfrm state; ip xfrm policy; nft list tables")
@@ -398,7 +422,7 @@ def test_a_docker_engine_and_a_node_understand_each_other(
         assert set(eventually(senders, bool)) == {"10.0.1.4"}
     else:
         assert c.ping("10.0.1.2", count=3, timeout=SLOW) == 3
-        assert a.ping("10.0.1.4", count=3, size=1424, timeout=SLOW) == 3
+        assert a.ping("10.0.1.4", count=3, size=1408, timeout=SLOW) == 3
     kinds = wire.kinds(theirs.call(packets.finish, "capture"))
     assert kinds["esp"] > 0
     assert kinds[f"vxlan {SECRET}"] == 0

@@ -223,8 +223,8 @@ def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
         for host, own, other in pairs:
             fetched = sides.attempt(host, own, "wget", "-qO-", f"http://{other}:8080/")
             assert fetched.returncode == 0, fetched.stderr
-        # A full packet: 1500 less 50 of VXLAN and 26 of ESP, rounded down to 4, as every engine does it.
-        big = sides.attempt(us, "we", "ping", "-c1", "-W20", "-s", str(1424 - 28), address)
+        # A full packet: 1500 less 50 of VXLAN and 42 of ESP inside UDP.
+        big = sides.attempt(us, "we", "ping", "-c1", "-W20", "-s", str(1408 - 28), address)
         assert big.returncode == 0, big.stdout
     show(f"{name}: {capture.counts}")
     assert capture.counts.esp > 8

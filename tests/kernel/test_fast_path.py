@@ -33,7 +33,7 @@ def test_an_encrypted_network_never_takes_it(world: World, network: Any) -> None
     with Conversation(site.c.netns, site.d.netns, "10.0.2.3") as talk:
         assert talk.bypasses([site.one.router(site.plain)], attempts=20) != TOO_OLD
     kinds = wire.kinds(site.frames())
-    assert kinds[f"vxlan {SECRET}"] == 0 < min(kinds["esp"], kinds[f"vxlan {PLAIN}"])
+    assert kinds[f"vxlan {SECRET}"] == 0 < min(kinds["esp-in-udp"], kinds[f"vxlan {PLAIN}"])
     assert ("Linux 5.14" if TOO_OLD else "on") in site.one.call(dataplanes.plane_fast_path)
 
 

@@ -35,7 +35,7 @@ def test_copies_for_other_nodes_are_encrypted(world, network):
                 ] * 3
     frames = switch.call(packets.finish, "capture")
     kinds = wire.kinds(frames)
-    assert kinds["esp"] >= 18, "three datagrams of three fragments to two nodes"
+    assert kinds["esp-in-udp"] >= 18, "three datagrams of three fragments to two nodes"
     assert kinds[f"vxlan {SECRET}"] == 0
     assert not any(b"secret" in frame for frame in frames)
     assert [node.plane.check().drift for node in nodes] == [0, 0, 0]

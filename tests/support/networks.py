@@ -208,6 +208,7 @@ class FakeDataplane:
     alive: set[IPAddress] = field(default_factory=set)
     """The nodes whose kernels answer."""
     roll_calls: int = 0
+    esp_in_udp: bool = True
 
     async def answering(self, vteps: set[IPAddress]) -> set[IPAddress]:
         await asyncio.sleep(0.001)

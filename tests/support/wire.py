@@ -13,7 +13,7 @@ UDP, ESP, FRAGMENT = 17, 50, 44
 
 
 def kinds(frames: Iterable[bytes], port: int = 4789) -> Counter[str]:
-    """Count frames: ``esp``, ``vxlan <VNI>``, ``fragment``; what is neither is not counted."""
+    """Count frames: ``esp``, ``esp-in-udp``, ``exchange``, ``vxlan <VNI>`` and ``fragment``."""
     found: Counter[str] = Counter()
     for frame in frames:
         (ethertype,) = struct.unpack_from("!H", frame, 12)
@@ -30,19 +30,21 @@ def kinds(frames: Iterable[bytes], port: int = 4789) -> Counter[str]:
         elif proto == FRAGMENT:
             found["fragment"] += 1
         elif proto == UDP and port in struct.unpack_from("!HH", rest):
-            found[f"vxlan {int.from_bytes(rest[12:15], 'big')}"] += 1
+            vxlan = f"vxlan {int.from_bytes(rest[12:15], 'big')}"
+            found[{0x80: "esp-in-udp", 0: "exchange"}.get(rest[8], vxlan)] += 1
     return found
 
 
-def spis(frames: Iterable[bytes], source: Any) -> set[int]:
-    """Return the SPIs that ``source`` has sent."""
-    found = set()
-    for frame in frames:
-        if frame[12:14] == b"\x08\0" and frame[23] == ESP and frame[26:30] == source.packed:
-            found.add(int.from_bytes(frame[34:38], "big"))
-        elif frame[12:14] == b"\x86\xdd" and frame[20] == ESP and frame[22:38] == source.packed:
-            found.add(int.from_bytes(frame[54:58], "big"))
-    return found
+def spis(frames: Iterable[bytes], source: Any, port: int = 4789) -> set[int]:
+    """Return the SPIs that ``source`` has sent, in either format."""
+    address, payload = (26, 34) if source.version == 4 else (22, 54)
+    starts = {"esp": payload, "esp-in-udp": payload + 8}
+    return {
+        int.from_bytes(frame[starts[kind] :][:4], "big")
+        for frame in frames
+        for kind in kinds([frame], port)
+        if kind in starts and frame[address:].startswith(source.packed)
+    }
 
 
 def _sum(data: bytes) -> int:

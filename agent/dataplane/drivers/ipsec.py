@@ -83,6 +83,8 @@ def _create_associations(
 ) -> None:
     """Create associations. The kernel cannot replace one, so one with other keys is deleted first."""
     items = [each.object for each in operations if isinstance(each.object, SecurityAssociation)]
+    if any(item.key_material is None for item in items):
+        raise HostError("an IPsec association cannot be restored without its key")
     results = netlink.results([xfrm.create_association(item) for item in items])
     for operation, item, (number, text) in zip(operations, items, results, strict=True):
         if number not in {0, errno.EEXIST}:

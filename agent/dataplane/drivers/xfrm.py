@@ -13,6 +13,7 @@ import ipaddress
 import struct
 from typing import Final
 
+from agent.dataplane.drivers.esp_socket import ENCAP_ESPINUDP
 from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS, IPSEC_REQID
 from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
 from agent.linux.netlink import CREATE, NOT_FOUND, Message, attribute, attributes, to_int
@@ -24,6 +25,7 @@ NEWSA, DELSA, GETSA = 0x10, 0x11, 0x12
 DELPOLICY, GETPOLICY, UPDPOLICY = 0x14, 0x15, 0x19
 FLUSHSA, FLUSHPOLICY = 0x1C, 0x1D
 _XFRMA_TMPL, _XFRMA_REPLAY_VAL, _XFRMA_ALG_AEAD, _XFRMA_MARK, _XFRMA_IF_ID = 5, 10, 18, 21, 31
+_XFRMA_ENCAP, _XFRMA_REPLAY_ESN_VAL, _STATE_ESN = 4, 23, 128
 _DIR_OUT, _ACTION_ALLOW, _ACTION_BLOCK, _MODE_TRANSPORT = 1, 0, 1, 0
 _IPPROTO_UDP, _IPPROTO_ESP = 17, 50
 _PRIORITY_ALLOW, _PRIORITY_BLOCK = 0, 1000
@@ -32,7 +34,9 @@ _PRIORITY_ALLOW, _PRIORITY_BLOCK = 0, 1000
 _CIPHER: Final = b"rfc4106(gcm(aes))"
 _KEY_BITS: Final = 160
 """AES-128 and 4 bytes of salt."""
-_ICV_BITS: Final = 64
+_DOCKER_ICV_BITS, _ICV_BITS = 64, 128
+REPLAY_WINDOW: Final = 4096
+"""Packets by which one may be overtaken; the kernel's maximum."""
 
 _SOURCE_PORT: Final = ENCRYPTED_SOURCE_PORTS[0]
 _SOURCE_MASK: Final = ~(ENCRYPTED_SOURCE_PORTS[0] ^ ENCRYPTED_SOURCE_PORTS[1]) & 0xFFFF
@@ -48,6 +52,9 @@ _TEMPLATE = struct.Struct("=24sHxx16sIBBBxIII")  # xfrm_user_tmpl
 _SA_ID = struct.Struct("=16s4sHBx")  # xfrm_usersa_id
 _POLICY_ID = struct.Struct("=56sIB3x")  # xfrm_userpolicy_id
 _ALGORITHM = struct.Struct("=64sII")  # xfrm_algo_aead: name, key bits, ICV bits
+_ENCAP = struct.Struct("=H4s18x")  # xfrm_encap_tmpl: type, ports
+_REPLAY = struct.Struct("=I16xI")  # xfrm_replay_state_esn: words of the bitmap, window
+_PACKETS = struct.Struct("=168xQ")  # xfrm_usersa_info: curlft.packets
 _SELECTOR_SIZE, _SA_SIZE, _POLICY_SIZE = 56, 224, 168
 
 ALL_POLICIES: Final = Message(GETPOLICY, 0, bytes(_POLICY_ID.size))
@@ -112,9 +119,18 @@ def delete_policy(policy: IpsecPolicy) -> Message:
 def create_association(sa: SecurityAssociation) -> Message:
     """Create an association; the kernel cannot replace one.
 
-    There is no replay window: an engine that creates its association anew starts again with sequence number
-    1, and a window would drop everything it sends.
+    Docker's format has no replay window: an engine that creates its association anew starts again
+    with sequence number 1, and a window would drop everything it sends. The key's id goes into the
+    field ``seq``, which the kernel stores for key managers.
     """
+    flags, icv_bits, extensions = 0, _DOCKER_ICV_BITS, b""
+    if sa.udp_port:
+        flags, icv_bits = _STATE_ESN, _ICV_BITS
+        window = _REPLAY.pack(REPLAY_WINDOW // 32, REPLAY_WINDOW) + bytes(REPLAY_WINDOW // 8)
+        encapsulation = _ENCAP.pack(ENCAP_ESPINUDP, _PORTS.pack(sa.udp_port, sa.udp_port))
+        extensions += attribute(_XFRMA_REPLAY_ESN_VAL, window)
+        extensions += attribute(_XFRMA_ENCAP, encapsulation)
+    family = FAMILY[sa.source.version]
     body = b"".join(
         (
             bytes(_SELECTOR_SIZE),
@@ -122,14 +138,14 @@ def create_association(sa: SecurityAssociation) -> Message:
             _packed(sa.source),
             _LIFETIME,
             _CURRENT,
-            _SA_TAIL.pack(0, IPSEC_REQID, FAMILY[sa.source.version], _MODE_TRANSPORT, 0, 0),
+            _SA_TAIL.pack(sa.key_id, IPSEC_REQID, family, _MODE_TRANSPORT, 0, flags),
             attribute(
                 _XFRMA_ALG_AEAD,
-                _ALGORITHM.pack(_CIPHER, _KEY_BITS, _ICV_BITS) + (sa.key_material or b""),
+                _ALGORITHM.pack(_CIPHER, _KEY_BITS, icv_bits) + (sa.key_material or b""),
             ),
         )
     )
-    return Message(NEWSA, CREATE, body)
+    return Message(NEWSA, CREATE, body + extensions)
 
 
 def delete_association(sa: SecurityAssociation) -> Message:
@@ -206,29 +222,46 @@ def parse_association(body: bytes, local: IPAddress) -> SecurityAssociation | No
         raise WireError("an IPsec association is truncated")
     daddr, number, proto = _ID.unpack_from(body, _SELECTOR_SIZE)
     saddr = body[_SELECTOR_SIZE + _ID.size :][:16]
-    _, reqid, family, mode, window, flags = _SA_TAIL.unpack_from(body, _SA_SIZE - _SA_TAIL.size)
+    seq, reqid, family, mode, window, flags = _SA_TAIL.unpack_from(body, _SA_SIZE - _SA_TAIL.size)
     if reqid != IPSEC_REQID or proto != _IPPROTO_ESP or family not in _VERSION:
         return None
     found = attributes(body, _SA_SIZE)
-    expected = (mode, window, flags) == (_MODE_TRANSPORT, 0, 0)
-    expected = expected and not found.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
+    port = _udp_port(found.get(_XFRMA_ENCAP, b""))
+    icv_bits, wanted_flags = (_ICV_BITS, _STATE_ESN) if port else (_DOCKER_ICV_BITS, 0)
+    material = _key_material(found.get(_XFRMA_ALG_AEAD, b""), icv_bits)
+    if (
+        material == b""
+        or (mode, window, flags) != (_MODE_TRANSPORT, 0, wanted_flags)
+        or found.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
+    ):
+        material, port = b"", 0  # differs from every wanted one
+    sent = to_int(found.get(_XFRMA_REPLAY_VAL))  # struct xfrm_replay_state: oseq comes first
     source = _address(saddr, _VERSION[family])
     return SecurityAssociation(
         source=source,
         destination=_address(daddr, _VERSION[family]),
         spi=int.from_bytes(number, "big"),
-        key_material=_key_material(found.get(_XFRMA_ALG_AEAD, b"")) if expected else b"",
+        key_material=None if port else material,
         outbound=source == local,
-        packets=to_int(found.get(_XFRMA_REPLAY_VAL)),  # struct xfrm_replay_state: oseq comes first
+        udp_port=port,
+        key_id=seq if port else 0,
+        packets=sent or _PACKETS.unpack_from(body)[0],
     )
 
 
-def _key_material(raw: bytes) -> bytes | None:
+def _udp_port(raw: bytes) -> int:
+    if len(raw) != _ENCAP.size:
+        return 0
+    kind, ports = _ENCAP.unpack(raw)
+    return int(_PORTS.unpack(ports)[1]) if kind == ENCAP_ESPINUDP else 0
+
+
+def _key_material(raw: bytes, wanted_icv_bits: int) -> bytes | None:
     """Return the key and salt, None if the kernel hides them, nothing for another cipher."""
     if len(raw) != _ALGORITHM.size + _KEY_BITS // 8:
         return b""
     name, key_bits, icv_bits = _ALGORITHM.unpack_from(raw)
-    if (name.rstrip(b"\0"), key_bits, icv_bits) != (_CIPHER, _KEY_BITS, _ICV_BITS):
+    if (name.rstrip(b"\0"), key_bits, icv_bits) != (_CIPHER, _KEY_BITS, wanted_icv_bits):
         return b""
     key = raw[_ALGORITHM.size :]
     return key if any(key) else None  # a locked-down kernel shows zeros (LOCKDOWN_XFRM_SECRET)

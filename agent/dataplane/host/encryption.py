@@ -11,26 +11,44 @@ So nothing passes in clear text without keys, without an association for the pee
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import contextlib
+import math
+import os
+import socket
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, IpsecKey, OverlayNetwork
-from agent.dataplane.plan import examination, firewall, ipsec_keys
+from agent.dataplane.plan import esp_messages, examination, firewall, ipsec_keys
+from agent.dataplane.plan.esp_link import Format, Link
 from agent.dataplane.plan.ipsec_keys import IpsecKeyring
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
+    Delete,
     IpsecPolicy,
     KernelObject,
     Key,
+    Put,
     SecurityAssociation,
     SetElement,
     keyed,
 )
 from agent.dataplane.plan.planner import plan
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks
-from swarm.errors import HostError, SwarmError
+from swarm.errors import HostError, SwarmError, WireError
 from swarm.facts import DifferenceFacts, KeyFacts
 from swarm.ip import IPAddress
+
+
+def announcements(*networks: WantedNetwork) -> set[tuple[bool, bool, IPAddress]]:
+    """Return what endpoints say about their nodes: is it alive, does it use ESP in UDP, and where."""
+    return {
+        (not endpoint.stale, endpoint.esp_in_udp, endpoint.vtep)
+        for network in networks
+        for endpoint in network.remote.values()
+    }
 
 
 class Encryption:
@@ -38,6 +56,9 @@ class Encryption:
 
     Attributes:
         unfinished: the VNIs of networks whose router may differ from ``networks``, by id.
+        socket: receives ESP inside UDP while there are encrypted networks. Others close it.
+        wake: called when ``socket`` or ``due`` may have changed.
+        worn_key: the lamport time of the key that encrypts, if a link needs the next one soon.
     """
 
     def __init__(
@@ -55,20 +76,33 @@ class Encryption:
         self._inherited: frozenset[Key] | None = None
         self._peer_objects: dict[IPAddress, tuple[KernelObject, ...]] = {}
         self._collisions: tuple[str, ...] = ()
+        self._links: dict[IPAddress, Link] = {}
+        self.socket: socket.socket | None = None
+        self.wake: Callable[[], object] = lambda: None
+        self.worn_key: int | None = None
 
     # --- wanted state ------------------------------------------------------------------------
 
-    def _encrypted(self, *more: WantedNetwork) -> tuple[set[int], set[IPAddress]]:
-        """Return the VNIs of the encrypted networks, and the tunnel endpoints of their nodes."""
+    def _encrypted(self, *more: WantedNetwork) -> tuple[set[int], dict[IPAddress, bool]]:
+        """Return the VNIs of the encrypted networks, and for each peer whether it gets ESP in UDP.
+
+        A host's records disagree after its software has changed. Those of a live agent count most.
+        """
         networks = [net for net in (*self._networks.values(), *more) if net.requested.encrypted]
         vnis = {vni for network in networks for vni in network.requested.vnis}
-        peers = set[IPAddress]().union(*(network.vteps for network in networks))
+        peers = {
+            peer: in_udp and self._settings.esp_in_udp
+            for _, in_udp, peer in sorted(announcements(*networks))
+        }
         return vnis.union(*self.unfinished.values()), peers
 
-    def objects(self, vnis: set[int], peers: set[IPAddress]) -> dict[Key, KernelObject]:
+    def objects(self, vnis: set[int], peers: Mapping[IPAddress, bool]) -> dict[Key, KernelObject]:
         """Return everything that these networks need; nothing without any."""
+        self._set_links({peer for peer, in_udp in peers.items() if in_udp})
         if not vnis:
             return {}
+        if self.socket is None and self._settings.esp_in_udp:
+            self.socket = self._runner.kernel.open_esp_socket()
         port, version = self._settings.port, self._settings.vtep.version
         objects = self._tables()
         for vni in vnis:
@@ -94,11 +128,34 @@ class Encryption:
     def _tables(self) -> dict[Key, KernelObject]:
         settings = self._settings
         translated = settings.behind_nat and settings.vtep.version == 4
-        return keyed(firewall.ipsec_tables(settings.port, self._underlay, translated=translated))
+        esp_port = self.socket.getsockname()[1] if self.socket else 0
+        return keyed(
+            firewall.ipsec_tables(
+                settings.port, self._underlay, translated=translated, esp_port=esp_port
+            )
+        )
+
+    def _set_links(self, peers: set[IPAddress]) -> None:
+        """Have links to exactly these nodes. A new one continues with what the kernel has."""
+        self._links = {peer: link for peer, link in self._links.items() if peer in peers}
+        if self._keyring is None or len(peers) == len(self._links):
+            return
+        existing = defaultdict[IPAddress | None, list[KernelObject]](list)
+        local = self._settings.source
+        for item in self._state.values():
+            if isinstance(item, IpsecPolicy) and item.local == local:
+                existing[item.remote].append(item)
+            elif isinstance(item, SecurityAssociation) and local in {item.source, item.destination}:
+                existing[item.destination if item.outbound else item.source].append(item)
+        for peer in peers - self._links.keys():
+            link = self._links[peer] = Link(self._settings, peer, existing[peer], os.urandom)
+            link.follow(self._keyring, self._state)
 
     def _objects_for(self, peer: IPAddress) -> tuple[KernelObject, ...]:
         if self._keyring is None:
             return ()
+        if peer in self._links:
+            return tuple(self._links[peer].objects(self._keyring))
         if peer not in self._peer_objects:
             local, public, port = self._settings.source, self._settings.vtep, self._settings.port
             self._peer_objects[peer] = (
@@ -152,8 +209,27 @@ class Encryption:
         self._change(self._objects_to_keep())
 
     def _change(self, wanted: dict[Key, KernelObject]) -> None:
-        self._runner.change(ENCRYPTION, self._state, wanted, create_first=True)
-        self._state = wanted
+        with self._observing_after_failure():
+            self._runner.change(ENCRYPTION, self._state, wanted, create_first=True)
+        self._remember(wanted)
+
+    def _remember(self, state: dict[Key, KernelObject]) -> None:
+        self._state = state
+        if self.socket is not None:
+            if not state:
+                self.socket = None
+            self.wake()
+
+    @contextlib.contextmanager
+    def _observing_after_failure(self) -> Iterator[None]:
+        """A failed change cannot always be undone: negotiated keys are used only once."""
+        try:
+            yield
+        except SwarmError:
+            with contextlib.suppress(SwarmError):
+                self._observe()
+            self.wake()
+            raise
 
     def set_keys(self, keys: Collection[IpsecKey], now: float) -> None:
         """Replace the keys: create new associations, then switch the policies, then delete old ones."""
@@ -184,6 +260,8 @@ class Encryption:
         self._state = self._runner.kernel.observe(ENCRYPTION, self._tables())
         if self._inherited is None:
             self._inherited = frozenset(self._state)
+        for link in self._links.values():
+            link.follow(self._keyring or IpsecKeyring(), self._state)
 
     def _observe_once(self) -> None:
         if self._inherited is None:
@@ -194,6 +272,58 @@ class Encryption:
         if link is not None and self._runner.kernel.has_egress_hook():
             self._underlay = link.index, link.name
 
+    # --- ESP inside UDP ----------------------------------------------------------------------
+
+    @property
+    def due(self) -> float:
+        """The monotonic time at which to call :meth:`exchange`, if nothing arrives before."""
+        return min((link.due for link in self._links.values()), default=math.inf)
+
+    def exchange(
+        self, received: Iterable[tuple[IPAddress, bytes]], now: float
+    ) -> Iterator[tuple[IPAddress, bytes]]:
+        """Handle datagrams and timers; yield datagrams to send, once the kernel is ready for them."""
+        ring, own = self._keyring or IpsecKeyring(), self._settings.vtep
+        for peer, data in received:
+            if (link := self._links.get(peer)) is None:
+                continue  # it repeats the message until gossip has told this node about it
+            try:
+                message = esp_messages.decode_untrusted(data, peer, own, ring.decrypting)
+            except WireError:
+                continue
+            with self._applying(link, ring) as existing:
+                reply, association = link.receive(message, ring, now, self._state)
+                if association is not None:
+                    self._runner.execute(ENCRYPTION, [Put(association)])
+                    existing[association.key] = replace(association, key_material=None)
+            if reply is not None:
+                yield peer, reply.encode(own, peer)
+        for peer, link in self._links.items():
+            if link.due <= now:
+                with self._applying(link, ring):
+                    messages = link.poll(ring, now)
+                yield from ((peer, message.encode(own, peer)) for message in messages)
+
+    @contextlib.contextmanager
+    def _applying(self, link: Link, ring: IpsecKeyring) -> Iterator[dict[Key, KernelObject]]:
+        """Yield a link's existing objects, and apply its changes without a look at other peers."""
+        before = {key: self._state[key] for key in keyed(link.objects(ring)) if key in self._state}
+        with self._observing_after_failure():
+            yield before
+            after = keyed(link.objects(ring))
+            self._runner.apply(ENCRYPTION, after, before, create_first=True)
+        for key in before:
+            self._state.pop(key, None)
+        self._state |= after
+
+    def formats(self) -> dict[IPAddress, Format]:
+        """Return how packets are encrypted to each node that shares an encrypted network."""
+        default = Format.DOCKER if self._keyring and self._keyring.live else Format.PENDING
+        return {
+            peer: self._links[peer].format if peer in self._links else default
+            for peer in self._encrypted()[1]
+        }
+
     # --- check and removal -------------------------------------------------------------------
 
     def check(self, now: float) -> CheckResult:
@@ -203,17 +333,24 @@ class Encryption:
         self._observe()
         wanted = self._objects_to_keep()
         result = self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
-        exhausted = [
-            f"{item.packets} packets were sent to {item.destination} with the same key; after 2^32 "
-            "the kernel stops sending: rotate the keys"
-            for item in self._state.values()
-            if isinstance(item, SecurityAssociation)
-            and item.outbound
-            and item.packets >= ipsec_keys.PACKET_WARNING
-            and item.key in wanted
-        ]
-        self._state = wanted
-        return result + CheckResult(failures=(*exhausted, *self._collisions))
+        observed = self._state
+        self._remember(wanted)
+        self._renew_worn(observed.values())
+        return result + CheckResult(failures=self._collisions)
+
+    def _renew_worn(self, observed: Iterable[KernelObject]) -> None:
+        """Act before the 32-bit sequence numbers of Docker's format run out."""
+        key, worn_key = self._keyring.encrypting if self._keyring else None, None
+        for item in observed:
+            if not isinstance(item, SecurityAssociation) or item.packets < ipsec_keys.ROTATE_AFTER:
+                continue
+            wanted = self._state.get(item.key)
+            material = wanted.key_material if isinstance(wanted, SecurityAssociation) else None
+            if wanted and key and material and material.startswith(key.key):
+                worn_key = key.lamport
+                if item.outbound and item.packets >= ipsec_keys.RECREATE_AFTER:
+                    self._runner.execute(ENCRYPTION, [Delete(item), Put(wanted)])
+        self.worn_key = worn_key
 
     def examine(self, peer: IPAddress) -> tuple[tuple[DifferenceFacts, ...], tuple[KeyFacts, ...]]:
         """Return how the kernel differs from the wanted state, and the associations with a node."""
@@ -225,5 +362,6 @@ class Encryption:
     def destroy(self) -> None:
         """Remove everything, whoever created it; the keys stay known."""
         self.take_over()
+        self._links.clear()
         self._change({})
         self.unfinished.clear()

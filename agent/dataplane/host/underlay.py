@@ -8,7 +8,7 @@ from typing import Final
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.path_probe import PathResult, ProbeDevice
 from agent.dataplane.model import DataplaneSettings, OverlayNetwork
-from agent.dataplane.mtu import ETHERNET_MTU, VXLAN_OVERHEAD, network_mtu
+from agent.dataplane.mtu import ESP_IN_UDP_EXTRA, ETHERNET_MTU, VXLAN_OVERHEAD, network_mtu
 from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError
 from swarm.ip import IPAddress
@@ -67,9 +67,15 @@ class Underlay:
             self._mtu = device.mtu
         return self._mtu or ETHERNET_MTU
 
-    def default_mtu(self, *, encrypted: bool = False) -> int:
-        """Return the MTU of containers on networks that do not request another one."""
-        return network_mtu(0, self._path_mtu(), self._version, encrypted)
+    def default_mtu(self, network: OverlayNetwork | None = None) -> int:
+        """Return the MTU that containers get on a network, or on one without options."""
+        if network is None:
+            return network_mtu(0, self._path_mtu(), self._version, encrypted=False)
+        mtu = network_mtu(network.mtu, self._path_mtu(), self._version, network.encrypted)
+        if network.encrypted and self._settings.esp_in_udp and mtu >= network.min_mtu:
+            # If only Docker's format fits, the host fragments the largest packets.
+            return max(mtu - ESP_IN_UDP_EXTRA, network.min_mtu)
+        return mtu
 
     def network_mtu(self, network: OverlayNetwork) -> int:
         """Return the MTU of a network's interfaces.
@@ -77,8 +83,7 @@ class Underlay:
         Raises:
             HostError: it is too small for the network's protocols.
         """
-        path_mtu = self._path_mtu()
-        mtu = network_mtu(network.mtu, path_mtu, self._version, network.encrypted)
+        path_mtu, mtu = self._path_mtu(), self.default_mtu(network)
         if mtu < network.min_mtu:
             raise HostError(
                 f"the underlay's MTU of {path_mtu} leaves {mtu} bytes for network {network.name}, "

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import socket
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
 from agent.dataplane.drivers import (
+    esp_socket,
     firewalld,
     foreign_tunnels,
     forwarding,
@@ -346,6 +348,11 @@ class Kernel:
         """Raise HostError if this kernel cannot carry encrypted networks."""
         with self._inside(HOST_SCOPE):
             ipsec.check_support(self._settings)
+
+    def open_esp_socket(self) -> socket.socket:
+        """Return a socket that receives ESP inside UDP; the caller closes it."""
+        with self._inside(HOST_SCOPE):
+            return esp_socket.create(self._settings.source)
 
     # --- the fast path -----------------------------------------------------------------------
 

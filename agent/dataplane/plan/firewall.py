@@ -246,7 +246,7 @@ def closed_versions(chains: Collection[str]) -> frozenset[int]:
 
 
 def ipsec_tables(
-    port: int, underlay: tuple[int, str] | None, *, translated: bool = False
+    port: int, underlay: tuple[int, str] | None, *, translated: bool = False, esp_port: int = 0
 ) -> Iterator[PlannedTable]:
     """Yield the tables that drop VXLAN packets of encrypted networks outside IPsec.
 
@@ -258,8 +258,9 @@ def ipsec_tables(
         underlay: index and name of the device that the tunnels use; None if the kernel has no egress hook.
         translated: this node is behind IPv4 NAT, which cannot correct an encrypted UDP checksum. It is cleared:
             ESP has already authenticated the packet.
+        esp_port: of the socket for ESP inside UDP, which gets all packets without VXLAN's I flag.
     """
-    vxlan, sets = f"udp dport {port} @th,96,24 @vnis", {"vnis": "typeof @th,96,24"}
+    vxlan, sets = f"udp dport {port} @th,68,1 1 @th,96,24 @vnis", {"vnis": "typeof @th,96,24"}
     received = (
         f"{vxlan} meta ipsec missing counter drop",
         f"{vxlan} ipsec in reqid != {IPSEC_REQID} counter drop",
@@ -272,6 +273,11 @@ def ipsec_tables(
         # Packets that are about to be encrypted still look like UDP here.
         "output": Chain("postrouting priority 300", (f"{vxlan} rt ipsec missing counter drop",)),
     }
+    if esp_port:
+        # After the host's firewall. In IPv4, nftables would update the checksum of 0, for "none".
+        redirect = f"udp dport {port} @th,68,1 0 udp dport set {esp_port}"
+        rule = f"{redirect} meta nfproto ipv4 udp checksum set 0"
+        chains["esp-in-udp"] = Chain("input priority 500", (rule,))
     yield build_table("inet", IPSEC_TABLE, chains, sets=sets)
     egress = {}
     if underlay is not None:

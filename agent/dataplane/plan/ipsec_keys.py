@@ -1,8 +1,8 @@
 """Keys of encrypted networks, and the SPIs, associations and policies derived from them. Pure.
 
 The managers distribute three keys. Ordered by lamport time, the second one encrypts and all three decrypt, so a
-new key is known everywhere before anybody encrypts with it. All nodes derive the same associations from the
-same keys and do not negotiate.
+new key is known everywhere before anybody encrypts with it. In Docker's format, which this module
+implements, all nodes derive the same associations and do not negotiate; ``esp_link`` has the other.
 
 For each remote tunnel endpoint there is one outbound association and, for each key, one inbound association per
 form of the SPI: engines 29.0.0 to 29.2.0 derive it from 4-byte IPv4 addresses, all others from 16-byte ones.
@@ -29,9 +29,11 @@ GRACE: Final = 60.0
 MAX_RETIRED: Final = 3
 """Withdrawn keys that still decrypt; if more are withdrawn within GRACE, the oldest are dropped."""
 
-PACKET_WARNING: Final = 3 << 30
-"""Packets sent with one key (three quarters of 2^32) after which the node warns. At the end of the sequence
-numbers the kernel stops sending until the next key."""
+ROTATE_AFTER: Final = 1 << 31
+"""Packets in one direction after which the node asks for the next key. At 2^32, senders stop."""
+
+RECREATE_AFTER: Final = 3 << 30
+"""Packets after which the node restarts its own sequence numbers, because no key has come."""
 
 _FNV_OFFSET, _FNV_PRIME = 0x811C9DC5, 0x01000193
 _MAPPED: Final = bytes(10) + b"\xff\xff"

@@ -399,9 +399,12 @@ class SecurityAssociation(KernelObject):
     Attributes:
         source, destination: tunnel endpoints.
         spi: identifies it together with the destination.
-        key_material: AES key and salt; None if the kernel does not reveal keys.
+        key_material: AES key and salt; None if the kernel does not reveal keys. With ``udp_port``,
+            only the operation that creates the association has them, so no plan can repeat that.
         outbound: whether this node is the source.
-        packets: sent so far; only observed.
+        udp_port: for ESP inside UDP, with a replay window and a long tag; 0 for Docker's format.
+        key_id: with ``udp_port``, names the cluster key that it derives from.
+        packets: sent or received so far; only observed.
     """
 
     identifiers: ClassVar = ("destination", "spi")
@@ -410,6 +413,8 @@ class SecurityAssociation(KernelObject):
     spi: int
     key_material: bytes | None = field(repr=False)
     outbound: bool = field(compare=False)
+    udp_port: int = 0
+    key_id: int = 0
     packets: int = field(default=0, compare=False)
 
     @property
@@ -420,7 +425,7 @@ class SecurityAssociation(KernelObject):
         return self == observed or (
             isinstance(observed, SecurityAssociation)
             and observed.key_material is None  # assumed to be right
-            and self.source == observed.source
+            and (self.source, self.udp_port) == (observed.source, observed.udp_port)
         )
 
 

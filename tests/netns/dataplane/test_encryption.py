@@ -25,7 +25,7 @@ def protection(node: Any, port: int = 4789) -> list[KernelObject]:
     """Return the nftables rules and the policy that protect VNI 4112 on a node."""
     index = int(node.sh("ip -o link show eth0").split(":")[0])
     return [
-        *firewall.ipsec_tables(port, (index, "eth0")),
+        *firewall.ipsec_tables(port, (index, "eth0"), esp_port=61400),
         *firewall.encrypted_vni(VNI),
         block_policy(port, node.vtep.version),
     ]
@@ -155,7 +155,7 @@ def test_a_container_cannot_use_the_tunnel_address(world: World) -> None:
         "ip link set t0 up; ip addr add 198.51.100.2/24 dev t0; "
         "ip route add default via 198.51.100.1"
     )
-    payload = bytes(4) + VNI.to_bytes(3, "big") + b"\0"
+    payload = b"\x08\0\0\0" + VNI.to_bytes(3, "big") + b"\0"
     for expected, operations in ((3, []), (0, [Put(item) for item in protection(one)])):
         one.call(dataplanes.ipsec, one.settings, operations)
         two.call(packets.udp_count_start, str(two.vtep), 4789)

@@ -206,6 +206,10 @@ def cancel_examination(after: float) -> str:
     return sh("nft list tables")
 
 
+def link_formats(node: Any) -> dict[Any, str]:
+    return {peer: link.format for peer, link in node.encryption._links.items()}
+
+
 def encryption() -> Any:
     """Return the state of IPsec in this namespace, and how many packets were dropped to protect encrypted networks."""
     from agent.dataplane.drivers import ipsec as driver

@@ -33,6 +33,7 @@ from agent.endpoints import EndpointTable
 from support.forks import Fork
 from support.namespaces import balancers, dataplanes, packets, shell
 from support.peers import put_peer
+from support.waiting import eventually
 from swarm.linux.netns import NetnsDirectory
 
 CHILD = Path(__file__).with_name("child.py")
@@ -290,6 +291,21 @@ class World:
                     continue
                 for peer in self.peers_of(owner, endpoint):
                     node.in_worker(put_peer, peer)
+        self.await_associations()
+
+    def await_associations(self) -> None:
+        """Wait until the nodes that have keys and know each other can encrypt to each other."""
+
+        def pending() -> list[object]:
+            links = {n.vtep: n.in_worker(dataplanes.link_formats) for n in self.nodes if n.running}
+            return [
+                (vtep, peer)
+                for vtep, formats in links.items()
+                for peer, format_ in formats.items()
+                if format_ != "esp-in-udp" and vtep in links.get(peer, ())
+            ]
+
+        eventually(pending, [], seconds=10)
 
     @staticmethod
     def peers_of(owner: Node, endpoint: LocalEndpoint) -> list[RemoteEndpoint]:
@@ -301,6 +317,7 @@ class World:
                 prefixlen=address.network.prefixlen,
                 mac=endpoint.mac,
                 vtep=owner.vtep,
+                esp_in_udp=owner.settings.esp_in_udp,
             )
             for address in endpoint.addresses
         ]

@@ -151,6 +151,9 @@ class FakeKernel:
         if self.unsupported:
             raise HostError(self.unsupported)
 
+    def open_esp_socket(self) -> Any:
+        return SimpleNamespace(getsockname=lambda: (str(VTEP), 61400))
+
     def open_probe_device(self) -> None:
         pass
 

@@ -258,7 +258,7 @@ def test_a_network_changes_between_plain_and_encrypted(
         assert bool(kernel.ipsec) is is_encrypted
 
 
-def test_a_check_repairs_and_warns(make: Any, settings: DataplaneSettings, kernel: Any) -> None:
+def test_a_check_repairs(make: Any, settings: DataplaneSettings, kernel: Any) -> None:
     reconciler = Reconciler(settings, kernel)
     reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
     reconciler.put_network(encrypted(make))
@@ -269,11 +269,6 @@ def test_a_check_repairs_and_warns(make: Any, settings: DataplaneSettings, kerne
     assert reconciler.encryption.check(0).drift == len(before)
     assert kernel.ipsec == before
     kernel.check_protection = True
-    (outbound,) = [item for item in associations(kernel) if item.outbound]
-    kernel.ipsec[outbound.key] = replace(outbound, packets=ipsec_keys.PACKET_WARNING)
-    result = reconciler.encryption.check(0)
-    assert result.drift == 0
-    assert "rotate" in result.failures[0]
     kernel.device = (7, "bond0")
     assert reconciler.encryption.check(0).drift > 0
     chains = kernel.ipsec[PlannedTable, "netdev", "overswarm-ipsec"].definition.chains
@@ -300,3 +295,61 @@ def test_peers_with_the_same_spi(
     monkeypatch.setattr(ipsec_keys, "spi", lambda source, target, tag, short=False: 4000)
     reconciler.encryption.set_keys(keys(make, 4, 5, 6), 0)
     assert "same SPI" in reconciler.encryption.check(0).failures[0]
+
+
+@pytest.mark.parametrize("outbound", [False, True])
+def test_dockers_format_asks_for_a_key_and_restarts_its_counter(make, settings, kernel, outbound):
+    node = Reconciler(settings, kernel)
+    node.encryption.set_keys(keys(make, 1, 2, 3), 0)
+    node.put_network(encrypted(make))
+    put_peer(node, make.remote(1, 20))
+    in_use = (sa for sa in associations(kernel) if sa.key_material[:16] == make.key(2).key)
+    busy = next(sa for sa in in_use if sa.outbound is outbound)
+    for packets, worn_key, is_recreated in (
+        (ipsec_keys.ROTATE_AFTER - 1, None, False),
+        (ipsec_keys.ROTATE_AFTER, 2, False),
+        (ipsec_keys.RECREATE_AFTER, 2, outbound),
+    ):
+        kernel.ipsec[busy.key] = replace(busy, packets=packets)
+        assert node.encryption.check(0).failures == ()
+        assert node.encryption.worn_key == worn_key
+        assert kernel.ipsec[busy.key].packets == (0 if is_recreated else packets)
+    node.encryption.set_keys(keys(make, 2, 3, 4), 0)
+    node.encryption.check(0)
+    assert node.encryption.worn_key is None
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ([{}], "esp"),
+        ([{"esp_in_udp": True}], "pending"),
+        ([{"esp_in_udp": True}, {}], "pending"),
+        ([{"esp_in_udp": True, "stale": True}, {"stale": True}], "pending"),
+        ([{"esp_in_udp": True, "stale": True}, {}], "esp"),  # the host has gone back to Docker
+    ],
+)
+def test_the_records_of_a_live_agent_choose_the_format(make, settings, kernel, records, expected):
+    node = Reconciler(settings, kernel)
+    node.encryption.set_keys(keys(make, 1, 2, 3), 0)
+    node.put_network(encrypted(make))
+    for number, fields in enumerate(records, 20):
+        put_peer(node, replace(make.remote(1, number), **fields))
+    assert list(node.encryption.formats().values()) == [expected]
+    assert bool(associations(kernel)) is (expected == "esp")
+
+
+@pytest.mark.parametrize(
+    ("underlay", "requested", "in_udp", "expected"),
+    [
+        (1500, 0, True, 1408),
+        (1500, 0, False, 1424),
+        (9000, 8924, True, 8908),
+        (1356, 0, True, 1280),
+    ],
+)
+def test_the_mtu_leaves_room_for_udp(make, settings, kernel, underlay, requested, in_udp, expected):
+    kernel.mtu = underlay
+    node = Reconciler(replace(settings, esp_in_udp=in_udp), kernel)
+    network = make.network(1, encrypted=True, v6=True, mtu=requested)
+    assert node.wanted_network(network).mtu == expected

@@ -26,8 +26,8 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "9d0cdbe188d5023d",
-        "1e4b9acd26d027f6",
+        "9cc6d888cea8a3ef",  # and these two, which now tell VXLAN from ESP inside UDP
+        "1c396af069f64760",
         "a239afcdd17f6991",
         "7e630b4cbc58fad8",
         "cae0a7041ecda8bf",

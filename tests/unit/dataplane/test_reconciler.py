@@ -413,10 +413,10 @@ def test_an_underlay_with_a_small_mtu(make: Any, settings: DataplaneSettings, ke
     with pytest.raises(HostError, match="1300"):
         reconciler.put_network(make.network(1, v6=True))
     reconciler.put_network(make.network(1))
-    assert reconciler.underlay.default_mtu(encrypted=False) == 1250
+    assert reconciler.underlay.default_mtu() == 1250
     kernel.mtu = None  # the tunnel address is missing for a moment: nothing changes
     assert reconciler.check_router(make.network(1).id).drift == 0
-    assert reconciler.underlay.default_mtu(encrypted=False) == 1250
+    assert reconciler.underlay.default_mtu() == 1250
 
 
 def test_networks_that_this_node_cannot_carry_are_rejected(
