@@ -17,7 +17,7 @@ RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf \
 
 FROM ${BASE}
 RUN --mount=type=bind,from=package,source=/package,target=/package \
-  apt-get update && apt-get install --yes --no-install-recommends /package/*.deb conmon crun tini libbpf1 iproute2 nftables iptables \
+  apt-get update && apt-get install --yes --no-install-recommends /package/*.deb conmon crun tini iproute2 nftables iptables \
   && rm -r /var/lib/apt/lists/*
 ENTRYPOINT ["swarm"]
 CMD ["daemon"]

@@ -32,6 +32,7 @@ command -v dpkg-deb >/dev/null || die "dpkg-deb not found: build the packages on
 bash deploy/packages.sh fetch compiler package "package-$arch" >&2
 python=$(bash deploy/prepare-programs.sh "python-$(uname -m)" $home)/python3
 conda=$(bash deploy/prepare-programs.sh "python-$arch" $home)/..
+libbpf=$(bash deploy/prepare-programs.sh "libbpf-$arch")/../usr
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -71,6 +72,8 @@ add_libraries() {
   "$python" -m zipfile --extract "$conda/lib/$python3"/ensurepip/_bundled/pip-*.whl "$work/pip"
   install_wheels deploy/requirements-run.txt "$arch" "$site"
   rm -rf "${site:?}/bin"
+  # Python's RPATH puts this directory before the host's, also for the libraries that these need.
+  cp --dereference "$libbpf"/lib/*/lib{bpf,elf}.so.1 "$tree/lib"
   # What the build itself imports.
   native=$site
   if [ "$arch" != "$(uname -m)" ]; then
@@ -107,7 +110,7 @@ add_shared_files() {
   "${with_overswarm[@]}" -m swarmctl.cli.main completion fish > "$share/fish/vendor_completions.d/swarm.fish"
   "${with_overswarm[@]}" -m swarmctl.cli.main completion zsh | tee "$share/zsh/site-functions/_swarm" > "$share/zsh/vendor-completions/_swarm"
   "${with_overswarm[@]}" deploy/packaging/manual.py "$share/man/man1"
-  "${with_overswarm[@]}" deploy/packaging/bundled.py "$conda/conda-meta" "$tree"
+  "${with_overswarm[@]}" deploy/packaging/bundled.py "$conda/conda-meta" "$libbpf/share/doc" "$tree"
   find "$root" -path "$tree" -prune -o ! -type d -printf '/%P\n' | sort > "$tree/FILES"
 }
 

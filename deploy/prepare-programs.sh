@@ -4,6 +4,7 @@
 #   engines  the current Docker engine, docker command, Compose and Podman
 #   traefik  Traefik, which Debian does not package
 #   python-x86_64, python-aarch64  the Python of the packages, which will be installed in PREFIX
+#   libbpf-x86_64, libbpf-aarch64  their libbpf
 #
 # Nothing is installed: the programs are unpacked into a cache outside the checkout, once. Each file is pinned by its hash, so
 # an upload to Debian changes nothing. DEBIAN_MIRROR and CONDA_FORGE name other mirrors.
@@ -14,11 +15,11 @@ conda_forge=${CONDA_FORGE:-https://conda.anaconda.org/conda-forge}
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|traefik|python-x86_64|python-aarch64 [PREFIX]"
+pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|traefik|python-ARCH|libbpf-ARCH [PREFIX]"
 platform=linux-64
 case $1 in
   python-aarch64) platform=linux-aarch64 ;;
-  python-x86_64) ;;
+  python-x86_64 | libbpf-*) ;;
   *) [ "$(uname -m)" = x86_64 ] || die "the programs of the set $1 are for x86_64, and this machine is $(uname -m)" ;;
 esac
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/$1-$(sha256sum <<< "$pins${2:-}" | cut -c 1-12)
@@ -39,15 +40,22 @@ download_successor() {
   mv "$folder"/*.deb "$work/archive"
 }
 
-unpack_debian() { # FILE SHA256 SHA1
+download_debian() { # FILE SHA256 SHA1
   # Mirrors drop a package when its successor arrives; the snapshot archive keeps it.
-  if download "$debian/pool/main/$1" || download "https://snapshot.debian.org/file/$3"; then
-    verify "$1" "$2"
-  else
-    download_successor "$(basename "${1%%_*}")"
-  fi
+  download "$debian/pool/main/$1" || download "https://snapshot.debian.org/file/$3" || return
+  verify "$1" "$2"
+}
+
+unpack_debian() { # FILE SHA256 SHA1
+  download_debian "$@" || download_successor "$(basename "${1%%_*}")"
   dpkg-deb --extract "$work/archive" "$work/root"
   mv "$work"/root/usr/*bin/* "$work/root/bin"
+}
+
+unpack_debian_library() { # FILE SHA256 SHA1; it goes into the packages, so no successor will do
+  download_debian "$@" || die "cannot fetch $1 from $debian"
+  dpkg-deb --extract "$work/archive" "$work/root"
+  dpkg-deb --field "$work/archive" > "$work/root/usr/share/doc/$(basename "${1%%_*}")/control"
 }
 
 unpack_conda() { # FILE SHA256
@@ -85,6 +93,7 @@ if [ ! -d "$cache" ]; then
   while read -r _ source file sha256 sha1; do
     case $source in
       debian) unpack_debian "$file" "$sha256" "$sha1" ;;
+      debian-library) unpack_debian_library "$file" "$sha256" "$sha1" ;;
       conda-forge) unpack_conda "$file" "$sha256" ;;
       *) die "deploy/programs.txt names the unknown source $source" ;;
     esac

@@ -25,7 +25,7 @@ def how_to_install(*needs: str, release: Mapping[str, str] | None = None) -> str
     family = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
     if family & {"debian", "ubuntu"}:
         if "libbpf.so.1" in needs and release.get("UBUNTU_CODENAME") == "jammy":
-            return "upgrade to Ubuntu 24.04, because 22.04 has no package with libbpf.so.1"
+            return "install Overswarm from its .deb, because Ubuntu 22.04 has no libbpf.so.1"
         return f"apt-get install {' '.join(_PACKAGES[need][0] for need in needs)}"
     if family & {"rhel", "fedora"}:
         command = f"dnf install {' '.join(_PACKAGES[need][1] for need in needs)}"

@@ -151,6 +151,8 @@ def assert_documented(host):
         assert re.search(rf"(?m)^{name} +{version} +PyPI +\S", bundled), name
     assert re.search(r"(?m)^python +3\.\S+ +conda-forge +Python-2\.0", bundled)
     assert re.search(r"(?m)^openssl +\d\S+ +conda-forge +Apache-2\.0", bundled)
+    assert re.search(r"(?m)^libbpf1 +\d\S+ +Debian +LGPL", bundled)
+    host.run("cd /usr/lib/overswarm/share/licenses && ls libbpf1/copyright libelf1/LGPL-3")
 
 
 def upgrade_under_traffic(host, kind):
@@ -186,7 +188,10 @@ def install_without_optional_packages(host):
         host.run(DEB.install)
         assert_started(host)
         host.until("swarm network create green")
-        host.until("swarm doctor || true", "apt-get install libbpf1")
+        maps = f"cat /proc/{host.run(DAEMON)}/maps"
+        for library in ("libbpf.so.1", "libelf.so.1"):
+            host.until(maps, f"/usr/lib/overswarm/lib/{library}")
+        assert "libbpf" not in host.attempt("swarm doctor").stdout
         advice = "apt-get install conmon crun tini"
         assert advice in host.attempt("swarm doctor").stdout
         assert advice in host.attempt("swarm run --rm -- echo").stdout

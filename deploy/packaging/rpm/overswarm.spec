@@ -12,7 +12,7 @@ License: Apache-2.0
 AutoReqProv: no
 Requires: glibc >= 2.34, libgcc_s.so.1()(64bit), libstdc++.so.6(GLIBCXX_3.4.29)(64bit), libnftables.so.1()(64bit)
 Requires: /usr/sbin/groupadd, findutils, grep, systemd, tzdata, util-linux
-Recommends: conmon, crun, tini-static, libbpf.so.1()(64bit), iproute, /usr/sbin/iptables
+Recommends: conmon, crun, tini-static, iproute, /usr/sbin/iptables
 
 %description
 Overswarm runs services on a cluster of hosts, and connects their containers

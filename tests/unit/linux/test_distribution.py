@@ -21,7 +21,7 @@ ROCKY = {"ID": "rocky", "ID_LIKE": "rhel centos fedora"}
         (
             JAMMY,
             "libbpf.so.1",
-            "upgrade to Ubuntu 24.04, because 22.04 has no package with libbpf.so.1",
+            "install Overswarm from its .deb, because Ubuntu 22.04 has no libbpf.so.1",
         ),
         (ROCKY, "ip libnftables.so.1", "dnf install iproute nftables"),
         (ROCKY, "tini-static", "enable the EPEL repository, then dnf install tini-static"),
