@@ -42,6 +42,7 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
+from swarm.ip import parse_interface
 from swarm.linux.netns import netns_exists
 
 START_SECONDS: Final = 300.0
@@ -112,7 +113,7 @@ class _Lease:
 
     def address(self, version: int) -> str:
         """Return the address of an IP version in CIDR form, empty if there is none."""
-        found = (each for each in self.addresses if ipaddress.ip_interface(each).version == version)
+        found = (each for each in self.addresses if parse_interface(each).version == version)
         return next(found, "")
 
 

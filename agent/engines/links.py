@@ -33,7 +33,7 @@ async def await_link(netns: str, mac: str) -> str:
 
     def find() -> str:
         with in_netns(netns), RouteSocket() as netlink:
-            return next((link.name for link in netlink.links() if link.mac == mac and link.up), "")
+            return next((link.name for link in netlink.links_with_mac(mac) if link.up), "")
 
     with await asyncio.to_thread(watch) as changes:
         while not (name := await asyncio.to_thread(find)):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
@@ -19,6 +18,7 @@ from agent.watched import wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import ConflictError, HostError, SwarmError
+from swarm.ip import parse_interface
 from swarm.model import Network, NetworkAttachment
 
 SYNC_RETRY: Final = 10.0
@@ -49,6 +49,8 @@ class EngineNetworks:
         self._refusals: dict[str, str] = {}
         """By network; logged once, because a node may lack the ``--config-from`` network for good."""
         self._lock = asyncio.Lock()
+        self._listings = 0  # that :meth:`provide` has begun
+        self._listed: Sequence[EngineNetwork] | None = None  # None after a change of ours
 
     async def run(self, in_use: Callable[[], Collection[str]]) -> None:
         """Keep the engine's networks up to date until cancelled; ``in_use`` returns the ids of those that tasks need."""
@@ -74,9 +76,14 @@ class EngineNetworks:
         network, name = assigned.network, assigned.network.spec.annotations.name
         if PREDEFINED_LABEL in network.spec.annotations.labels:
             return name
-        wanted = {ipaddress.ip_interface(address).network for address in assigned.addresses}
+        wanted = {parse_interface(address).network for address in assigned.addresses}
+        earlier = self._listings
         async with self._lock:
-            known = await self._docker.networks()
+            # Tasks that start together share a list, if it was requested after they arrived.
+            if self._listed is None or self._listings == earlier:
+                self._listings, self._listed = self._listings + 1, None
+                self._listed = await self._docker.networks()
+            known = self._listed
             copies = [each for each in known if self._swarm_id(each) == network.id]
             for copy in sorted(copies, key=lambda copy: copy.name != name):
                 if wanted <= copy.subnets:
@@ -140,6 +147,7 @@ class EngineNetworks:
             return ""
 
     async def _create(self, network: Network, name: str) -> str:
+        self._listed = None
         engine_id = await self._docker.create_network(network, name)
         if not is_overlay(network):
             try:
@@ -153,6 +161,7 @@ class EngineNetworks:
 
     async def _remove(self, copy: EngineNetwork) -> bool:
         """Remove one of the engine's networks; return False if containers still use it."""
+        self._listed = None
         try:
             await self._docker.remove_network(copy.id)
         except EngineError as error:

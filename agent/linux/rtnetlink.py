@@ -8,6 +8,7 @@ Source: Linux ``include/uapi/linux/{rtnetlink,if_link,if_addr,neighbour,fib_rule
 from __future__ import annotations
 
 import errno
+import functools
 import ipaddress
 import struct
 from collections.abc import Container, Iterator
@@ -502,6 +503,13 @@ class RouteSocket(NetlinkSocket):
         request = Message(_GETADDR, 0, _IFADDR.pack(0, 0, 0, 0, 0))
         return [parse_address(body) for body in self.dump(request)]
 
+    def links_with_mac(self, mac: str) -> list[Link]:
+        """Return the links with a MAC address, without decoding the others."""
+        wanted = attribute(_IFLA_ADDRESS, bytes.fromhex(mac.replace(":", "")))
+        bodies = self.dump(Message(_GETLINK, 0, _ifinfo()))
+        links = (parse_link(body) for body in bodies if wanted in body)
+        return [link for link in links if link.mac == mac]
+
     def routes(self, version: int, kind: int | None = None) -> list[RouteEntry]:
         """Return the routes of all tables, without those that the kernel has cached after a redirect or a smaller MTU.
 
@@ -534,6 +542,14 @@ class RouteSocket(NetlinkSocket):
         for entry in map(parse_neighbour, self.dump(request)):
             if entry.ifindex == index and entry.ip is not None:
                 yield entry.mac, entry.ip
+
+
+def link_name(body: bytes) -> str:
+    """Return the name in an RTM_NEWLINK body without decoding the rest; the kernel puts it first."""
+    length, kind = struct.unpack_from("=HH", body, _IFINFO.size)
+    if kind != _IFLA_IFNAME:
+        return parse_link(body).name
+    return to_text(body[_IFINFO.size + 4 : _IFINFO.size + length])
 
 
 def parse_link(body: bytes) -> Link:
@@ -576,8 +592,9 @@ def parse_address(body: bytes) -> tuple[int, IPInterface]:
     return index, ipaddress.ip_interface((raw, length))
 
 
+@functools.lru_cache(maxsize=256)
 def parse_route(body: bytes) -> RouteEntry:
-    """Decode an RTM_NEWROUTE body."""
+    """Decode an RTM_NEWROUTE body. The same ones recur in each dump and in each container."""
     family, length, _, _, table, protocol, _, kind, _ = _RTMSG.unpack_from(body)
     found = attributes(body, _RTMSG.size)
     raw = found.get(_RTA_DST, bytes(4 if family == FAMILY[4] else 16))

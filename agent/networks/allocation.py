@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import math
 import time
 from typing import Final
@@ -26,6 +25,7 @@ from swarm.errors import (
     SwarmError,
     UnavailableError,
 )
+from swarm.ip import parse_interface
 from swarm.model import ContainerStatus, NetworkAttachment, Task, TaskState, TaskStatus
 
 ATTACH_TIMEOUT: Final = 20.0
@@ -220,7 +220,7 @@ def _fulfils(task: Task, target: str, container_id: str, addresses: tuple[str, .
     if not _is_allocated(task) or max(task.status.state, task.desired_state) > TaskState.RUNNING:
         return False
     network, found = task.networks[0].network, allocated_addresses(task.networks[0])
-    ips = [{ipaddress.ip_interface(each).ip for each in texts} for texts in (addresses, found)]
+    ips = [{parse_interface(each).ip for each in texts} for texts in (addresses, found)]
     named = network.id.startswith(target) or network.spec.annotations.name == target
     return named and ips[0] <= ips[1]
 
@@ -232,7 +232,7 @@ def allocated_addresses(assigned: NetworkAttachment) -> tuple[str, ...]:
         HostError: the manager sent no usable address.
     """
     try:
-        found = [ipaddress.ip_interface(address) for address in assigned.addresses]
+        found = [parse_interface(address) for address in assigned.addresses]
     except ValueError as error:
         raise HostError(f"the manager sent a malformed address: {error}") from error
     if not found:

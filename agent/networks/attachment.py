@@ -14,7 +14,7 @@ from typing import Final
 from agent.balancer.hostports import HostPort
 from agent.dataplane import LocalEndpoint, OverlayNetwork
 from swarm.errors import ConflictError, InvalidArgumentError
-from swarm.ip import IPAddress
+from swarm.ip import IPAddress, parse_interface
 from swarm.model import PortConfig, PortProtocol, PublishMode
 
 MAX_ALIASES: Final = 64
@@ -188,7 +188,7 @@ class Attachment:
     @property
     def ips(self) -> list[IPAddress]:
         """The addresses without prefix length."""
-        return [ipaddress.ip_interface(address).ip for address in self.addresses]
+        return [parse_interface(address).ip for address in self.addresses]
 
     @property
     def names(self) -> frozenset[str]:
@@ -261,7 +261,7 @@ def mac_of(address: str) -> str:
 
     Source: libnetwork ``netutils``; a container keeps its MAC as long as its address.
     """
-    ip = ipaddress.ip_interface(address).ip
+    ip = parse_interface(address).ip
     raw = ip.packed if ip.version == 4 else hashlib.sha256(ip.packed).digest()[:4]
     return ":".join(f"{byte:02x}" for byte in (0x02, 0x42, *raw))
 

@@ -24,7 +24,7 @@ from agent.networks.files import CachedEntry, GossipCache
 from agent.networks.records import addresses_by_key, endpoint_records, member_of
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.ip import IPAddress, IPNetwork, parse_interface
 from swarm.model import Network
 from swarm.network_options import Scope, parse_options
 
@@ -240,7 +240,7 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
         for config in network.ipam.configs:
             cidr = ipaddress.ip_network(config.subnet, strict=False)
             default = cidr[1] if cidr.num_addresses > 2 else cidr[0]
-            gateway = ipaddress.ip_interface(config.gateway).ip if config.gateway else default
+            gateway = parse_interface(config.gateway).ip if config.gateway else default
             # The VNIs belong to the IPv4 subnets, in order; IPv6 subnets share the first one.
             if cidr.version == 4 and not vnis:
                 raise InvalidArgumentError(f"network {name} has fewer VNIs than IPv4 subnets")

@@ -43,6 +43,7 @@ from swarm.model import (
     NodeRole,
     NodeStatus,
     Peer,
+    TaskState,
     TaskStatus,
 )
 
@@ -64,6 +65,10 @@ MAX_RETRY_AFTER = 60.0
 STATUS_BATCH = 64
 """Most task statuses in one call."""
 
+STATUS_DELAY, MANY_STARTING = 0.5, 4
+"""Seconds for which progress is collected while so many tasks start, because each call costs the
+managers a commit. The end of a task never waits, nor do the last tasks that start."""
+
 CANDIDATES_AFTER = 3
 """Failed attempts after which nodes that are not known as managers are tried, too."""
 
@@ -76,6 +81,7 @@ NO_MANAGER = (
 )
 
 _CONNECTED = frozenset({SessionPhase.REGISTERING, SessionPhase.ACTIVE})
+_STARTING = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
 
 class SessionCore:
@@ -109,6 +115,8 @@ class SessionCore:
         self._statuses: dict[str, TaskStatus] = {}
         self._unsent: dict[str, None] = {}  # task ids with a status to send, in order
         self._sending: tuple[tuple[str, TaskStatus], ...] = ()
+        self._starting: set[str] = set()
+        self._report_at: float | None = None
         self._outputs: list[SessionOutput] = []
         self._backoff = 0.0
         self._failures = 0  # attempts since the last session
@@ -135,8 +143,8 @@ class SessionCore:
 
     def deadline(self) -> float | None:
         """Return when :meth:`tick` is due, None for never."""
-        times = [when for when in (self._deadline, self._heartbeat_at) if when is not None]
-        return min(times, default=None)
+        times = (self._deadline, self._heartbeat_at, self._report_at)
+        return min((when for when in times if when is not None), default=None)
 
     # -- control -----------------------------------------------------------------------------
 
@@ -181,17 +189,22 @@ class SessionCore:
             return
         self._statuses[task_id] = status
         self._unsent[task_id] = None
+        if status.state in _STARTING:
+            self._starting.add(task_id)
+        else:
+            self._starting.discard(task_id)
         self._send_statuses()
 
     def forget(self, task_id: str) -> None:
         """Stop reporting a task."""
         self._statuses.pop(task_id, None)
+        self._starting.discard(task_id)
         self._unsent.pop(task_id, None)
 
     # -- input -------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Handle a deadline that has passed."""
+        """Handle a deadline that has passed. Also call it after other inputs."""
         if self._deadline is not None and now >= self._deadline:
             if self.phase is SessionPhase.WAITING:
                 self._connect(now)
@@ -200,6 +213,12 @@ class SessionCore:
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._heartbeat_at = None  # until the manager has answered
             self._outputs.append(SendHeartbeat())
+        if not self._can_send:
+            self._report_at = None
+        elif self._report_at is None:
+            self._report_at = now + STATUS_DELAY
+        elif now >= self._report_at:
+            self._send_statuses(is_due=True)
 
     def on_session(self, epoch: int, update: SessionUpdate, now: float) -> None:
         """Handle a message of the Session stream."""
@@ -383,9 +402,21 @@ class SessionCore:
         if old is None or _without_status(node) != _without_status(old):
             self._outputs.append(NodeChanged(node=node))
 
-    def _send_statuses(self) -> None:
-        if self.phase is not SessionPhase.ACTIVE or self._sending or not self._unsent:
+    @property
+    def _can_send(self) -> bool:
+        return self.phase is SessionPhase.ACTIVE and not self._sending and bool(self._unsent)
+
+    def _statuses_can_wait(self) -> bool:
+        return (
+            len(self._starting) >= MANY_STARTING
+            and len(self._unsent) < STATUS_BATCH
+            and all(self._statuses[task].state <= TaskState.RUNNING for task in self._unsent)
+        )
+
+    def _send_statuses(self, *, is_due: bool = False) -> None:
+        if not self._can_send or (not is_due and self._statuses_can_wait()):
             return
+        self._report_at = None
         batch = list(self._unsent)[:STATUS_BATCH]
         self._sending = tuple((task_id, self._statuses[task_id]) for task_id in batch)
         self._outputs.append(SendStatuses(statuses=self._sending))

@@ -6,7 +6,6 @@ Source: ``overswarm.v1.Process`` in ``proto/overswarm/v1/scheduler.proto``, swar
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
@@ -24,7 +23,7 @@ from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.contract import PROCESS_KIND
 from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError, UnimplementedError
-from swarm.ip import IPNetwork
+from swarm.ip import IPNetwork, parse_interface
 from swarm.model import NetworkAttachment, PortConfig, PublishMode, Task
 
 MAX_PAYLOAD: Final = 512 * 1024
@@ -161,7 +160,7 @@ def service_config(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
         service_id=task.service_id,
         service_name=task.service_annotations.name,
         virtual_ips=tuple(
-            str(ipaddress.ip_interface(vip.addr).ip)
+            str(parse_interface(vip.addr).ip)
             for vip in virtual_ips
             if vip.network_id == network.id and vip.addr
         ),

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import replace
 from typing import Any, Final
@@ -25,6 +24,7 @@ from agent.tasks.image_spec import NetworkSettings
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DERIVED_MAC_OPTION, PREDEFINED_LABEL
 from swarm.errors import DeadlineError
+from swarm.ip import parse_interface
 from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
 from swarm.policy import OUTBOUND
@@ -101,7 +101,7 @@ class Wiring:
         if not is_overlay(assigned.network):  # the engine's own DNS server answers there
             names = (self._task.service_annotations.name, *assigned.aliases)
             return {"DriverOpts": options, "Aliases": list(filter(None, names))}
-        ips = (ipaddress.ip_interface(address).ip for address in allocated_addresses(assigned))
+        ips = (parse_interface(address).ip for address in allocated_addresses(assigned))
         if self.is_adopted:
             options[DERIVED_MAC_OPTION] = "true"  # engines before 25 ignore MacAddress
         return {

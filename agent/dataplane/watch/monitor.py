@@ -301,6 +301,8 @@ def _decode(subscription: _Subscription, data: bytes, notes: Notifications) -> N
 def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -> None:
     if body[0] == rtnetlink.AF_BRIDGE:
         return
+    if on_host and rtnetlink.link_name(body).startswith("veth"):
+        return  # an engine's container; each causes several notifications
     link = rtnetlink.parse_link(body)
     changed = to_int(body[12:16])  # ifi_change; all bits are set for a new or deleted link
     went_down = not link.up and bool(changed & 1) and changed != 0xFFFFFFFF
@@ -313,7 +315,7 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
             notes.subjects.add(link.name)
         elif link.group == names.DEVICE_GROUP:
             notes.mtus[link.name] = link.mtu
-    elif (link.up or went_down) and not link.name.startswith("veth"):  # not an engine's container
+    elif link.up or went_down:
         notes.subjects.add(Topic.CONFIGURATION)
 
 

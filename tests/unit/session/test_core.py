@@ -8,8 +8,10 @@ from dataclasses import replace
 import pytest
 
 from agent.session.core import (
+    MANY_STARTING,
     MIN_HEARTBEAT,
     STATUS_BATCH,
+    STATUS_DELAY,
     URGENT_BACKOFF,
     SessionCore,
     find_key_problem,
@@ -567,6 +569,26 @@ class TestReports:
         core.take_outputs()
         core.on_session(core.epoch, update(), 4.0)
         assert self.reports(core) == []
+
+    @pytest.mark.parametrize("cause", ["time", "a task ends", "few are left"])
+    def test_progress_is_collected_while_many_tasks_start(self, cause) -> None:
+        core = opened()
+        for index in range(MANY_STARTING + 1):
+            core.report(f"t{index}", TaskStatus(state=TaskState.STARTING))
+        core.take_outputs()
+        core.on_reported(core.epoch)
+        core.tick(1.0)
+        core.report("t0", self.RUNNING)
+        core.tick(1.1)
+        assert (self.reports(core), core.deadline()) == ([], 1.0 + STATUS_DELAY)
+        if cause == "time":
+            core.tick(core.deadline())
+        elif cause == "a task ends":
+            core.report("t0", self.COMPLETE)
+        else:
+            core.report("t1", self.RUNNING)
+        (sent,) = self.reports(core)
+        assert len(sent) == MANY_STARTING + 1
 
     def test_statuses_are_sent_in_batches(self) -> None:
         core = opened()
