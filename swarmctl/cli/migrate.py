@@ -22,7 +22,13 @@ from swarmctl.cli.groups import Group
 from swarmctl.cli.options import add_options, flag, option
 from swarmctl.cli.output import printable
 from swarmctl.migrate import forward, worker
-from swarmctl.migrate.check import CheckFailedError, check_files, check_swarm, require_active
+from swarmctl.migrate.check import (
+    CheckFailedError,
+    check_files,
+    check_swarm,
+    firewall_findings,
+    require_active,
+)
 from swarmctl.migrate.converter import Report
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.host import Host
@@ -157,7 +163,8 @@ def check(
             )
         else:
             risks = worker.check(journal, worker.manager_addresses(swarm), plan, force=force)
-            report = {"Ready": True, "Findings": [], "Plan": [*announce(plan), *risks]}
+            findings = list(firewall_findings(docker))
+            report = {"Ready": True, "Findings": findings, "Plan": [*announce(plan), *risks]}
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:

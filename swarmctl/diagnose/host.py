@@ -11,17 +11,17 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import HostError
 from swarm.linux.distribution import how_to_install
-from swarm.linux.nftables import Nftables
 from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
 from swarmctl.diagnose.cluster import check_disk
+from swarmctl.diagnose.firewall import check_firewall
 
 PROGRAMS: Final = {"swarm run": ("conmon", "crun", "tini-static"), "swarm lab": ("ip",)}
 """The commands that need programs from the host. Everything else works without them."""
@@ -56,10 +56,11 @@ def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
         disk = shutil.disk_usage(state_dir)
         yield check_disk(platform.node(), disk.free, disk.total)
         yield _check_ports()
-        if os.geteuid() == 0:
-            yield from _check_firewall()
-        else:
-            yield unknown("firewall", "only root can read the firewall rules")
+    if os.geteuid() == 0:
+        # A daemon tests its ports with real packets.
+        yield from check_firewall(() if daemon_runs else PORTS)
+    else:
+        yield unknown("firewall", "only root can read the firewall rules")
 
 
 def _check_kernel() -> list[Check]:
@@ -151,34 +152,3 @@ def _is_taken(kind: socket.SocketKind, port: int) -> bool:
         except OSError as error:
             return error.errno == errno.EADDRINUSE
     return False
-
-
-def _check_firewall() -> Iterator[Check]:
-    """Look for a firewall that drops by default and does not mention our ports."""
-    ruleset = _ruleset()
-    closed = [f"{kind} {port}" for kind, port in PORTS if not _mentions(ruleset, port)]
-    if _drops_by_default(ruleset) and closed:
-        yield warning(
-            "firewall",
-            f"the firewall drops packets by default, and no rule mentions {', '.join(closed)}",
-            "open TCP 2377 on managers, and TCP 7946, UDP 7946 and UDP 4789 on all nodes, for the other nodes",
-        )
-    else:
-        yield passed("firewall", "no rule blocks the daemon's ports")
-
-
-def _ruleset() -> list[str]:
-    """Return the lines of all nftables rules; none without root."""
-    try:
-        with Nftables() as nft:
-            return nft.text("list ruleset").splitlines()
-    except HostError:
-        return []
-
-
-def _drops_by_default(ruleset: Iterable[str]) -> bool:
-    return any("hook input" in line and "policy drop" in line for line in ruleset)
-
-
-def _mentions(rules: Iterable[str], port: int) -> bool:
-    return any("dport" in rule and str(port) in rule for rule in rules)

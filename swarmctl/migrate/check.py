@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.errors import PermissionDeniedError, PreconditionError
+from swarmctl.diagnose.check import Status
+from swarmctl.diagnose.firewall import check_firewall
 from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import Docker, hostname
 from swarmctl.migrate.dockerd import is_mount_point
@@ -51,6 +53,7 @@ def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
     findings += _host_findings(own, plan, directory)
+    findings += firewall_findings(docker)
     for problem in report["StrandedByDrain"] if plan.drains else ():
         advice = "leave out --drain, or constrain the service to this node; --force accepts it"
         severity = "warning" if force else "error"
@@ -60,10 +63,14 @@ def check_swarm(docker: Docker, ask_key: Callable[[], str], plan: Plan, *, force
 
 def check_host(docker: Docker, plan: Plan) -> Report:
     """Check only what concerns this host, which needs no manager."""
-    info = docker.call("GET", "/info")
-    own = {"ID": info["Swarm"]["NodeID"], "Description": {"Hostname": info["Name"]}}
-    findings = list(_host_findings(own, plan, docker.root() / SWARM_DIR))
+    findings = list(_host_findings(_own_node(docker), plan, docker.root() / SWARM_DIR))
+    findings += firewall_findings(docker)
     return _concluded({"Findings": findings, "Plan": list(announce(plan))})
+
+
+def _own_node(docker: Docker) -> dict[str, Any]:
+    info = docker.call("GET", "/info")
+    return {"ID": info["Swarm"]["NodeID"], "Description": {"Hostname": info["Name"]}}
 
 
 def _host_findings(own: dict[str, Any], plan: Plan, directory: Path) -> Iterator[dict[str, str]]:
@@ -72,6 +79,15 @@ def _host_findings(own: dict[str, Any], plan: Plan, directory: Path) -> Iterator
         yield _finding(LOCAL_TASKS, own, problem, "change that, or add --drain to restart them")
     if problem := immovable(directory):
         yield _finding("mount-point", own, problem, MOUNT_ADVICE)
+
+
+def firewall_findings(docker: Docker) -> Iterator[dict[str, str]]:
+    """Warn of this host's rules whose effect changes with the migration."""
+    for check in check_firewall():
+        if check.status is not Status.OK:
+            advice = check.fix or "look for rules that name docker_gwbridge or its subnet"
+            finding = _finding("firewall", _own_node(docker), check.text, advice)
+            yield finding | {"Severity": "warning"}
 
 
 def immovable(directory: Path) -> str:

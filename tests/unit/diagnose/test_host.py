@@ -9,22 +9,6 @@ from swarmctl.diagnose import host
 from swarmctl.diagnose.check import passed, warning
 from swarmctl.diagnose.host import check_programs
 
-DROPS = """table inet filter {
-  chain input {
-    type filter hook input priority filter; policy drop;
-    tcp dport { 22, 2377 } accept
-  }
-}""".splitlines()
-
-
-def test_a_firewall_that_closes_our_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "_ruleset", lambda: DROPS)
-    (check,) = host._check_firewall()
-    assert (check.status, check.text[-28:]) == ("warning", "TCP 7946, UDP 7946, UDP 4789")
-    monkeypatch.setattr(host, "_ruleset", list)
-    (check,) = host._check_firewall()
-    assert check.status == "ok"
-
 
 @pytest.mark.parametrize(("optional", "statuses"), [(True, ["ok", "warning"]), (False, ["failed"])])
 def test_a_missing_kernel_feature(optional: bool, statuses: list[str]) -> None:

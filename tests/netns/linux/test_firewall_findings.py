@@ -1,0 +1,151 @@
+"""What ``swarm doctor`` and ``swarm migrate check`` say about real firewall rules."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from agent.dataplane import names
+from swarmctl.diagnose import firewall
+from swarmctl.diagnose.host import PORTS
+
+DOCKER = """
+iptables -P FORWARD DROP
+for chain in DOCKER-USER DOCKER-FORWARD; do iptables -N $chain; iptables -A FORWARD -j $chain; done
+iptables -A DOCKER-FORWARD -o docker_gwbridge -j ACCEPT
+iptables -N REFUSE; iptables -A REFUSE -m limit -j LOG; iptables -A REFUSE -j REJECT
+"""
+
+
+def sh(script):
+    return subprocess.check_output(["sh", "-ec", script], text=True)
+
+
+@pytest.fixture(autouse=True)
+def host(own_ports):
+    sh("""
+        ip link add eth0 up type veth peer name docker_gwbridge; ip link set docker_gwbridge up
+        ip address add 192.0.2.1/24 dev eth0; ip address add 172.19.0.1/16 dev docker_gwbridge
+    """)
+
+
+def iptables(*rules, backend="nft"):
+    script = DOCKER + "\n".join(f"iptables -A {rule}" for rule in rules)
+    return script.replace("iptables", f"iptables-{backend} -w")
+
+
+def nft(rules, hook="forward"):
+    return f"""nft 'table inet mine {{
+        set bridges {{ type ifname; elements = {{ docker0, docker_gwbridge }}; }}
+        set ports {{ type inet_service; elements = {{ 2377, 7946 }}; }}
+        chain web {{ tcp dport 443 accept; }}
+        chain base {{
+            type filter hook {hook} priority 0; policy drop
+            ct state vmap {{ established: accept, invalid: drop }}
+            {rules}
+        }}
+    }}'"""
+
+
+def findings(ports=()):
+    return [check for check in firewall.check_firewall(ports) if check.status != "ok"]
+
+
+def test_the_names_are_the_agents():
+    assert firewall.MESH_DEVICE == names.MESH_DEVICE
+    assert f"{names.OUTBOUND_PREFIX}*" == firewall.OUTBOUND_DEVICES
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        "",
+        iptables("FORWARD -j REFUSE"),
+        iptables("FORWARD -i virbr0 -j REJECT", "FORWARD -m state --state INVALID -j DROP"),
+        iptables("DOCKER-USER -i eth0 -p tcp --dport 8080 -j DROP"),
+        iptables("DOCKER-USER -s 172.16.0.0/12 -j RETURN", "DOCKER-USER -d 172.16.0.0/12 -j DROP"),
+        iptables("DOCKER-USER -i docker_gwbridge -d 10.0.0.0/8 -j DROP"),
+        iptables("DOCKER-USER -o ovmesh0 -p tcp --dport 5432 -j DROP"),
+        iptables("DOCKER-USER -m comment --comment 'not -o docker_gwbridge' -j DROP"),
+        nft("oifname @bridges accept; ct status dnat accept"),
+        nft("iifname eth0 goto web"),
+    ],
+    ids=lambda rules: str(len(rules)),
+)
+def test_rules_that_keep_their_meaning(rules):
+    sh(rules)
+    assert findings() == []
+
+
+CURABLE = {
+    "bridge": (
+        iptables("DOCKER-USER -o docker+ -p tcp --dport 5432 -j REFUSE"),
+        "may be open",
+        "-I DOCKER-USER 1 -o ovmesh0 -p tcp -m tcp --dport 5432 -j REFUSE",
+    ),
+    "subnet": (
+        iptables("DOCKER-USER ! -s 10.0.0.0/8 -d 172.19.0.0/16 -j DROP", backend="legacy"),
+        "may be open",
+        "iptables-legacy -I DOCKER-USER 1 '!' -s 10.0.0.0/8 -d 172.30.192.0 -j DROP",
+    ),
+    "comment": (
+        iptables("""DOCKER-USER -o docker+ -m comment --comment "it's \\"x; false" -j DROP"""),
+        "may be open",
+        "-o ovmesh0",
+    ),
+    "exception": (
+        iptables("DOCKER-USER -o docker_gwbridge -p tcp -j RETURN", "DOCKER-USER -i eth0 -j DROP"),
+        "may be cut off",
+        "-o ovmesh0 -p tcp -j RETURN",
+    ),
+    "appended": (iptables("FORWARD -i eth0 -j REFUSE"), "drops traffic", "-I FORWARD 3 -o ovmesh0"),
+    "set": (nft("oifname @bridges tcp dport 80 accept"), "may be cut off", "} tcp dport 80 accept"),
+    "jump": (nft('oifname "docker*" jump web'), "only Docker", "} jump web"),
+    "policy": (nft(""), "closes all ports", "insert rule inet mine base"),
+}
+
+
+@pytest.mark.parametrize(("rules", "text", "fix"), CURABLE.values(), ids=CURABLE)
+def test_a_rule_is_named_with_the_command_that_cures_it(rules, text, fix):
+    sh(rules)
+    (finding,) = findings()
+    assert text in finding.text
+    assert fix in finding.fix
+    sh(finding.fix.partition(": ")[2])
+    assert findings() == []
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        iptables("DOCKER-USER -i eth0 ! -o docker_gwbridge -j DROP"),
+        nft("oifname vmap { docker_gwbridge: accept }"),
+    ],
+    ids=["negation", "map"],
+)
+def test_a_rule_that_must_be_edited_is_named(rules):
+    sh(rules)
+    (finding,) = findings()
+    assert "docker_gwbridge" in finding.text
+    assert "the interface ovmesh0" in finding.fix
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        nft("iif lo accept; ip saddr 192.0.2.0/24 tcp dport @ports accept", "input"),
+        iptables("INPUT -p tcp --dport 2000:8000 -j ACCEPT", "INPUT -j REFUSE", backend="legacy"),
+        iptables("INPUT -p udp -m multiport --dports 4789,7946 -j DROP"),
+    ],
+    ids=["set", "range", "drop"],
+)
+def test_closed_ports_of_the_daemon(rules):
+    sh(rules)
+    (finding,) = findings(PORTS)
+    assert finding.text == "the firewall admits nobody to UDP 7946, UDP 4789"
+
+
+def test_reading_creates_no_table():
+    findings()
+    assert sh("nft list tables; cat /proc/net/ip_tables_names") == ""
