@@ -10,7 +10,7 @@ import os
 import shutil
 import subprocess
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -42,9 +42,12 @@ exec "$@"
 
 
 class SystemdHost:
-    """One host of ``lab``, whose files are in ``disk``."""
+    """One host of ``lab``, whose files are in ``disk``. It can read the ``shared`` directories."""
 
-    def __init__(self, lab: LabState, entry: Host, image: Path, disk: Path) -> None:
+    def __init__(
+        self, lab: LabState, entry: Host, image: Path, disk: Path, shared: Iterable[Path] = ()
+    ) -> None:
+        self._shared = shared
         self.name, self.address = entry.name, entry.address
         self.gateway = lab.underlay_netns
         self._lab, self._entry, self._image, self._disk = lab, entry, image, disk
@@ -75,6 +78,7 @@ class SystemdHost:
             "systemd-nspawn", "--boot", f"--directory={self._disk}/root", f"--machine={self.name}",
             "--private-network", "--network-namespace-path=/proc/self/ns/net",
             f"--bind={self._disk}/docker:/var/lib/docker",
+            *(f"--bind-ro={directory}" for directory in self._shared),
             "--register=no", "--keep-unit", "--console=read-only", "--link-journal=no",
             "--resolv-conf=off", "--timezone=off", "--capability=all",
             "--drop-capability=" + ",".join(f"CAP_{each.upper()}" for each in _WITHHELD),
