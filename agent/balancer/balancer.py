@@ -286,6 +286,9 @@ class Balancer:
         opened = {port for port, serving in ports.items() if serving}
         if new := opened - network.serving:
             await run(place, lambda _: stale_connections.delete_unbalanced(new))
+        still_open = network.serving.difference(ports) | opened
+        if place is HOST and still_open != network.serving:
+            await run(place, lambda _: stale_connections.delete_excluded(still_open))
         network.serving = network.serving.difference(ports) | opened
 
     def _edit(self, place: Scope) -> _Network:

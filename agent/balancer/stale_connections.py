@@ -13,6 +13,8 @@ from collections.abc import Collection
 from agent.balancer.backends import PortTarget, PublishedPort, Target
 from agent.linux import conntrack
 from agent.linux.rtnetlink import RouteSocket
+from swarm.ip import IPAddress
+from swarm.mesh import MESH_ADDRESSES
 
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
 
@@ -26,6 +28,24 @@ def delete_to(targets: Collection[Target]) -> int:
         lambda each: each.redirected and (each.backend, each.backend_port) in ports,
         {ip.packed for ip, _ in ports},
     )
+
+
+def delete_excluded(ports: Collection[PublishedPort]) -> int:
+    """Delete the connections into the mesh through addresses at which a port is no longer open.
+
+    They do not end with their task, which the host does not know. ``ports`` are all that are open.
+    """
+    addresses: dict[tuple[IPAddress, int, int], set[bytes | None]] = {}
+    for port in ports:
+        target = MESH_ADDRESSES[port.version], _PROTOCOLS[port.protocol], port.number
+        addresses.setdefault(target, set()).add(port.address and port.address.packed)
+    restricted = {target: allowed for target, allowed in addresses.items() if None not in allowed}
+
+    def is_excluded(entry: conntrack.Connection) -> bool:
+        allowed = restricted.get((entry.backend, entry.protocol, entry.port))
+        return allowed is not None and entry.destination not in allowed
+
+    return conntrack.delete_if(is_excluded, {port.to_bytes(2, "big") for _, _, port in restricted})
 
 
 def delete_unbalanced(ports: Collection[PublishedPort]) -> int:
