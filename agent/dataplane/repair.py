@@ -174,7 +174,7 @@ class Repairs:
             await self._check(lambda _: malloc_trim())  # libnftables has freed several MiB
 
     async def _poll(self, kernel: Kernel) -> None:
-        """Restore sysctls and the routers' files."""
+        """Restore sysctls and the routers' files, and expire connections that were reset."""
         sysctls = kernel.monitor.sysctls
         due: deque[list[Polled]] = deque()
 
@@ -184,6 +184,7 @@ class Repairs:
         def first_step(reconciler: Reconciler) -> CheckResult:
             """Usually the only one: switching threads costs more than the reads."""
             due.extend(sysctls.steps())
+            kernel.expire_resets()
             restored = sum(map(kernel.restore_router_file, kernel.monitor.namespaces))
             return CheckResult(drift=restored) + step(reconciler)
 

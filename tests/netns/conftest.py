@@ -13,7 +13,9 @@ from swarm.linux import libc
 
 NewNetns = Callable[[], str]
 
-ONLY_FAST = frozenset({"test_fast_path", "test_crash", "test_repair", "test_scale"})
+ONLY_FAST = frozenset(
+    {"test_fast_path", "test_fast_mesh", "test_crash", "test_repair", "test_scale"}
+)
 """Files that run only with the fast path: they are about it, or take long and send hardly any packets."""
 
 

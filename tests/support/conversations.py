@@ -34,6 +34,7 @@ class Conversation:
         udp: instead of TCP.
         port: of the server; by default any.
         published: the port that the client connects to, if it is another one.
+        bound: the server's address; by default all.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class Conversation:
         udp: bool = False,
         port: int = 0,
         published: int = 0,
+        bound: str = "",
     ) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         kind = socket.SOCK_DGRAM if udp else socket.SOCK_STREAM
@@ -56,7 +58,7 @@ class Conversation:
             for end in (self.client, self.server):
                 end.settimeout(TIMEOUT)
             self.server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, bool(port))
-            self.server.bind(("", port))
+            self.server.bind((bound, port))
             if not udp:
                 self.server.listen()
             self.client.connect((address, published or self.server.getsockname()[1]))

@@ -18,7 +18,7 @@ from agent.dataplane.drivers import (
     ipsec,
     iptables,
 )
-from agent.dataplane.kernel import executor, features, observer
+from agent.dataplane.kernel import executor, fast_upgrade, features, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
@@ -65,12 +65,6 @@ T = TypeVar("T")
 _MAX_CONTEXTS: Final = 64
 _IPV6: Final = "the data path address is IPv6, and only IPv4 tunnels are supported"
 _CHECKSUMS: Final = "the network card computes wrong checksums for VXLAN packets"
-_UPGRADED: Final = (
-    "starting it could drop packets of the containers that ran before the upgrade; it starts with the next boot,"
-    " or when you restart the daemon once with --no-fast-path and once without"
-)
-_MARKER: Final = "fast-path"
-"""A file in the run directory. Without it, the routers are those of a release that had no fast path."""
 
 
 def _multicast_dropped(nft: Nftables) -> int:
@@ -87,10 +81,9 @@ def _multicast_dropped(nft: Nftables) -> int:
 class Kernel:
     """Creates and removes routers, and reads and changes what is in a scope.
 
-    Routers have the fast path (:mod:`agent.fastpath`), unless their network is encrypted or the ingress network, where
-    its programs would not see all connections (:mod:`agent.fastpath.tracking`). Every step in a namespace ends by
-    emptying its cache, whether it has changed something or not. That costs each connection two packets on the ordinary
-    path, and no feature has to know that there is a cache.
+    Routers have the fast path (:mod:`agent.fastpath`), unless their network is encrypted. Every step
+    in a namespace ends by emptying its cache, whether it has changed something or not. That costs
+    each connection two packets on the ordinary path, and no feature has to know about the cache.
     """
 
     def __init__(self, settings: DataplaneSettings) -> None:
@@ -177,13 +170,13 @@ class Kernel:
 
     def run(self, scope: str, step: Callable[[Nftables], T]) -> T:
         """Run a function in a scope's network namespace."""
-        self._expire_resets()  # the step may count connections
+        self.expire_resets()  # the step may count connections
         with self._inside(scope):
             return step(self._nft(scope))
 
     def notifications(self) -> dict[str, Notifications]:
         """Return what has changed since the last call, by scope."""
-        self._expire_resets()
+        self.expire_resets()
         with self._inside(HOST_SCOPE):
             found = self.monitor.read()
             before, self.legacy_iptables = self.legacy_iptables, iptables.legacy_states()
@@ -225,6 +218,7 @@ class Kernel:
     def remove_router(self, name: str) -> None:
         """Remove a router with everything in it, if it exists."""
         self._fast.forget_router(name)
+        self._deferred.pop(name, None)
         with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
             # The devices first: the namespace ends some time later, and would keep their VNIs until then.
             executor.delete_links(
@@ -238,7 +232,7 @@ class Kernel:
     def remove_routers_directory(self) -> None:
         """Remove the directory of the router namespaces."""
         self._routers.remove_directory()
-        (self._settings.run_dir / _MARKER).unlink(missing_ok=True)
+        fast_upgrade.remove_marker(self._settings)
 
     def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
         """Return the traffic of a router's devices."""
@@ -357,27 +351,23 @@ class Kernel:
     # --- the fast path -----------------------------------------------------------------------
 
     def _start_fast_path(self, settings: DataplaneSettings) -> None:
-        veto = _IPV6 if settings.vtep.version == 6 else ""
-        # The kernel stops an interface for a moment when it gets a qdisc, and an upgrade must lose no packet.
-        marker = settings.run_dir / _MARKER
-        if settings.fast_path and not marker.exists() and any(map(self._has_ports, self.routers())):
-            veto = veto or _UPGRADED
-        else:
-            with contextlib.suppress(OSError):  # the next agent then uses the ordinary path
-                marker.parent.mkdir(parents=True, exist_ok=True)
-                marker.touch()
+        self._deferred = fast_upgrade.deferred(settings, self._inspect_routers())
+        veto = _IPV6 if settings.vtep.version == 6 else self._deferred.get(HOST_SCOPE, "")
         with self._inside(HOST_SCOPE):
             self._fast.start(self._host, veto if settings.fast_path else FAST_PATH_DISABLED)
         for router in self.routers():
             self._equip(router)
         self.check_fast_path()
 
-    def _has_ports(self, router: str) -> bool:
-        with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
-            return any(link.name.startswith(PORT_PREFIX) for link in netlink.links())
-        return False
+    def _inspect_routers(self) -> Iterator[fast_upgrade.Router]:
+        for name in self.routers():
+            with contextlib.suppress(SwarmError):
+                with self._inside(name):
+                    router = fast_upgrade.inspect(name)
+                yield router
 
-    def _expire_resets(self) -> None:
+    def expire_resets(self) -> None:
+        """Tell connection tracking about the ends of connections that it could not follow."""
         for router, resets in self._fast.take_resets().items():
             with contextlib.suppress(SwarmError), self._inside(router):  # it may be gone
                 tracking.expire(resets)
@@ -407,17 +397,18 @@ class Kernel:
             if any(link.source_ports[0] != PLAIN_SOURCE_PORTS[0] for link in devices):
                 devices = []
             offloaded = all(ethtool.checksum_offload(link.name) for link in devices)
-            is_ingress = any(link.name == MESH_PEER for link in links)
             self._fast.put_router(
                 router,
-                vnis=() if is_ingress else {link.vni for link in devices},
-                ports=[link.index for link in links if link.name.startswith(PORT_PREFIX)],
-                veto="" if offloaded else _CHECKSUMS,
+                vnis={link.vni for link in devices},
+                ports=[
+                    link.index for link in links if link.name.startswith((PORT_PREFIX, MESH_PEER))
+                ],
+                veto=self._deferred.get(router, "") if offloaded else _CHECKSUMS,
             )
 
     def check_fast_path(self) -> None:
         """Repair the programs on the underlay. That is no drift: without them, packets take the ordinary path."""
-        self._expire_resets()
+        self.expire_resets()
         underlay = self.underlay()
         with self._inside(HOST_SCOPE):
             self._fast.put_underlay(underlay)

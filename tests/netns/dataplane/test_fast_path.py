@@ -136,6 +136,7 @@ def test_connections_within_a_node(site: Site) -> None:
             assert talk.arrives(seconds=20)
             assert not talk.arrives(reply=True, seconds=0.01)
         assert forwarded(site.routers[0]) - before >= 5
+    site.one.call(dataplanes.plane_nft, site.net.id, "delete table inet t")
 
 
 def test_every_change_takes_effect_at_once(site: Site) -> None:

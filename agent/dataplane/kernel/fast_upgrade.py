@@ -1,0 +1,80 @@
+"""Defers the parts of the fast path that an upgrade cannot start without losing packets.
+
+The kernel stops an interface for a moment when it gets a qdisc. A marker in the run directory tells
+which interfaces have one: 0.1.0 wrote no marker and had no fast path, and up to 0.3.0 it was empty
+and the routing mesh had none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.names import HOST_SCOPE, MESH_PEER, PORT_PREFIX
+from agent.fastpath import UPLINK
+from agent.linux.rtnetlink import RouteSocket
+from agent.linux.sysctl import IpSysctls
+
+_MARKER, _COMPLETE = "fast-path", b"mesh"
+_REMEDY: Final = (
+    "it starts with the next boot,"
+    " or when you restart the daemon once with --no-fast-path and once without"
+)
+_EVERYTHING: Final = (
+    f"starting it could drop packets of the containers that ran before the upgrade; {_REMEDY}"
+)
+_MESH: Final = (
+    f"only for the routing mesh, where starting it during the upgrade could drop packets; {_REMEDY}"
+)
+
+
+class Router(NamedTuple):
+    """A router that an earlier agent has left."""
+
+    name: str
+    is_ingress: bool
+    has_ports: bool
+    has_programs: bool
+    has_connections: bool
+
+
+def inspect(name: str) -> Router:
+    """Describe a router; call it in its network namespace."""
+    with RouteSocket() as netlink, IpSysctls() as sysctls:
+        links = {link.name for link in netlink.links()}
+        return Router(
+            name,
+            is_ingress=MESH_PEER in links,
+            has_ports=any(link.startswith(PORT_PREFIX) for link in links),
+            has_programs=UPLINK in links,
+            has_connections=sysctls.read("net/netfilter/nf_conntrack_count") != "0",
+        )
+
+
+def deferred(settings: DataplaneSettings, existing: Iterable[Router]) -> dict[str, str]:
+    """Return why a scope must not get the fast path yet; the host's stands for all."""
+    marker = settings.run_dir / _MARKER
+    with contextlib.suppress(OSError):
+        if marker.read_bytes() == _COMPLETE:
+            return {}
+    routers = list(existing) if settings.fast_path else []
+    has_containers = any(router.has_ports for router in routers)
+    if has_containers and not marker.exists():
+        return {HOST_SCOPE: _EVERYTHING}
+    # With the first router, the host's interface may get a qdisc, too.
+    disturbs_host = has_containers and not any(router.has_programs for router in routers)
+    reasons = {
+        router.name: _MESH
+        for router in routers
+        if router.is_ingress and (router.has_connections or disturbs_host)
+    }
+    with contextlib.suppress(OSError):  # the next agent then uses the ordinary path
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.write_bytes(b"" if reasons else _COMPLETE)
+    return reasons
+
+
+def remove_marker(settings: DataplaneSettings) -> None:
+    (settings.run_dir / _MARKER).unlink(missing_ok=True)
