@@ -45,6 +45,8 @@ class Changes:
 
     async def until(self, condition: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait until a condition holds, but no longer than ``seconds``; return whether it does."""
+        if condition():
+            return True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not condition():

@@ -24,7 +24,7 @@ from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_con
 from swarm import policy
 from swarm.balancing import Balancing
 from swarm.errors import InvalidArgumentError
-from swarm.ip import IPAddress, IPNetwork
+from swarm.ip import IPAddress, IPNetwork, parse_interface
 from swarm.model import PortConfig, PortProtocol, PublishMode
 
 SHORT_ID: Final = 12
@@ -105,7 +105,7 @@ def endpoint_records(attachment: Attachment) -> dict[str, EndpointRecord]:
     )
     records = {}
     for key, address in addresses_by_key(attachment).items():
-        ip = ipaddress.ip_interface(address).ip
+        ip = parse_interface(address).ip
         vips = [
             vip for vip in service.virtual_ips if ipaddress.ip_address(vip).version == ip.version
         ]

@@ -51,7 +51,7 @@ class PodmanWiring(Wiring):
             return NetworkSettings(
                 mode=names[0],
                 endpoints={name: {} for name in names},
-                publishes=self._gateway() is None,
+                publishes=self._gateway is None,
                 name_server=NAME_SERVER,
             )
         await asyncio.to_thread(self._namespaces.remove, self._key)

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -60,8 +61,9 @@ class Wiring:
         overlays = endpoints.overlays(self._task)
         return [*local, *(overlays[:-1] if self._bypassed else overlays)]
 
+    @cached_property
     def _gateway(self) -> NetworkAttachment | None:
-        """Return the network through which the agent provides outbound access, if the engine cannot.
+        """The network through which the agent provides outbound access, if the engine cannot.
 
         Docker's gateway bridge has no IPv6, and no engine connects a container that it sees on internal networks only.
         Nor do engines follow the host's addresses for a port that is published on some of them, and outbound rules
@@ -91,7 +93,7 @@ class Wiring:
         return NetworkSettings(
             mode=next(iter(settings)),
             endpoints=settings,
-            publishes=self._gateway() is None,
+            publishes=self._gateway is None,
         )
 
     def _endpoint_settings(self, assigned: NetworkAttachment) -> dict[str, Any]:
@@ -148,7 +150,7 @@ class Wiring:
         self, container_id: str, container: specs_pb2.ContainerSpec
     ) -> contextlib.AbstractContextManager[None]:
         """Give the container the task's addresses whenever the engine starts it in the block."""
-        gateway, wanted = self._gateway(), self._endpoints(container_id, container)
+        gateway, wanted = self._gateway, self._endpoints(container_id, container)
         adapted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
         return self._networks.expected.expecting(container_id, adapted)
 
@@ -157,7 +159,7 @@ class Wiring:
         await self._settled(container_id)
         await self._networks.attach_expected(container_id)
         ports = spec.published_ports(self._task, PublishMode.HOST)
-        if ports and self._gateway() is not None and self._networks.attachments(container_id):
+        if ports and self._gateway is not None and self._networks.attachments(container_id):
             await self._networks.publish(container_id, ports)
 
     def _endpoints(
