@@ -113,6 +113,7 @@ for group in "$@"; do
     bench)
       need iperf3 program iperf3
       need dnsperf program dnsperf
+      need wrk program wrk
       ;;
     kernel)
       need qemu-system-x86 program qemu-system-x86_64

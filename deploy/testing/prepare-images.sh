@@ -60,7 +60,7 @@ build_base() {
 }
 
 build_postgres() {
-  local programs=(usr/lib/postgresql/*/bin/{postgres,initdb,psql,pg_{ctl,dump,restore,isready}})
+  local programs=(usr/lib/postgresql/*/bin/{postgres,initdb,psql,pgbench,pg_{ctl,dump,restore,isready}})
   rm -rf usr/share/postgresql/*/man
   add postgres "${programs[@]}" usr/lib/postgresql/*/lib/{plpgsql,dict_snowball}.so \
     usr/share/postgresql usr/share/zoneinfo/{UTC,Etc} usr/bin/setpriv

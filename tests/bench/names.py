@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Any
 
 import dns.message
+import dns.query
 import uvloop
 from support.docker_clients import docker_lab
 from support.mixed import engines_in
@@ -42,7 +43,7 @@ from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import IMAGE, missing_programs
 
 SIZES = (10, 10_000)
-SECONDS = 2.0
+SECONDS = 1.0
 SINGLE = 2000
 WINDOW = 20
 """Questions on the way at once, for the rate."""
@@ -54,7 +55,15 @@ LIFETIME = 300.0
 SERVER = ("127.0.0.11", 53)
 
 GOAL_MS = 1.0
-GOAL_RATIO = 1.5
+UNCACHED = "uncached"
+"""The upstream server gives names with this label a TTL of 0."""
+NAMES = {
+    "a container": (["web"], 1.5),
+    "an outside name, repeated": (["a.example"], 2.0),
+    "an outside name with a TTL of 0": ([f"{UNCACHED}.example"], 0),
+    "outside names, all different": ([f"h{number}.example" for number in range(100_000)], 0),
+}
+"""What dnsperf asks for, and the goal as a multiple of Docker's rate."""
 
 
 def run() -> Sequence[Row]:
@@ -171,8 +180,8 @@ def _compare() -> list[Row]:
         procs = {"m1": hosts.engines["m1"].proc, "d1": engine.proc}
         both = (containers("m1", partial(hosts.docker, "m1")), containers("d1", engine.docker))
         peer, rows = f"Docker {engine.version()}", []
-        for what, name, goal in (("a container", "web", GOAL_RATIO), ("forwarded", "a.example", 0)):
-            rounds = [[_dnsperf(each[0], name) for each in both] for _ in ROUNDS]
+        for what, (names, goal) in NAMES.items():
+            rounds = [[_dnsperf(each[0], names) for each in both] for _ in ROUNDS]
             ours, theirs = map(statistics.median, zip(*rounds, strict=True))
             progress(f"{what}: {ours:.0f}/s, {peer} {theirs:.0f}/s")
             rows.append(
@@ -206,12 +215,14 @@ def _compare() -> list[Row]:
         ]
 
 
-def _dnsperf(netns: str, name: str) -> float:
+def _dnsperf(netns: str, names: Sequence[str]) -> float:
     """Return the successful queries per second."""
-    _ask(netns, SERVER, _question(name), seconds=0)  # dnsperf does not look for the address
+    with in_netns(netns):  # dnsperf does not look for the address
+        if not dns.query.udp(dns.message.make_query(names[0], "A"), SERVER[0], timeout=10).answer:
+            raise ValueError(f"{names[0]} has no address")
     options = ("-s", SERVER[0], "-q", str(WINDOW), "-l", f"{SECONDS:g}")
     with tempfile.NamedTemporaryFile("w") as queries:
-        print(name, "A", file=queries, flush=True)
+        print("\n".join(f"{name} A" for name in names), file=queries, flush=True)
         command = ["nsenter", f"--net={netns}", "dnsperf", *options, "-d", queries.name]
         report = subprocess.check_output(command, text=True, timeout=60)
     good = re.search(r"Response codes:.*NOERROR (\d+)", report)
@@ -244,7 +255,9 @@ def _process(target: Callable[..., None], *args: object) -> Iterator[Any]:
 
 def _upstream(out: Connection, netns: str, address: str) -> None:
     """Answer every query for an address, as cheaply as possible."""
-    record = bytes.fromhex("c00c 0001 0001 0000003c 0004 c0000201")
+    lasting, fleeting = (
+        bytes.fromhex(f"c00c 0001 0001 {ttl:08x} 0004 c0000201") for ttl in (60, 0)
+    )
     with in_netns(netns), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
         channel.bind((address, 53))
         channel.settimeout(LIFETIME)
@@ -252,6 +265,7 @@ def _upstream(out: Connection, netns: str, address: str) -> None:
         while True:
             data, client = channel.recvfrom(512)
             question = data[12 : data.index(0, 12) + 5]
+            record = fleeting if UNCACHED.encode() in question else lasting
             channel.sendto(data[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + question + record, client)
 
 

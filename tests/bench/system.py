@@ -1,4 +1,4 @@
-"""Attach, first packet and traffic of the whole system, with stock Docker engines beside it.
+"""Attach and first packet of the whole system, and its traffic beside that of a Docker swarm.
 
 A cluster of three daemons and, on the same machine, two Docker engines in a swarm of their own (where
 ``docker.io`` is installed). An attach is the call of the API, managers and gossip included. The first
@@ -7,10 +7,8 @@ packet is a ping to a container on another host, which must have heard of the ne
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
-import socket
 import statistics
 import tempfile
 import time
@@ -31,7 +29,6 @@ from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, installed_version, missing_programs
 
 TURNS = 30
-ENGINE_TURNS = 10
 RATES = 10
 TCP = "TCP between two containers on two hosts"
 FIRST = "attach call to the first answer across hosts"
@@ -50,11 +47,9 @@ def run() -> Sequence[Row]:
         lab.up()
         streams = {traffic.BRIDGED: _by_hand(lab, stack)}
         ours, streams[OURS] = stack.enter_context(_ours(lab))
-        theirs: Times = {}
-        peer = ""
         if not missing_programs():
             peer = f"dockerd {installed_version()}, same machine"
-            theirs, streams[peer] = stack.enter_context(_theirs(lab, Path(folder)))
+            streams[peer] = stack.enter_context(_theirs(lab, Path(folder)))
         speeds = _speeds(streams)
     goals = {"attach": "<= 20 ms", FIRST: "<= 60 ms", "detach": "<= 10 ms"}
     return [
@@ -67,8 +62,6 @@ def run() -> Sequence[Row]:
                 worst=1000 * max(took),
                 count=len(took),
                 unit="ms",
-                floor=1000 * statistics.median(theirs[what]) if what in theirs else None,
-                floor_name=peer if what in theirs else "",
                 goal=goals.get(what, ""),
             )
             for what, took in ours.items()
@@ -111,7 +104,7 @@ def _ours(lab: Lab) -> Iterator[tuple[Times, Stream]]:
     with _container() as far, lab.client("w1") as near, lab.client("w2") as other:
         address = _attach(other, far).addresses[0].split("/")[0]
         with _container() as keeper:
-            _attach(near, keeper)  # as with the engines: the network is there already
+            _attach(near, keeper)  # so that the network is there already
             _ping(keeper, address)
             for _ in range(TURNS):
                 with _container() as container:
@@ -152,8 +145,8 @@ def _ping(container: Child, address: str) -> None:
 
 
 @contextmanager
-def _theirs(lab: Lab, folder: Path) -> Iterator[tuple[Times, Stream]]:
-    """The same with two engines; a container that runs is connected to the network."""
+def _theirs(lab: Lab, folder: Path) -> Iterator[Stream]:
+    """Connect two containers in a swarm of two engines."""
     engines = [DockerEngine(lab, lab.add_bare(name).name, folder / name) for name in ("d1", "d2")]
     one, two = engines
     try:
@@ -177,9 +170,7 @@ def _theirs(lab: Lab, folder: Path) -> Iterator[tuple[Times, Stream]]:
         shown = json.loads(two.docker("inspect", "far"))[0]
         address = shown["NetworkSettings"]["Networks"]["net1"]["IPAddress"]
         one.docker("run", "-d", "--name", "keeper", "--network", "net1", IMAGE, "sleep", "600")
-        one.docker("run", "-d", "--name", "near", "--network", "none", IMAGE, "sleep", "600")
-        one.docker("network", "disconnect", "none", "near")
-        yield _engine_turns(one, address), partial(_engine_stream, one, two, address)
+        yield partial(_engine_stream, one, two, address)
     finally:
         for engine in engines:
             engine.destroy()
@@ -192,34 +183,5 @@ def _engine_stream(engine: DockerEngine, other: DockerEngine, address: str) -> f
     return float(result["end"]["sum_received"]["bits_per_second"] / 1e9)
 
 
-def _engine_turns(engine: DockerEngine, address: str) -> Times:
-    found: Times = {"attach": [], FIRST: [], "detach": []}
-    for _ in range(ENGINE_TURNS):
-        began, wall = time.perf_counter(), time.time()
-        _post(engine, "/networks/net1/connect", {"Container": "near"})
-        found["attach"].append(time.perf_counter() - began)
-        # Each answer comes with its time of day, so the start of the program does not count.
-        said = engine.run_in("near", "ping", "-n", "-D", "-i", "0.01", "-c", "300", address).stdout
-        first = next(line for line in said.splitlines() if "bytes from" in line)
-        found[FIRST].append(float(first[1 : first.index("]")]) - wall)
-        began = time.perf_counter()
-        _post(engine, "/networks/net1/disconnect", {"Container": "near"})
-        found["detach"].append(time.perf_counter() - began)
-    progress(f"dockerd: {_shown(found)}")
-    return found
-
-
 def _shown(found: Times) -> dict[str, float]:
     return {key: round(statistics.median(values), 4) for key, values in found.items()}
-
-
-def _post(engine: DockerEngine, path: str, content: dict[str, Any]) -> None:
-    connection = http.client.HTTPConnection("localhost")
-    connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    connection.sock.connect(str(engine.socket))
-    connection.request("POST", path, json.dumps(content), {"Content-Type": "application/json"})
-    answer = connection.getresponse()
-    text = answer.read()
-    connection.close()
-    if answer.status >= 300:
-        raise RuntimeError(f"{path}: {text.decode(errors='replace')}")

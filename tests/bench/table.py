@@ -123,7 +123,7 @@ def render(title: str, rows: Sequence[Row]) -> None:
             _number(row.worst, row.unit),
             str(row.count) if row.count > 1 else "",
             _number(row.floor, row.unit),
-            "" if row.ratio is None else f"{row.ratio:.1f}x",
+            "" if row.ratio is None else f"{row.ratio:.2f}x",
             row.floor_name,
             row.goal + {True: " (met)", False: " (MISSED)", None: ""}[row.met],
         )

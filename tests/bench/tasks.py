@@ -8,6 +8,7 @@ alone takes.
 from __future__ import annotations
 
 import json
+import os
 import socket
 import statistics
 import subprocess
@@ -23,6 +24,7 @@ from typing import Any, Final
 from support.docker_clients import docker_lab
 from support.mixed import engines_in
 
+from bench.footprint import processor_seconds
 from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET
 from swarm.linux.netns import in_netns
@@ -31,7 +33,7 @@ from swarmctl.lab.image import IMAGE
 from swarmctl.lab.processes import wait_until
 
 ROUNDS = 3
-SHORT_ROUNDS = 15
+SHORT_ROUNDS = 7
 MANY = 20
 LINES: Final = 20_000
 PORT: Final = 8099
@@ -125,7 +127,7 @@ def run() -> Sequence[Row]:
             manager.docker("network", "create", "--driver", "bridge", "plain")
             _start(manager, 1)  # the first container of an engine takes longer
         one = _compare("service create until 1 task runs", 0.6, managers, lambda m: _start(m, 1))
-        many = _compare(f"the same with {MANY} tasks", 0.8, managers, lambda m: _start(m, MANY))
+        many, cpu = _start_many(managers, state.require("m1").pid)
         alone = of_times(
             f"the engine alone: {MANY} containers on a bridge",
             [_start_containers(managers[1]) for _ in range(ROUNDS)],
@@ -140,7 +142,7 @@ def run() -> Sequence[Row]:
         for manager in managers:
             manager.docker("run", "-d", "--name", "near", "--network", "plain", *WEB)
         connect = _compare("docker network connect", 0.5, managers, _connect, SHORT_ROUNDS)
-        return [one, many, alone, outage, logs, once, connect]
+        return [one, many, cpu, alone, outage, logs, once, connect]
 
 
 def _compare(
@@ -155,6 +157,32 @@ def _compare(
     floor = statistics.median(theirs)
     goal = f"<= {1000 * limit * floor:.0f} ms"
     return of_times(what, ours, floor=floor, floor_name="a Docker swarm", goal=goal)
+
+
+def _start_many(managers: Sequence[Manager], daemon: int) -> tuple[Row, Row]:
+    """Return the time that it takes, and the CPU time of our processes, polling included."""
+    own, total = [], []
+
+    def start(manager: Manager) -> float:
+        own_before, total_before = processor_seconds(daemon), _busy_seconds()
+        seconds = manager.create(MANY, *WEB)
+        if manager is managers[0]:
+            own.append(processor_seconds(daemon) - own_before)
+            total.append(_busy_seconds() - total_before)
+        manager.remove()
+        return seconds
+
+    return _compare(f"the same with {MANY} tasks", 0.8, managers, start), of_times(
+        "CPU time of our processes meanwhile",
+        own,
+        floor=statistics.median(total),
+        floor_name="the whole machine",
+    )
+
+
+def _busy_seconds() -> float:
+    user, nice, system, _, _, *interrupts = map(int, Path("/proc/stat").read_text().split()[1:8])
+    return sum((user, nice, system, *interrupts)) / os.sysconf("SC_CLK_TCK")
 
 
 def _start_containers(engine: Manager) -> float:

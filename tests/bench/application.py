@@ -1,0 +1,136 @@
+"""The example application under wrk, and pgbench between containers, beside a Docker swarm.
+
+Each swarm has the proxy and the database on one host, and the web application on another. Both use
+``dnsrr`` and a host-mode port, because Docker's virtual addresses and routing mesh need IPVS. Only
+Overswarm enforces the stack's network policy. The swarms take turns.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import statistics
+import subprocess
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from support.application.site import Site, site_on
+from support.application.stack import WITHOUT_IPVS
+from support.docker_clients import docker_lab
+
+from bench.table import Row, SkippedError, of_rates, of_times, progress
+from swarmctl.lab.engine import missing_programs
+
+TURNS, SECONDS = 5, 2
+CONNECTIONS, SESSIONS = 16, 4
+PEER = "Docker Swarm"
+UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
+
+
+def run() -> Sequence[Row]:
+    if missing := missing_programs() + ([] if shutil.which("wrk") else ["wrk"]):
+        raise SkippedError(f"needs {', '.join(missing)}")
+    with _site(swarm_mode=False) as ours, _site(swarm_mode=True) as docker:
+        (rates, tails), (peer_rates, peer_tails) = (
+            zip(*results, strict=True) for results in _in_turns(_wrk, ours, docker)
+        )
+        rows = [
+            _row(of_rates, "wrk: requests", rates, peer_rates),
+            _row(of_times, "wrk: 99th percentile", tails, peer_tails),
+        ]
+        for where, host in (("same node", "m1"), ("two nodes", "w1")):
+            results = _in_turns(partial(_transactions, host), ours, docker)
+            rows.append(_row(of_rates, f"pgbench, select only: {where}", *results))
+        return rows
+
+
+def _row(kind: Callable[..., Row], what: str, ours: Sequence[float], peer: Sequence[float]) -> Row:
+    return kind(what, ours, floor=statistics.median(peer), floor_name=PEER)
+
+
+def _in_turns(measure: Callable[[Site], object], *sites: Site) -> list[list]:
+    results: list[list] = [[] for _ in sites]
+    for turn in range(TURNS):
+        for site, own in list(zip(sites, results, strict=True))[:: -1 if turn % 2 else 1]:
+            own.append(measure(site))
+    return results
+
+
+@contextmanager
+def _site(*, swarm_mode: bool) -> Iterator[Site]:
+    progress(f"deploying on {PEER if swarm_mode else 'Overswarm'}")
+    with (
+        docker_lab("bappd" if swarm_mode else "bappo", "m1", "w1") as hosts,
+        site_on(hosts.lab, **WITHOUT_IPVS) as site,
+    ):
+        if swarm_mode:
+            manager, worker = hosts.engines["m1"], hosts.engines["w1"]
+            for host in hosts.engines:
+                hosts.lab.kill(host)
+            manager.docker("swarm", "init", f"--advertise-addr={manager.address}")
+            token = manager.docker("swarm", "join-token", "-q", "worker").strip()
+            worker.docker("swarm", "join", "--token", token, manager.address)
+            site.stack.operator.socket = manager.socket
+            site.stack.override(proxy={"volumes": [f"{manager.socket}:/var/run/docker.sock"]})
+        else:
+            hosts.form("m1", "w1")
+        _install(site)
+        yield site
+
+
+def _install(site: Site) -> None:
+    def on(role: str) -> dict:
+        return {"endpoint_mode": "dnsrr", "placement": {"constraints": [f"node.role=={role}"]}}
+
+    stack, file = site.stack, site.stack.operator.home / "stack.yml"
+    file.write_text(file.read_text().replace('ports: ["8000:8000"]', ""))  # no override removes it
+    stack.override(
+        proxy={"deploy": {"endpoint_mode": "dnsrr"}},
+        backup={"deploy": {"endpoint_mode": "dnsrr"}},
+        web={"deploy": on("worker")},
+        db={
+            "deploy": {
+                **on("manager"),
+                "labels": {"overswarm.allow": "5432 from web, backup, load"},
+            }
+        },
+        load={
+            "image": stack.postgres,
+            "entrypoint": ["sleep", "3600"],
+            "environment": {"PGHOST": "db", "PGUSER": "shop"},
+            "secrets": ["db_password"],
+            "networks": ["back"],
+            "deploy": {"mode": "global", "endpoint_mode": "dnsrr"},
+        },
+    )
+    stack.install()
+    stack.wait(lambda: len(stack.running("load")) == 2, "the clients do not run")
+    site.client.await_service(site.proxy("m1"))
+    _pgbench(site, "m1", "--initialize")
+    _wrk(site)  # opens the connections to the database
+
+
+def _wrk(site: Site) -> tuple[float, float]:
+    """Return the requests per second, each with a database query, and their 99th percentile."""
+    outside = ("nsenter", f"--net={site.lab.state.underlay_netns}")
+    options = ("-t1", f"-c{CONNECTIONS}", f"-d{SECONDS}s", "--timeout=30s", "--latency")
+    command = [*outside, "wrk", *options, f"http://{site.proxy('m1')}/orders"]
+    report = subprocess.check_output(command, text=True, timeout=60)
+    rate = re.search(r"Requests/sec: +([\d.]+)", report)
+    tail = re.search(r"99% +([\d.]+)(\w+)", report)
+    if not rate or not tail or "Non-2xx" in report or "Socket errors" in report:
+        raise RuntimeError(f"requests have failed:\n{report}")
+    return float(rate[1]), float(tail[1]) * UNITS[tail[2]]
+
+
+def _transactions(host: str, site: Site) -> float:
+    options = ("--select-only", "--no-vacuum", f"--client={SESSIONS}", f"--time={SECONDS}")
+    return float(_pgbench(site, host, *options).partition("tps = ")[2].split()[0])
+
+
+def _pgbench(site: Site, host: str, *options: str) -> str:
+    docker = partial(site.stack.docker, socket=site.lab.state.engine_socket(host))
+    script = 'PGPASSWORD=$(cat /run/secrets/db_password) exec pgbench "$@"'
+    container = docker("ps", "--quiet", "--filter=name=shop_load")
+    return docker("exec", container, "sh", "-c", script, "-", *options)
