@@ -34,6 +34,7 @@ class Feature(StrEnum):
     """Sticky jobs, and schedules with a time limit, a pause or a name such as ``@daily``."""
     BOOLEANS = "booleans"
     """Labels may have ``yes``, ``True`` and the like in place of ``true``."""
+    CLIENT_LISTS = "client-lists"
 
 
 SUPPORTED: Final = ",".join(sorted(Feature))

@@ -9,7 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, TypeAlias
 
-from manager.cluster import devices, homes, network_options, policy, schedules, service_addressing
+from manager.cluster import (
+    client_lists,
+    devices,
+    homes,
+    network_options,
+    policy,
+    schedules,
+    service_addressing,
+)
 from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, View
@@ -33,6 +41,7 @@ def _boolean_spellings(spec: ServiceSpec) -> Iterator[Requirement]:
 
 _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] = (
     service_addressing.requirements,
+    client_lists.requirements,
     _boolean_spellings,
     devices.requirements,
     homes.requirements,
@@ -69,7 +78,10 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
             raise
         if isinstance(spec, ServiceSpec):
             policy.check_running_tasks(tx, spec)
-        tx.use_features(scheduling=any(feature is Feature.SCHEDULING for feature, _ in needed))
+        features = {feature for feature, _ in needed}
+        tx.use_features(
+            scheduling=Feature.SCHEDULING in features, client_lists=Feature.CLIENT_LISTS in features
+        )
 
 
 def needs_nothing_new(view: View, spec: ServiceSpec | NetworkSpec) -> bool:

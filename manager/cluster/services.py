@@ -13,6 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from manager.cluster import homes, schedules
+from manager.cluster.client_lists import check_client_lists
 from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
@@ -249,11 +250,13 @@ def _with_endpoint(tx: Transaction, service: Service) -> Service:
     homes.admit(tx, service)
     networks = _resolve_networks(tx, service.spec)
     stored = tx.services.get(service.id)
-    check_changes(
-        lambda spec: check_service_policy(spec, _resolve_networks(tx, spec)),
-        service.spec,
-        stored.spec if stored else None,
-    )
+
+    def check_rules(spec: ServiceSpec) -> None:
+        attached = _resolve_networks(tx, spec)
+        check_service_policy(spec, attached)
+        check_client_lists(spec, attached)
+
+    check_changes(check_rules, service.spec, stored.spec if stored else None)
     try:
         endpoint = allocate_endpoint(tx, service, networks)
     except ConflictError as error:  # engines expect INVALID_ARGUMENT for a port in use

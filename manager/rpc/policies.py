@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
 
 from manager.cluster.service_spec import service_networks
 from manager.rpc.access import Caller
+from manager.rpc.ports import PortFeeds
 from manager.rpc.requests import StoreClient
 from manager.store import Commit, View, holds_addresses
 from swarm import policy
@@ -20,6 +21,7 @@ class Policies:
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client
+        self._ports = PortFeeds()
 
     async def WatchPolicies(
         self, request: pb.WatchPoliciesRequest, caller: Caller
@@ -33,6 +35,22 @@ class Policies:
                 services, concerned = _changes(commit, caller.node_id)
                 if concerned and (message := feed.update(store.view, services)):
                     yield message
+        except StaleError as error:
+            raise UnavailableError("too many changes at once: watch again") from error
+
+    async def WatchPorts(
+        self, request: pb.WatchPortsRequest, caller: Caller
+    ) -> AsyncGenerator[pb.WatchPortsResponse]:
+        await self._client.read()
+        store, sent = self._client.store, dict[str, pb.ServicePorts]()
+        watch = store.watch()
+        self._ports.changes(store.view, (service.id for service in store.view.services), sent)
+        yield pb.WatchPortsResponse(complete=True, services=sent)
+        try:
+            async for commit in watch:
+                services, _ = _changes(commit, caller.node_id)
+                if services and (changed := self._ports.changes(store.view, services, sent)):
+                    yield pb.WatchPortsResponse(services=changed)
         except StaleError as error:
             raise UnavailableError("too many changes at once: watch again") from error
 

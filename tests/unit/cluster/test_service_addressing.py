@@ -20,11 +20,14 @@ from manager.cluster.services import (
     update_service,
 )
 from manager.cluster.tasks import is_current
-from manager.store.log_format import FEATURES_FORMAT
+from manager.rpc.ports import PortFeeds
+from manager.store.log_format import CLIENT_LISTS_FORMAT, FEATURES_FORMAT
 from swarm import addressing, model
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import store_pb2
+from swarm.client_lists import MAX_CLIENTS
 from swarm.contract import AGENT_VERSION_LABEL
+from swarm.docker.predefined import PREDEFINED
 from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.model import NetworkAttachmentConfig, PortConfig, PortProtocol, PublishMode, TaskState
@@ -298,6 +301,7 @@ def test_which_labels_replace_a_task(swarm):
 
 
 SETTINGS = [
+    {"clients.8080": "none"},
     {"publish": "127.0.0.1"},
     {"vip": "fd00::9"},
     {"discovery": "early"},
@@ -339,3 +343,71 @@ def test_the_first_use_of_a_setting_closes_the_log_to_the_previous_release(swarm
     swarm.put({"publish": "127.0.0.1"})
     swarm.replicas.restore()
     assert snapshot_format() == FEATURES_FORMAT
+
+
+def addresses(count):
+    return ",".join(f"fd00::{number + 1:x}" for number in range(count))
+
+
+@pytest.mark.parametrize(
+    ("labels", "settings", "error"),
+    [
+        ({"clients.8080": "10.0.0.1/8"}, {}, "write 10.0.0.0/8 or 10.0.0.1"),
+        ({"clients.8080": "office.example"}, {}, "not an IP address"),
+        ({"clients": "office, 10.0.0.1"}, {}, "not an IP address"),
+        ({"clients": "none, 10.0.0.1"}, {}, "not an IP address"),
+        ({"clients": "10.0.0.1 } accept"}, {}, "not an IP address"),
+        ({"clients": "fe80::1%eth0"}, {}, "names an interface"),
+        ({"clients": "::ffff:10.0.0.1"}, {}, "write it as IPv4"),
+        ({"clients": "::"}, {}, "write ::/0"),
+        ({"clients": ""}, {}, "the list is empty"),
+        ({"clients": addresses(MAX_CLIENTS + 1)}, {}, f"at most {MAX_CLIENTS}"),
+        ({"clients.http": "none"}, {}, "write overswarm.clients"),
+        ({"clients.80": "none"}, {}, "does not publish port 80;"),
+        ({"clients.8080/udp": "none"}, {}, "does not publish port 8080/udp"),
+        ({"clients": "none"}, {"ports": (replace(HOST_PORT, published_port=0),)}, "choose the"),
+        ({"clients": "none"}, {"ports": (HOST_PORT,), "networks": ("host",)}, "published=80,"),
+        ({"clients": "none"}, {"ports": (), "networks": ("host",)}, "not publish any port"),
+    ],
+)
+def test_a_client_list_that_would_leave_its_port_open_is_refused(swarm, labels, settings, error):
+    swarm.transact(lambda tx: [tx.create(network) for network in PREDEFINED])
+    with pytest.raises(InvalidArgumentError, match=error):
+        swarm.put(labels, **settings)
+
+
+def test_a_client_list_replaces_no_task_and_excludes_older_managers(swarm):
+    swarm.put({"clients": "acme", "clients.vip": "gold"})  # the user's own labels
+    swarm.place(1)
+    (task,) = swarm.view.tasks
+    assert not swarm.view.has_used_features
+    for labels in ({"clients": addresses(MAX_CLIENTS)}, {"clients.8080": "none"}, {}):
+        service = swarm.put(labels)
+        assert (is_current(service, task), service.update_status) == (True, None)
+    snapshot = store_pb2.StoreSnapshot.FromString(swarm.replicas.machines[0].snapshot())
+    assert snapshot.format == CLIENT_LISTS_FORMAT
+
+
+def test_nodes_get_the_most_specific_list_and_the_ports_of_outdated_tasks(swarm):
+    feeds, sent = PortFeeds(), {}
+
+    def news():
+        return {
+            (port.number, port.protocol, service.client_lists[port.client_list], port.retired)
+            for service in feeds.changes(swarm.view, ["db"], sent).values()
+            for port in service.ports
+        }
+
+    swarm.put({})
+    swarm.place(1)
+    ports = (PORT, replace(PORT, protocol=PortProtocol.UDP), PortConfig(target_port=81))
+    labels = {"clients": "none", "clients.8080/udp": "any", "clients.81": "10.0.0.1"}
+    swarm.put(labels, ports=ports)
+    assert news() == {
+        (8080, "tcp", "none", False),
+        (8080, "udp", "any", False),
+        (30000, "tcp", "10.0.0.1", False),
+    }
+    assert not news()
+    swarm.put({}, ports=())
+    assert news() == {(8080, "tcp", "none", True)}

@@ -12,6 +12,7 @@ from manager.cluster.networks import create_network
 from manager.cluster.policy import set_policy
 from manager.dispatcher.assignments import AssignmentFeed
 from manager.rpc.policies import PolicyFeed
+from manager.rpc.ports import PortFeeds
 from swarm import contract, devices, model
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.labels import SETTINGS, Change, Place, find
@@ -73,6 +74,10 @@ def policy(world):
     return PolicyFeed(sent(world).node_id).update(world.store.view).networks[0]
 
 
+def clients(world):
+    return PortFeeds().changes(world.store.view, ["web"], {})["web"].client_lists[0]
+
+
 def published(world):
     return task_spec.published_ports(sent(world), model.PublishMode.HOST)[0]
 
@@ -119,6 +124,7 @@ SERVICES = {
     "devices": (lambda w: len(access(w).devices), {"/dev/a": 1, "/dev/a,/dev/b": 2, None: 0}),
     "privileged": (lambda w: access(w).privileged, {"true": True, None: False}),
     "publish": (published, {"10.9.0.0/16": "10.9.0.0/16:8080:80/tcp", None: "8080:80/tcp"}),
+    "clients.8080": (clients, {"10.9.0.1": "10.9.0.1", "none": "none", None: "any"}),
     "vip": (lambda w: backend(w).virtual_ips, {ip: (ip,) for ip in ("10.1.0.50", "10.1.0.150")}),
     "address.1": (
         lambda w: sent(w).networks[0].addresses,

@@ -1,0 +1,36 @@
+"""What the label of :mod:`swarm.client_lists` demands of a service and of the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from manager.cluster.network_spec import is_local
+from swarm import client_lists
+from swarm.addressing import port_key
+from swarm.errors import InvalidArgumentError
+from swarm.features import Feature
+from swarm.model import Network, ServiceSpec
+from swarm.specs import container_of
+
+
+def check_client_lists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
+    """Refuse a list that would not close its port, for a service on these networks."""
+    labels, ports = spec.annotations.labels, spec.endpoint.ports if spec.endpoint else ()
+    drivers = (network.spec.driver_config for network in networks if is_local(network.spec))
+    for error in client_lists.errors(labels, ports, {driver.name for driver in drivers if driver}):
+        raise InvalidArgumentError(error)
+    for key, value in container_of(spec.task).labels.items() if ports else ():
+        if client_lists.is_setting(key, value) and key not in labels:
+            raise InvalidArgumentError(
+                f"{key[:80]} is a label of the service, not of its containers: set it with --label,"
+                " or under deploy.labels in a stack file"
+            )
+
+
+def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
+    """Yield the feature if a port has a list, with the label that needs it."""
+    labels = spec.annotations.labels
+    for port in map(port_key, spec.endpoint.ports if spec.endpoint else ()):
+        if client_lists.clients_of(labels, *port) is not None:
+            yield Feature.CLIENT_LISTS, f"label {client_lists.key_of(labels, *port)}"
+            return

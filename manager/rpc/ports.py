@@ -1,0 +1,69 @@
+"""Describes the published ports of services to the nodes, which hold them and filter clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from manager.cluster.service_addressing import addressing_of
+from manager.cluster.service_spec import is_job
+from manager.store import View, holds_addresses
+from swarm import client_lists
+from swarm.api.overswarm.v1 import policy_pb2 as pb
+from swarm.model import PortConfig, PublishMode, Service, Task
+
+
+class PortFeeds:
+    """Builds the messages of all nodes, describing each version of a service only once."""
+
+    def __init__(self) -> None:
+        self._described: dict[str, tuple[Service, pb.ServicePorts]] = {}
+
+    def changes(
+        self, view: View, service_ids: Iterable[str], sent: dict[str, pb.ServicePorts]
+    ) -> dict[str, pb.ServicePorts]:
+        """Return the services that differ from what a node was ``sent``, and record them there."""
+        changed, nothing = {}, pb.ServicePorts()
+        for service_id in service_ids:
+            current = self._current(view, service_id)
+            if current != sent.pop(service_id, nothing):
+                changed[service_id] = current
+            if current.ports:
+                sent[service_id] = current
+        return changed
+
+    def _current(self, view: View, service_id: str) -> pb.ServicePorts:
+        service, known = view.services.get(service_id), self._described.pop(service_id, None)
+        if service is None:
+            return pb.ServicePorts()
+        if known is None or known[0] is not service:
+            known = service, describe(service, view.tasks.by_service(service_id))
+        self._described[service_id] = known
+        return known[1]
+
+
+def describe(service: Service, tasks: Iterable[Task]) -> pb.ServicePorts:
+    """Return the ports of a service, and those that only its outdated tasks still have."""
+    spec, labels = service.spec, service.spec.annotations.labels
+    ports: dict[tuple[str, int], pb.PortPolicy] = {}
+    lists: dict[str, int] = {}
+
+    def add(port: PortConfig, name: tuple[int, str], *sources: Mapping[str, str]) -> pb.PortPolicy:
+        texts = (source[key] for source in sources if (key := client_lists.key_of(source, *name)))
+        position = lists.setdefault(next(texts, client_lists.ANY), len(lists))
+        message = pb.PortPolicy(protocol=name[1], number=port.published_port, client_list=position)
+        return ports.setdefault((name[1], port.published_port), message)
+
+    is_idle = is_job(spec) or (spec.replicated is not None and not spec.replicated.replicas)
+    settings = addressing_of(spec)
+    for port, name in client_lists.named_ports(service.endpoint):
+        message = add(port, name, labels)
+        message.in_mesh = port.publish_mode is PublishMode.INGRESS
+        message.addresses[:] = map(str, settings.prefixes_of(*name))
+    previous = (service.previous_spec or spec).annotations.labels
+    for task in tasks:
+        if holds_addresses(task) and task.endpoint != service.endpoint:
+            for port, name in client_lists.named_ports(task.endpoint):
+                if (name[1], port.published_port) not in ports:
+                    own = task.service_annotations.labels
+                    add(port, name, labels, previous, own).retired = True
+    return pb.ServicePorts(ports=ports.values(), client_lists=lists, idle=is_idle and bool(ports))
