@@ -12,7 +12,6 @@ import fcntl
 import os
 import random
 import signal
-import socket
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -98,12 +97,9 @@ async def serve(
     keeper = SocketKeeper(run_dir)
     dns = DnsService(NameTable(), rng=random.SystemRandom(), keeper=keeper)
     runtime = Runtime(run_dir, shared=tuple(map(str, options.share)))
-    hostname = options.hostname or socket.gethostname()
-    settings = replace(
-        options, state_dir=state_dir, run_dir=run_dir, hostname=hostname, engine=engine
-    )
+    settings = replace(options, state_dir=state_dir, run_dir=run_dir, engine=engine)
     esp_socket = KeptSocket(keeper, ESP, run_dir)
-    member = Member(settings, dns=dns, runtime=runtime, esp_socket=esp_socket)
+    member = Member(settings, dns=dns, runtime=runtime, keeper=keeper, esp_socket=esp_socket)
     containers = Containers(runtime, member)
     api = ApiServer(
         run_dir / DAEMON_SOCKET,
@@ -149,7 +145,7 @@ async def serve(
         await api.ready.wait()
         group.create_task(docker.run())
         group.create_task(_withdraw(withdrawal, stop, runtime, containers, member))
-        log.info("daemon.started", version=version(), pid=os.getpid(), hostname=options.hostname)
+        log.info("daemon.started", version=version(), pid=os.getpid(), hostname=options.node_name)
         Notifier.from_environment().ready()
 
 

@@ -13,6 +13,10 @@ A connection keeps its backend, and the backend sees the client's own address.
 - :mod:`agent.balancer.mesh_upgrade`: connections that began under an earlier release.
 - :mod:`agent.balancer.host_addresses`: the host's addresses, for ports that are published on some of them.
 - :mod:`agent.balancer.host_listeners`: ports that host processes listen on.
+- :mod:`agent.balancer.port_claims`: which ports the mesh gets, and
+  :mod:`agent.balancer.held_ports`: the sockets that keep other programs from taking them.
+- :mod:`agent.balancer.client_filter`: which clients may use a port, with
+  :mod:`agent.balancer.port_directory` and :mod:`agent.balancer.client_rules`.
 - :mod:`agent.balancer.stale_connections`: tracked connections that outlive a change of a service.
 
 More: ``docs/networking/load-balancing.md`` and ``docs/networking/ports.md``.

@@ -16,8 +16,12 @@ from swarm.ip import IPAddress
 
 INTERVAL: Final = 60.0
 """Seconds between two looks at the listeners."""
-MEMORY: Final = 2 * INTERVAL
+POLL: Final = 1.0
+"""The same while a service waits for a port. The kernel does not report that one is free."""
+MEMORY: Final = 5.0
 """Seconds for which a port stays the host's after its program has stopped listening: it may be restarting."""
+SSH_MEMORY: Final = 2 * INTERVAL
+"""The same for port 22, whose loss would lock the administrator out."""
 
 _LOCALHOST: Final = frozenset(map(ip_address, ("127.0.0.1", "::1")))
 
@@ -39,7 +43,11 @@ class HostListeners:
 
     def update(self, found: Iterable[Listener], now: float) -> None:
         """Record the current listeners."""
-        self._bound = {key: last for key, last in self._bound.items() if now - last < MEMORY}
+        self._bound = {
+            key: last
+            for key, last in self._bound.items()
+            if now - last < (SSH_MEMORY if key[1] == 22 else MEMORY)
+        }
         for each in found:
             ip = getattr(each.ip, "ipv4_mapped", None) or each.ip
             self._bound[each.protocol, each.port, ip] = now

@@ -1,6 +1,6 @@
 """Ports published on a single host, for containers and for services in host mode.
 
-Each port is reserved by a socket that is bound but not listening: no other program can use it, and a port that
+Each port is held (:mod:`agent.balancer.held_ports`): no other program can use it, and a port that
 another program uses is refused. Connections are sent to the container's outbound interface
 (:mod:`agent.dataplane.host.outbound`), in the IP versions that this interface has.
 
@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import re
-import socket
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
@@ -23,6 +22,7 @@ import structlog
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
 from agent.balancer.balancer import Balancer
+from agent.balancer.held_ports import HeldPorts
 from agent.dataplane import Dataplane, names
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RouteSocket, append_loopback_route
@@ -34,12 +34,6 @@ from swarm.ip import IPAddress, IPNetwork
 MAX_PORTS: Final = 1024
 """Maximum number of published ports of a container."""
 
-_FAMILIES: Final = {4: socket.AF_INET, 6: socket.AF_INET6}
-_SOCKETS: Final = {
-    "tcp": (socket.SOCK_STREAM, socket.IPPROTO_TCP),
-    "udp": (socket.SOCK_DGRAM, socket.IPPROTO_UDP),
-    "sctp": (socket.SOCK_STREAM, 132),  # IPPROTO_SCTP
-}
 _LOOPBACK: Final[Mapping[int, IPAddress]] = {4: IPv4Address("127.0.0.1"), 6: IPv6Address("::1")}
 _EVERYWHERE: Final = (ip_network("0.0.0.0/0"), ip_network("::/0"))
 _FORM: Final = re.compile(
@@ -47,7 +41,6 @@ _FORM: Final = re.compile(
     r"(?P<published>\d{1,5}):(?P<target>\d{1,5})/(?P<protocol>tcp|udp|sctp)",
     re.ASCII,
 )
-_IP_FREEBIND: Final = 15
 _ATTEMPTS: Final = 16
 """To find a number that is free in IPv4 and IPv6."""
 
@@ -159,20 +152,18 @@ class _Container:
 class HostPorts:
     """Publishes ports of containers on this host."""
 
-    def __init__(self, dataplane: Dataplane, balancer: Balancer) -> None:
+    def __init__(self, dataplane: Dataplane, balancer: Balancer, held: HeldPorts) -> None:
+        self._held = held
         self._dataplane, self._balancer = dataplane, balancer
         self._containers: dict[str, _Container] = {}
         balancer.host_addresses.watch(self._follow_all)
 
     async def run(self) -> None:
-        """Reserve the ports until cancelled; the nftables rules stay."""
+        """Serve until cancelled; the sockets and the nftables rules stay."""
         self._dataplane.watch(self._repair)
         try:
             await asyncio.get_running_loop().create_future()
         finally:
-            for container in self._containers.values():
-                for sockets in (container.sockets, *container.followed.values()):
-                    sockets.close()
             self._containers.clear()
 
     def _repair(self, place: Place) -> None:
@@ -188,6 +179,7 @@ class HostPorts:
                 self._follow(key, container)
             except (ConflictError, HostError) as error:
                 log.warning("port.not_published", endpoint=key, reason=str(error))
+        self._held.park()
 
     def _follow(self, key: str, container: _Container) -> None:
         """Publish the ports that have prefixes on exactly the addresses that the host has in them now.
@@ -211,8 +203,8 @@ class HostPorts:
             port, ip = wanted[name]
             try:
                 with ExitStack() as sockets:
-                    if container.reserve and (sock := _bind(port, ip.version, free=True)):
-                        sockets.enter_context(sock)
+                    if container.reserve:
+                        self._bind(port, ip.version, sockets, free=True)
                     if port.address is not None and port.address.is_loopback:
                         container.loopback.add(ip.version)
                         _enable_loopback(self._dataplane, key, ip.version)
@@ -287,6 +279,7 @@ class HostPorts:
         for name, backend in backends.items():
             self._balancer.put_backend(HOST, name, backend)
         container.backends.extend(backends)
+        self._held.park()
         self._balancer.start_ports()
         return tuple(container.ports)
 
@@ -299,6 +292,7 @@ class HostPorts:
         for name, sockets in container.followed.items():
             self._balancer.remove_backend(HOST, name, linger=0.0)
             sockets.close()
+        self._held.park()
 
     def _check(self, port: HostPort, targets: Sequence[IPAddress]) -> None:
         """Reject a port that the container cannot have, or that is published here already."""
@@ -335,10 +329,7 @@ class HostPorts:
             with ExitStack() as attempt:
                 try:
                     for ip in targets:
-                        sock = _bind(reserved, ip.version)
-                        if sock is not None:
-                            attempt.enter_context(sock)
-                            reserved = replace(port, published=sock.getsockname()[1])
+                        reserved = self._bind(reserved, ip.version, attempt)
                 except ConflictError:
                     if port.published:
                         raise
@@ -347,33 +338,26 @@ class HostPorts:
                 return reserved
         raise HostError(f"this host has no {port.protocol} port that is free in IPv4 and IPv6")
 
-
-def _bind(port: HostPort, version: int, *, free: bool = False) -> socket.socket | None:
-    """Return a bound socket; None if the kernel lacks the protocol, so that nobody can use the port.
-
-    With ``free``, the address may still be tentative, or be gone already.
-    """
-    name = f"port {port.published}/{port.protocol}"
-    try:
-        sock = socket.socket(_FAMILIES[version], *_SOCKETS[port.protocol])
-    except OSError as error:
-        if port.published:
-            return None
-        raise HostError(f"this host's kernel does not support {port.protocol}") from error
-    try:
-        if version == 6:
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        if free:
-            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
-        sock.bind((str(port.bound or ""), port.published))
-    except OSError as error:
-        sock.close()
-        if error.errno == errno.EADDRINUSE:
-            raise ConflictError(f"{name} is in use on this node") from error
-        if error.errno == errno.EADDRNOTAVAIL:
-            raise InvalidArgumentError(f"{port.address} is not an address of this node") from error
-        raise HostError(f"{name} cannot be reserved: {error.strerror}") from error
-    return sock
+    def _bind(
+        self, port: HostPort, version: int, sockets: ExitStack, *, free: bool = False
+    ) -> HostPort:
+        """Hold a port in one IP version until ``sockets`` is closed; return it with its number."""
+        name = f"port {port.published}/{port.protocol}"
+        address = port.bound or type(_LOOPBACK[version])(0)
+        try:
+            sock = self._held.bind(port.protocol, address, port.published, free=free)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise ConflictError(f"{name} is in use on this node") from error
+            if error.errno == errno.EADDRNOTAVAIL:
+                raise InvalidArgumentError(f"{address} is not an address of this node") from error
+            raise HostError(f"{name} cannot be reserved: {error.strerror}") from error
+        if sock is None:
+            if not port.published:
+                raise HostError(f"this host's kernel does not support {port.protocol}")
+            return port
+        sockets.callback(self._held.release, sock)
+        return replace(port, published=sock.getsockname()[1])
 
 
 def _enable_loopback(dataplane: Dataplane, key: str, version: int) -> None:

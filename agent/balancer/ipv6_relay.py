@@ -48,9 +48,15 @@ class _Route(NamedTuple):
 
 
 class Ipv6Relay:
-    """Relays ports (protocol, number) from an IPv6 address of this host, or from all with ``::``."""
+    """Relays ports (protocol, number) from an IPv6 address of this host, or from all with ``::``.
 
-    def __init__(self, address: str) -> None:
+    ``held`` returns the socket that holds a port (protocol, address, number), if there is one.
+    """
+
+    def __init__(
+        self, address: str, held: Callable[[str, str, int], socket.socket | None] = lambda *_: None
+    ) -> None:
+        self._held = held
         self._address = address
         self._group: asyncio.TaskGroup | None = None
         self._ports: dict[_Route, tuple[str, asyncio.Task[None]]] = {}
@@ -61,6 +67,16 @@ class Ipv6Relay:
     def inodes(self) -> set[str]:
         """Those of the listening sockets, which are not programs of the host."""
         return {inode for inode, _ in self._ports.values()}
+
+    async def release(self, ports: Collection[Port]) -> None:
+        """Close the sockets of some ports until the next :meth:`set_ports`."""
+        await self._close([route for route in self._ports if route[:2] in ports])
+
+    async def _close(self, routes: Collection[_Route]) -> None:
+        if tasks := [self._ports.pop(route)[1] for route in routes]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -77,10 +93,7 @@ class Ipv6Relay:
         """Listen on exactly these ports, some on single addresses. Accepted TCP connections continue."""
         routes = {_Route(*port, self._address, str(LOOPBACK[4])) for port in ports}
         routes.update(_Route(*each[:2], str(each[2]), str(RELAY_TARGET)) for each in restricted)
-        if surplus := [self._ports.pop(port)[1] for port in self._ports.keys() - routes]:
-            for task in surplus:
-                task.cancel()
-            await asyncio.wait(surplus)
+        await self._close(self._ports.keys() - routes)
         self._failed.intersection_update(routes)
         for port in routes:
             if port not in self._ports and port[0] in _KINDS and self._group is not None:
@@ -95,16 +108,22 @@ class Ipv6Relay:
 
     def _listen(self, route: _Route) -> None:
         protocol, number = route.protocol, route.number
-        sock = _prepared(socket.socket(socket.AF_INET6, _KINDS[protocol]))
+        # Two UDP sockets on one address would each get half of the clients.
+        held = self._held(protocol, route.address, number) if protocol == "udp" else None
+        sock = _prepared(held.dup() if held else socket.socket(socket.AF_INET6, _KINDS[protocol]))
         try:
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             if protocol == "tcp":
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             else:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
             if route.address != self._address:  # a new address is tentative at first
                 sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
-            sock.bind((route.address, number))
+            if held:
+                _discard_datagrams(sock)
+            else:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                sock.bind((route.address, number))
             if protocol == "tcp":
                 sock.listen(socket.SOMAXCONN)
         except OSError:
@@ -173,6 +192,13 @@ class Ipv6Relay:
 def _prepared(sock: socket.socket) -> socket.socket:
     sock.setblocking(False)
     return lifted(sock)
+
+
+def _discard_datagrams(sock: socket.socket) -> None:
+    """Drop what has arrived while the port was only held, possibly unfiltered."""
+    with contextlib.suppress(BlockingIOError):
+        for _ in range(_CHUNK):  # more than a receive buffer has room for
+            sock.recv(1)
 
 
 async def _relay_connection(client: socket.socket, target: tuple[str, int]) -> None:

@@ -20,10 +20,14 @@ import structlog
 from agent.balancer import mesh_links, mesh_rules, mesh_upgrade
 from agent.balancer.backends import LINGER, Backend, PublishedPort
 from agent.balancer.balancer import RETRY_DELAY, Balancer, MeshPorts
-from agent.balancer.host_listeners import INTERVAL, HostListeners
+from agent.balancer.client_filter import ClientFilter
+from agent.balancer.held_ports import HeldPorts
+from agent.balancer.host_listeners import INTERVAL, POLL
 from agent.balancer.ipv6_relay import Ipv6Relay
-from agent.balancer.mesh_rules import MeshNode, Prefixes
+from agent.balancer.mesh_rules import MeshNode
 from agent.balancer.mesh_upgrade import EarlierConnections
+from agent.balancer.port_claims import Claim, PortClaims
+from agent.balancer.port_directory import PortId
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
 from agent.dataplane.kernel.features import has_egress_hook
@@ -36,6 +40,7 @@ from agent.nft import Elements
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
 from agent.supervision import RetryLoop
+from agent.watched import next_poll
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.ip import IPAddress, IPNetwork
 
@@ -50,7 +55,6 @@ class _Ingress:
         addresses: of this node, IPv4 first.
         endpoints: its tasks and nodes.
         published: the backends that the balancer has, by key.
-        ignored: ports in records that have another use on this host.
         connected: the network for which the data plane has the link to the host.
         nodes: the other nodes that the router knows.
         earlier: connections that began under an earlier release.
@@ -59,7 +63,6 @@ class _Ingress:
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
     endpoints: EndpointTable
     published: dict[str, Backend] = field(default_factory=dict)
-    ignored: frozenset[tuple[str, int]] = frozenset()
     connected: OverlayNetwork | None = None
     nodes: frozenset[MeshNode] = frozenset()
     earlier: EarlierConnections = field(default_factory=EarlierConnections)
@@ -115,6 +118,8 @@ class RoutingMesh:
         routers: directory of the routers' network namespaces.
         vtep: this node's tunnel address.
         taken: returns whether a port (protocol, number) is published on this host only.
+        held: binds the ports.
+        clients: knows the services' ports, and filters their clients.
     """
 
     def __init__(
@@ -125,18 +130,20 @@ class RoutingMesh:
         routers: Path,
         vtep: IPAddress,
         taken: Callable[[str, int], bool] = lambda _, __: False,
+        held: HeldPorts | None = None,
+        clients: ClientFilter | None = None,
     ) -> None:
         self._dataplane = dataplane
         self._balancer = balancer
         self._routers = routers
         self._vtep = vtep
-        self._taken = taken
-        self._listeners = HostListeners()
+        self._claims = PortClaims(held or HeldPorts(), balancer.host_addresses, taken)
+        self._clients = clients or ClientFilter(dataplane, routers.parent)
         self._ingress: _Ingress | None = None
         self.updates = RetryLoop("published ports", "mesh.failed", RETRY_DELAY)
         self._lock = asyncio.Lock()  # held while the kernel is changed
         # Where nodes use IPv4, published ports are not opened to IPv6 clients unless the ingress network has IPv6.
-        self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1")
+        self._relay = Ipv6Relay("::" if vtep.version == 6 else "::1", self._claims.socket_at)
 
     def join(
         self, endpoints: EndpointTable, addresses: Sequence[IPv4Interface | IPv6Interface]
@@ -176,9 +183,26 @@ class RoutingMesh:
     async def run(self) -> None:
         """Write changes into the kernel until cancelled; tables and links stay."""
         self._balancer.host_addresses.watch(self.updates.set)
+        self._clients.watch(self.updates.set)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._relay.run())
+            group.create_task(self._wait_for_ports())
             await self.updates.run(self.update)
+
+    async def _wait_for_ports(self) -> None:
+        """Take over the ports that other programs give up."""
+        is_waiting = self._claims.is_waiting
+        while await is_waiting.until(lambda: is_waiting.value):
+            await next_poll(POLL)
+            async with self._lock:
+                if await self._claim_ports():
+                    self.updates.set()
+
+    async def _claim_ports(self) -> bool:
+        sockets = await self._dataplane.run_in(HOST, lambda _: tuple(listeners()))
+        own = self._relay.inodes
+        others = (sock for sock in sockets if sock.inode not in own)
+        return self._claims.update(others, asyncio.get_running_loop().time())
 
     async def update(self) -> float:
         """Catch up with the endpoints now; return the seconds until the next regular update."""
@@ -201,10 +225,14 @@ class RoutingMesh:
         nodes = frozenset(ingress.other_nodes(peers))
         vteps = {node.vtep for node in nodes}
         engines = {peer.ip for peer in peers if peer.vtep not in vteps}
-        tasks, own = dict(ingress.endpoints.rows), [address.ip for address in ingress.addresses]
+        directory = self._clients.directory
+        tasks = {key: directory.described(task) for key, task in ingress.endpoints.rows.items()}
+        wanted = directory.claims(tasks.values())
+        self._clients.keep_lists(wanted)
+        own = [address.ip for address in ingress.addresses]
         elements = {
             **mesh_rules.node_elements(nodes),
-            **mesh_rules.task_elements(tasks.values(), engines),
+            **mesh_rules.task_elements(tasks.values(), engines, directory.with_lists()),
             **mesh_rules.own_elements(await self._dataplane.task_addresses(network.id)),
         }
         egress = mesh_rules.egress_table(ingress.devices.values() if egress_hook else ())
@@ -223,6 +251,7 @@ class RoutingMesh:
         await self._forget_nodes(ingress, left)
         ingress.nodes = nodes
         ingress.connected = network
+        await self._guard(wanted)
         await self._publish(ingress, tasks, {peer.ip for peer in peers}, engines)
         if is_new:
             self._balancer.add_network(MeshPorts(network.id))
@@ -240,6 +269,16 @@ class RoutingMesh:
                 ingress.connected = None  # connect again, without their routes
         await self._dataplane.tables(TableKeeper.put, HOST, table, elements)
 
+    async def _guard(self, wanted: Mapping[PortId, Claim]) -> None:
+        """Hold the ports and filter their clients, before anything opens them."""
+        claims, before = self._claims, self._claims.wanted
+        claims.wanted = set(wanted.values())
+        # A new socket beside the relay's would get half of its datagrams.
+        added = claims.wanted.difference(before)
+        await self._relay.release({claim[:2] for claim in added if claim.protocol == "udp"})
+        await self._claim_ports()
+        await self._clients.filter_mesh({key: claims.scope(claim) for key, claim in wanted.items()})
+
     async def _publish(
         self,
         ingress: _Ingress,
@@ -248,39 +287,16 @@ class RoutingMesh:
         engines: set[IPAddress],
     ) -> None:
         """Pass the backends of published ports to the balancer, except for ports with another use."""
-        sockets = await self._dataplane.run_in(HOST, lambda _: tuple(listeners()))
-        own = self._relay.inodes
-        others = (sock for sock in sockets if sock.inode not in own)
-        programs = [sock for sock in others if not self._taken(sock.protocol, sock.port)]
-        self._listeners.update(programs, asyncio.get_running_loop().time())
-        ignored = set[tuple[str, int]]()
-
-        def taken(protocol: str, number: int) -> bool:
-            if (protocol, number) not in self._listeners and not self._taken(protocol, number):
-                return False
-            ignored.add((protocol, number))
-            return True
-
-        @cache
-        def addresses(protocol: str, number: int, prefixes: Prefixes) -> list[IPAddress]:
-            own = self._balancer.host_addresses.within(prefixes)
-            free = [ip for ip in own if not self._listeners.has_at(protocol, number, ip)]
-            if self._taken(protocol, number):
-                free = []
-            if free != own:
-                ignored.add((protocol, number))
-            return free
-
+        claims = self._claims
+        addresses, ignored = cache(claims.addresses), claims.ignored
         backends = mesh_rules.port_backends(
             tasks,
             reachable=reachable,
             engines=engines,
-            taken=taken,
-            taken_on_loopback=self._listeners.on_loopback,
+            taken=lambda *port: port in ignored or claims.is_taken(*port),
+            taken_on_loopback=claims.listeners.on_loopback,
             addresses=addresses,
         )
-        for protocol, number in ignored - ingress.ignored:
-            log.warning("mesh.port.in_use", port=number, protocol=protocol)
         router = MeshPorts(ingress.network.id)
         for key in ingress.published.keys() - backends.keys():
             port = ingress.published[key].frontend
@@ -294,7 +310,7 @@ class RoutingMesh:
             on_host, in_router = mesh_rules.stages(backend)
             self._balancer.put_backend(HOST, key, on_host)
             self._balancer.put_backend(router, key, in_router)
-        ingress.published, ingress.ignored = backends, frozenset(ignored)
+        ingress.published = backends
         restricted = mesh_rules.restricted_ports(tasks.values())
         await self._relay.set_ports(
             *mesh_rules.relayed_ports(backends.values(), restricted, addresses)
@@ -325,7 +341,9 @@ class RoutingMesh:
 
     async def _disconnect(self) -> None:
         await self._relay.set_ports(())
+        self._claims.release()
         await self._dataplane.disconnect_mesh()
+        await self._clients.filter_mesh({})
         await self._dataplane.tables(TableKeeper.remove, HOST, mesh_rules.TABLE)
 
     async def destroy(self) -> None:
@@ -335,4 +353,5 @@ class RoutingMesh:
             self._balancer.stop_ports()
             await self._disconnect()
             await self._dataplane.tables(TableKeeper.remove, HOST, PUBLISHED_PORTS.table.name)
+            await self._clients.destroy()
             await self._dataplane.disable_forwarding()

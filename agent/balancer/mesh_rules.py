@@ -209,8 +209,15 @@ def egress_elements(nodes: Collection[MeshNode]) -> Elements:
     return {"macs": {f"{NODE_MARK | each.number}": each.mac for each in nodes}}
 
 
-def task_elements(tasks: Iterable[Endpoint], engines: Container[IPAddress]) -> Elements:
-    """Return the elements for all tasks; ``engines`` has the addresses of those on Docker engines."""
+def task_elements(
+    tasks: Iterable[Endpoint],
+    engines: Container[IPAddress],
+    with_lists: Container[tuple[str, str, int]] = (),
+) -> Elements:
+    """Return the elements for all tasks; ``engines`` has the addresses of those on Docker engines.
+
+    Other tasks must not get around the client lists of the ports ``with_lists``.
+    """
     found: dict[str, dict[str, str]] = {
         f"{name}{version}": {}
         for name in ("engines", "targets", "open", "restricted")
@@ -222,7 +229,8 @@ def task_elements(tasks: Iterable[Endpoint], engines: Container[IPAddress]) -> E
             found[f"engines{ip.version}"][f"{ip}"] = ""
         for port in task.record.ingress_ports if task.local else ():
             key = f"{ip} . {port.protocol.name.lower()}"
-            found[f"open{ip.version}"][f"{key} . {port.target_port}"] = ""
+            kind = "restricted" if _key(task, port) in with_lists else "open"
+            found[f"{kind}{ip.version}"][f"{key} . {port.target_port}"] = ""
             if port.published_port != port.target_port:
                 target = f"{ip} . {port.target_port}"
                 found[f"targets{ip.version}"][f"{key} . {port.published_port}"] = target

@@ -16,6 +16,8 @@ from agent.dns.service import DnsService
 from agent.engines.cni.files import RuntimeFiles
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
+from agent.keeper.handover import GUARD, PORT
+from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.member import backup
 from agent.member.address import Addresses
@@ -121,6 +123,7 @@ class Member:
         *,
         dns: DnsService,
         runtime: Runtime,
+        keeper: SocketKeeper | None = None,
         esp_socket: KeptSocket | None = None,
     ) -> None:
         self.settings = settings
@@ -130,6 +133,7 @@ class Member:
         self.ready = asyncio.Event()
         self._companions: Sequence[Companion] = ()
         self._dns = dns
+        self._keeper = keeper
         self._esp_socket = esp_socket
         self._runtime = runtime
         self.engine = HostEngine(settings.engine)
@@ -386,6 +390,9 @@ class Member:
                 log.warning("dataplane.destroy.failed", reason=str(error))
         if self._esp_socket is not None:
             self._esp_socket.keep(None)
+        if self._keeper is not None:
+            self._keeper.release(PORT)
+            self._keeper.release(GUARD)
         await self._plugins.withdraw()
         self.info = None
         self.changes.notify()
@@ -579,6 +586,7 @@ class Member:
             changes=self.changes,
             address_problem=lambda: self.address_problem,
             accepted=accepted,
+            keeper=self._keeper,
         )
         self._failure = ""
         self.changes.notify()

@@ -20,6 +20,7 @@ from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
 from agent.gossip import Gossip
+from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.member.certificate import expiry_problem, is_manager, load_credentials
 from agent.member.describe import describe
@@ -92,6 +93,7 @@ class RunningMember:
         esp_socket: holds the socket of encrypted networks between two data planes.
         accepted: on the first run after init or join, resolved once a manager has accepted this node and
             networks and gossip run. Until then every failure is final.
+        keeper: holds published ports between two runs.
 
     Attributes:
         failure: why networks and tasks do not run after a failure; empty if they run or start for the first time.
@@ -112,6 +114,7 @@ class RunningMember:
         address_problem: Callable[[], str] = str,
         esp_socket: KeptSocket | None = None,
         accepted: asyncio.Future[None] | None = None,
+        keeper: SocketKeeper | None = None,
     ) -> None:
         rng = random.SystemRandom()
         self._settings = settings
@@ -119,6 +122,7 @@ class RunningMember:
         self._state_dir = StateDirectory(settings.state_dir)
         self._run_dir = RunDirectory(settings.run_dir)
         self._dns = dns
+        self._keeper = keeper
         self._esp_socket = esp_socket
         self._runtime = runtime
         self._plugins = plugins
@@ -156,7 +160,7 @@ class RunningMember:
             ),
             dialer=self._dialer,
             describe=lambda: describe(
-                settings.hostname,
+                settings.node_name,
                 self._renewer.credentials,
                 host_engine=plugins.engine,
                 facts=self._engine.facts,
@@ -357,6 +361,7 @@ class RunningMember:
             dns=self._dns,
             run_dir=run_dir,
             node=self._node,
+            keeper=self._keeper,
         )
         networks = service.networks
         self.flows = FlowRecorder(networks.local, dataplane, self._settings.state_dir)

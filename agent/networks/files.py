@@ -6,6 +6,7 @@
 ``memory/<id>``             the gossip entries of other nodes, one line for each change
 ``policies``                the network policies, which :mod:`agent.policy` saves
 ``service-names``           the services on these networks, with or without tasks
+``ports.json``              published ports and their client lists (:mod:`agent.balancer`)
 ==========================  ==================================================================
 
 They survive a restart of the agent, not of the host, so nothing is synced to disk.
@@ -24,6 +25,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import structlog
 
+from agent.balancer import client_filter, held_ports
 from agent.networks.attachment import Attachment, NetnsOwner
 from agent.policy.gate import LOOKUPS
 from swarm.api import codec
@@ -54,6 +56,7 @@ class NetworkFiles:
         self.policies = run_dir / "policies"
         self.lookups = run_dir / LOOKUPS
         self.service_names = run_dir / "service-names"
+        self._of_ports = [run_dir / name for name in (*client_filter.FILES, held_ports.MARKER)]
 
     def prepare(self) -> None:
         for path in (self._attachments, self._networks, self._memory):
@@ -62,9 +65,8 @@ class NetworkFiles:
     def wipe(self) -> None:
         for path in (self._attachments, self._networks, self._memory):
             shutil.rmtree(path, ignore_errors=True)
-        self.policies.unlink(missing_ok=True)
-        self.lookups.unlink(missing_ok=True)
-        self.service_names.unlink(missing_ok=True)
+        for path in (self.policies, self.lookups, self.service_names, *self._of_ports):
+            path.unlink(missing_ok=True)
 
     def save_attachment(self, attachment: Attachment) -> None:
         path = self._attachments / f"{attachment.endpoint_id}.json"

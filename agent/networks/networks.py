@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 import structlog
 
+from agent.balancer.client_filter import ClientFilter
 from agent.balancer.hostports import HostPort, HostPorts
 from agent.dataplane import Dataplane
 from agent.networks.allocation import Allocations, allocated_addresses
@@ -67,6 +68,7 @@ class Networks:
         dataplane: Dataplane,
         allocations: Allocations,
         ports: HostPorts,
+        clients: ClientFilter,
         dns: ContainerDns,
         operations: Operations,
     ) -> None:
@@ -74,6 +76,7 @@ class Networks:
         self._dataplane = dataplane
         self._allocations = allocations
         self._ports = ports
+        self.clients = clients
         self._dns = dns
         self._operations = operations
         self.leases = Leases(allocations)
@@ -450,7 +453,17 @@ class Networks:
     def error(self) -> str:
         """What does not work, for the user."""
         ports = {self._lost_ports.get(attachment.endpoint_id) for attachment in self.attachments()}
-        return "; ".join(filter(None, (*ports, *self.local.errors(), self._dataplane.unrepaired)))
+        return "; ".join(
+            filter(
+                None,
+                (
+                    *ports,
+                    self.clients.updates.error,
+                    *self.local.errors(),
+                    self._dataplane.unrepaired,
+                ),
+            )
+        )
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         return self.local.attachments(container_id)

@@ -10,11 +10,14 @@ from typing import Final
 import structlog
 
 from agent.balancer import Balancer
+from agent.balancer.client_filter import ClientFilter
+from agent.balancer.held_ports import HeldPorts
 from agent.balancer.hostports import HostPorts
 from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane
 from agent.dns.resolvconf import name_servers
 from agent.dns.service import DnsService
+from agent.keeper.keeper import SocketKeeper
 from agent.networks.allocation import Allocations
 from agent.networks.attachment import Attachment
 from agent.networks.container_dns import ContainerDns
@@ -47,6 +50,7 @@ class NetworkService:
         dns: the DNS service, which must be ready.
         run_dir: holds the state that a restarted agent takes over.
         node: this node's object as last received from a manager.
+        keeper: holds published ports between two daemons.
     """
 
     def __init__(
@@ -58,18 +62,29 @@ class NetworkService:
         dns: DnsService,
         run_dir: Path,
         node: Node | None = None,
+        keeper: SocketKeeper | None = None,
     ) -> None:
+        self._session = session
         self._dns = dns
         self._allocations = allocations = Allocations(session)
         self._operations = operations = Operations()
         balancer, files = Balancer(dataplane), NetworkFiles(run_dir)
-        ports = HostPorts(dataplane, balancer)
+        self._held = held = HeldPorts(keeper, run_dir)
+        self._clients = clients = ClientFilter(dataplane, run_dir, keeper)
+        clients.load(has_networks=bool(files.networks()))
+        ports = HostPorts(dataplane, balancer, held)
         self._mesh = mesh = RoutingMesh(
-            dataplane, balancer, routers=run_dir / "netns", vtep=vtep, taken=ports.holds
+            dataplane,
+            balancer,
+            routers=run_dir / "netns",
+            vtep=vtep,
+            taken=ports.holds,
+            held=held,
+            clients=clients,
         )
         local = LocalNetworks(vtep, session, dataplane, dns.names, balancer, mesh, files, node)
         servers = ContainerDns(dns, local)
-        self.networks = Networks(local, dataplane, allocations, ports, servers, operations)
+        self.networks = Networks(local, dataplane, allocations, ports, clients, servers, operations)
         self.events = ManagerEvents(self.networks, session, allocations, operations)
         self._parts = (balancer, local.policy, ports, mesh, allocations, local.service_names)
 
@@ -79,12 +94,15 @@ class NetworkService:
         async with asyncio.TaskGroup() as group:
             for part in self._parts:
                 group.create_task(part.run())
+            group.create_task(self._clients.run(self._session))
             group.create_task(self._follow_name_servers())
             self._operations.group = group
             try:
                 with local.balancer.restoring_ports():
                     await self._restore()
                     await self._mesh.update()
+                self._held.restored()
+                self._clients.restored()
                 local.restored.set()
                 self.events.check_tasks()
                 group.create_task(local.run())
@@ -93,6 +111,7 @@ class NetworkService:
                     await self.networks.detach_vanished()
             finally:
                 self._operations.group = None
+                self._held.close()
 
     async def _restore(self) -> None:
         """Take over the endpoints of an earlier agent without interrupting their traffic."""

@@ -71,7 +71,7 @@ class TableKeeper:
         """
         kept = self._places.get(place, {}).get(table.name)
         if kept is None:
-            self._run(place, lambda nft: self._replace(nft, table, elements))
+            self._run(place, lambda nft: self._replace(nft, place, table, elements))
             self.adopt(place, table, elements)
             return
         before: dict[str, dict[str, str]] = {}
@@ -85,7 +85,7 @@ class TableKeeper:
                 nft.run(commands)
             except NftablesError:
                 if replaced is None:
-                    self._replace(nft, table, elements)
+                    self._replace(nft, place, table, elements)
                 elif self._restore(nft, place, kept):
                     nft.run(commands)
                 else:
@@ -150,6 +150,14 @@ class TableKeeper:
                 self.problems[place, name] = failures[-1]
         return self.repairs.total() - repairs, failures
 
+    def restore_guards(self, place: Place) -> None:
+        """Restore only the tables that keep something closed, which is quick."""
+        for kept in self._guards(place):
+            self._run(place, functools.partial(self._restore, place=place, kept=kept))
+
+    def _guards(self, place: Place) -> list[_Kept]:
+        return [kept for kept in self._places.get(place, {}).values() if kept.table.is_guard]
+
     def _restore(self, nft: Nftables, place: Place, kept: _Kept) -> bool:
         """Write a table again if it differs; return whether it did."""
         table = kept.table
@@ -157,16 +165,22 @@ class TableKeeper:
         for _ in range(2):
             if not (changed := compare.difference(table, compare.read(nft, table), kept.elements)):
                 return False
-        self._replace(nft, table, kept.elements)
+        self._replace(nft, place, table, kept.elements)
         self.repairs[table.owner] += 1
         event = f"{table.owner}.drifted"
         log.warning(event, place=str(place), table=table.name, changed=changed)
         return True
 
-    def _replace(self, nft: Nftables, table: Table, elements: Elements) -> None:
+    def _replace(self, nft: Nftables, place: Place, table: Table, elements: Elements) -> None:
         """Write a whole table, and keep what it has recorded if its sets allow that."""
+        guards = [
+            command
+            for kept in self._guards(place)
+            if kept.table.name != table.name
+            for command in replace_commands(kept.table, kept.elements)
+        ]
         if table.user_chain:
-            self._user_rules.write_table(nft, table, elements)
+            self._user_rules.write_table(nft, table, elements, guards)
             with contextlib.suppress(HostError):  # the next check tries again, and reports it
                 self._user_rules.save(nft, table)
             return
@@ -174,9 +188,9 @@ class TableKeeper:
             with contextlib.suppress(NftablesError):
                 listing = nft.list_table(*table.name.split()) or []
                 listed = compare.listed_elements(listing)
-                nft.run("\n".join(replace_commands(table, elements, listing, listed)))
+                nft.run("\n".join(guards + replace_commands(table, elements, listing, listed)))
                 return
-        nft.run("\n".join(replace_commands(table, elements)))
+        nft.run("\n".join(guards + replace_commands(table, elements)))
 
 
 def _generation() -> int:

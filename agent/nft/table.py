@@ -35,6 +35,7 @@ class Table:
         counters: the named counters, which survive too.
         user_chain: a chain for the user's own rules. In a table that has one, other additions stay as well.
         obsolete: in such a table, a pattern for the kind and name of what earlier releases wrote.
+        is_guard: it closes what other tables of its place open, so they never return without it.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Table:
     counters: tuple[str, ...] = ()
     user_chain: str = ""
     obsolete: str = ""
+    is_guard: bool = False
 
 
 def with_rules(chains: Mapping[str, Chain], rules: Iterable[str]) -> dict[str, Chain]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -36,8 +37,12 @@ class UserRules:
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
 
-    def write_table(self, nft: Nftables, table: Table, elements: Elements) -> None:
+    def write_table(
+        self, nft: Nftables, table: Table, elements: Elements, first: Sequence[str] = ()
+    ) -> None:
         """Write a table, and in the same transaction the user's part if that was lost.
+
+        The transaction begins with the commands ``first``.
 
         Raises:
             HostError: the user's part cannot be restored, so nothing was written.
@@ -48,7 +53,7 @@ class UserRules:
         intact = {(obj.kind, obj.name) for obj in present if obj.kind != "chain" or obj.has_rules}
         lost = [obj for obj in saved if (obj.kind, obj.name) not in intact]
         try:
-            nft.run("\n".join([*commands, _script(table, lost)]))
+            nft.run("\n".join([*first, *commands, _script(table, lost)]))
         except NftablesError as error:
             if not lost:
                 raise

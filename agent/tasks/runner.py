@@ -130,6 +130,8 @@ class TaskRunner:
             known = (*self._tasks, *(task.id for task in session.tasks()))
             remove_others(self._host.settings.run_dir, set(map(workload_id, known)))
             if engine.value == seen:
+                if not seen.problem:  # otherwise, containers may run unseen
+                    self._host.networks.clients.keep_tasks(known)
                 await engine.changed(CLEANUP_SECONDS)
 
     async def _found(self) -> list[tuple[Task, bool]]:

@@ -195,6 +195,7 @@ class ServiceTask:
         if observed is not None and observed.state is not State.CREATED:
             self._message = _MESSAGES[TaskState.RUNNING]
             if observed.state is State.RUNNING:
+                await self._networks.clients.add_task(self.task, is_running=True)
                 await self.container.resume()
             return True
         if observed is not None:
@@ -216,6 +217,7 @@ class ServiceTask:
             self._report(TaskState.SHUTDOWN)
             return False
         try:
+            await self._networks.clients.add_task(self.task)
             await self.container.connect()
         except SwarmError as error:
             await self._reject(error)
@@ -394,12 +396,14 @@ class ServiceTask:
         """Give back what an ended command does not need; its log stays until managers remove the task."""
         await self._networks.detach_container(self._id)
         await self.container.disconnect()
+        self._networks.clients.remove_task(self.task.id)
 
     # -- container and reports ------------------------------------------------------------------
 
     async def _delete_container(self) -> None:
         await self._networks.detach_container(self._id)
         await self.container.remove()
+        self._networks.clients.remove_task(self.task.id)
 
     def report_container(self) -> None:
         """Report that the command runs, or how it has ended."""

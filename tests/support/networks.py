@@ -289,6 +289,9 @@ class FakeDataplane:
         if network_id != HOST:
             raise NotFoundError(network_id)
 
+    async def task_addresses(self, network_id):
+        return {}
+
     async def tables(self, method: Any, place: str, *arguments: Any) -> None:
         if place != HOST:
             raise NotFoundError(place)

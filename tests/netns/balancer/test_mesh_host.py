@@ -138,7 +138,7 @@ def test_a_client_with_another_address_of_the_task_is_answered(ingress) -> None:
     assert answer == "task fd6f:7673:7761:726e::5"
 
 
-def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingress) -> None:
+def test_ports_answer_on_loopback(ingress: Ingress) -> None:
     one, two = ingress.pair.one, ingress.pair.two
     ingress.task(two, TASK, "task")
     ingress.record(two, TASK)
@@ -146,8 +146,15 @@ def test_ports_answer_on_loopback_unless_a_program_listens_there(ingress: Ingres
         for address, seen in (("127.0.0.1", "169.254.6.5"), ("::1", "fd6f:7673:7761:726e::5")):
             assert node.call(service_traffic.ask, address, 30080) == ("task", seen)
             assert node.call(service_traffic.ask_udp, address, 30080) == f"task {seen}"
+
+
+def test_a_program_on_loopback_keeps_only_that_address(ingress: Ingress) -> None:
+    one, two = ingress.pair.one, ingress.pair.two
     one.call(service_traffic.answer, "127.0.0.1", "host", 30080)
-    one.call(balancers.mesh_refresh)
+    ingress.task(two, TASK, "task")
+    ingress.record(two, TASK)
+    with pytest.raises(OSError, match="in use"):
+        one.call(service_traffic.answer, "198.51.100.1", "late", 30080)
     assert one.call(service_traffic.ask, "127.0.0.1", 30080)[0] == "host"
     assert ingress.client.call(service_traffic.ask, "198.51.100.1", 30080)[0] == "task"
 

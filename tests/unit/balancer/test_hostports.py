@@ -17,6 +17,7 @@ from support.networks import FakeDataplane
 from agent.balancer import hostports
 from agent.balancer.backends import PortTarget, PublishedPort
 from agent.balancer.balancer import Balancer
+from agent.balancer.held_ports import HeldPorts
 from agent.balancer.hostports import HostPort, HostPorts
 from agent.places import HOST
 from swarm.errors import ConflictError, InvalidArgumentError
@@ -40,13 +41,15 @@ async def ports(
 ) -> AsyncIterator[tuple[HostPorts, Balancer]]:
     monkeypatch.setattr(hostports, "_enable_loopback", lambda *_: None)
     balancer = Balancer(None)  # type: ignore[arg-type]  # it is not running
-    made = HostPorts(FakeDataplane([]), balancer)
+    held = HeldPorts()
+    made = HostPorts(FakeDataplane([]), balancer, held)
     running = asyncio.ensure_future(made.run())
     await asyncio.sleep(0)
     yield made, balancer
     running.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await running
+    held.close()
 
 
 def targets(balancer: Balancer, port: HostPort, version: int = 4) -> Any:

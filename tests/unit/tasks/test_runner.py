@@ -8,11 +8,13 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 from google.protobuf.any_pb2 import Any as Packed
 from support.waiting import until
 
+from agent.balancer.client_filter import ClientFilter
 from agent.config import Options
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.engines.plugins import Plugins
@@ -101,6 +103,7 @@ class FakeNetworks:
     alone: bool = False
     named: bool = False
     balancing: Any = None
+    clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
 
     async def attach_task(
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment

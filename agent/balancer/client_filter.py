@@ -1,0 +1,202 @@
+"""Enforces the client lists of published ports on this host.
+
+The managers send the lists, while gossip and tasks open the ports. To keep that order, the mesh
+publishes a port only once the managers have described it, and a task with a host-mode port starts
+only once its list is in the kernel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+import grpc
+
+from agent.balancer import client_rules
+from agent.balancer.balancer import RETRY_DELAY
+from agent.balancer.client_rules import TABLE, Filter
+from agent.balancer.port_directory import PortDirectory, PortId, host_ports
+from agent.dataplane import Dataplane
+from agent.keeper.guard import table_changed
+from agent.keeper.handover import GUARD, Held
+from agent.keeper.keeper import SocketKeeper
+from agent.linux.netlink import NETLINK_NETFILTER
+from agent.linux.subscription import NFTABLES_GROUP, subscribe
+from agent.nft.keeper import TableKeeper
+from agent.nft.table import Table, replace_commands
+from agent.places import HOST
+from agent.session.service import Session
+from agent.supervision import RetryLoop, first_of
+from agent.watched import Watched
+from swarm.api.overswarm.v1 import policy_pb2 as pb
+from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
+from swarm.client_lists import parse_lenient
+from swarm.errors import HostError, SwarmError, UnimplementedError
+from swarm.files import replace_file
+from swarm.ip import IPNetwork
+from swarm.model import Task
+
+FILES: Final = ("ports.json", "clients.nft")
+"""In the run directory: the ports, and the commands with which the keeper restores the table."""
+
+LIST_TIMEOUT: Final = 10.0
+"""Seconds that a new task waits for the current lists, before it starts with its own."""
+
+
+class ClientFilter:
+    """Follows the managers' description of published ports, and keeps the host's table in step."""
+
+    def __init__(
+        self, dataplane: Dataplane, run_dir: Path, keeper: SocketKeeper | None = None
+    ) -> None:
+        self._dataplane, self._keeper = dataplane, keeper
+        saved, self._script = (run_dir / name for name in FILES)
+        self.directory = PortDirectory(saved)
+        self.updates = RetryLoop("client lists", "clients.failed", RETRY_DELAY)
+        self._mesh: Mapping[PortId, tuple[IPNetwork, ...] | None] = {}
+        self._watchers: list[Callable[[], None]] = []
+        self._is_current = Watched(value=False)
+        self._has_table = Watched(value=False)
+        self._written: list[Filter] | None = None
+        self._restored = asyncio.Event()
+        self._lock = asyncio.Lock()
+
+    def load(self, *, has_networks: bool) -> None:
+        """Continue from an earlier agent. One that has left networks but no file knew no lists."""
+        if not self.directory.load():
+            self.directory.is_required = not has_networks or self._script.exists()
+            self.directory.save()
+        # The earlier agent's rules may keep these open even if the mesh cannot be restored.
+        ports = self.directory.ports.values()
+        self._mesh = {port.id: port.prefixes for port in ports if port.in_mesh}
+
+    def restored(self) -> None:
+        """Start to write and to follow the managers: the mesh has named its ports."""
+        self._restored.set()
+
+    def watch(self, callback: Callable[[], None]) -> None:
+        """Report that the directory has changed."""
+        self._watchers.append(callback)
+
+    def keep_lists(self, ports: Iterable[PortId]) -> None:
+        """Keep the lists of ports that the mesh is about to open, even if managers withdraw them."""
+        self._mesh = {**dict.fromkeys(ports), **self._mesh}
+
+    async def filter_mesh(self, ports: Mapping[PortId, tuple[IPNetwork, ...] | None]) -> None:
+        """Filter the mesh's ports before they are opened, or raise HostError.
+
+        Each has the host's addresses that it is on: empty for all, None for none.
+        """
+        self._mesh = ports
+        await self._write()
+
+    async def add_task(self, task: Task, *, is_running: bool = False) -> None:
+        """Filter a task's host-mode ports. Unless it runs, wait for that or raise HostError."""
+        if not (ports := host_ports(task)):
+            return
+        if not is_running:
+            await self._is_current.until(lambda: self._is_current.value, LIST_TIMEOUT)
+        self.directory.tasks[task.id] = ports
+        self.directory.save()
+        self.updates.set()
+        if not is_running:
+            await self._write()
+
+    def remove_task(self, task_id: str) -> None:
+        """Stop filtering the ports of a task whose container has ended."""
+        if self.directory.tasks.pop(task_id, None):
+            self.directory.save()
+            self.updates.set()
+
+    def keep_tasks(self, task_ids: Container[str]) -> None:
+        """Remove all other tasks, which have ended while no agent was running."""
+        for task_id in [known for known in self.directory.tasks if known not in task_ids]:
+            self.remove_task(task_id)
+
+    async def run(self, session: Session) -> None:
+        """Follow the managers until cancelled; the table stays."""
+        await self._restored.wait()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(session.follow(self._read, self._ended))
+            group.create_task(self._guard_table())
+            await self.updates.run(self._write)
+
+    async def destroy(self) -> None:
+        """Remove the table, because this node leaves the cluster."""
+        self.directory.clear()
+        await self.filter_mesh({})
+
+    async def _read(self, channel: grpc.aio.Channel) -> None:
+        async for message in PoliciesStub(channel).WatchPorts(pb.WatchPortsRequest()):
+            self.received(message)
+
+    def received(self, message: pb.WatchPortsResponse) -> None:
+        """Apply a message of the managers."""
+        self.directory.update(message, self._mesh)
+        self._changed()
+
+    def _ended(self, reason: SwarmError) -> None:
+        self._is_current.set(False)
+        if isinstance(reason, UnimplementedError):  # Docker, or a release that knows no lists
+            self.directory.update(pb.WatchPortsResponse(complete=True), self._mesh)
+            self.directory.is_required = False
+            self.directory.save()
+            self._changed()
+
+    def _changed(self) -> None:
+        self._is_current.set(True)
+        self.updates.set()
+        for callback in self._watchers:
+            callback()
+
+    def _filters(self) -> Iterator[Filter]:
+        known = self.directory.ports
+        ports = [(known[key], where) for key, where in self._mesh.items() if key in known]
+        for own in self.directory.tasks.values():
+            ports += ((known.get(port.id, port), port.prefixes) for port in own)
+        for port, addresses in ports:
+            if addresses is not None and (clients := parse_lenient(port.clients)) is not None:
+                yield Filter(port.protocol, port.number, addresses, clients)
+
+    async def _write(self) -> None:
+        async with self._lock:
+            if (filters := list(self._filters())) == self._written:
+                return
+            table, self._written = client_rules.table(filters), None
+            self._save_script(table)  # first, because an earlier daemon's keeper may be using it
+            if table is None:
+                await self._dataplane.tables(TableKeeper.remove, HOST, TABLE)
+            else:
+                await self._dataplane.tables(TableKeeper.put, HOST, table, {})
+            self._written = filters
+            self._has_table.set(table is not None)
+
+    def _save_script(self, table: Table | None) -> None:
+        with contextlib.suppress(HostError):  # without the file, no keeper restores older lists
+            if table is not None:
+                replace_file(self._script, "\n".join(replace_commands(table, {})).encode())
+                return
+        self._script.unlink(missing_ok=True)
+
+    async def _guard_table(self) -> None:
+        """Restore the table without the delay of other repairs, and have the keeper continue."""
+        with contextlib.suppress(SwarmError):  # the retry loop reports it
+            await self._write()
+        async for has_table in self._has_table:
+            if not has_table:
+                self._hold()
+                continue
+            with subscribe(NETLINK_NETFILTER, [NFTABLES_GROUP]) as subscription:
+                self._hold(Held(GUARD, TABLE, str(self._script), (), (subscription,)))
+                while self._has_table.value:
+                    with contextlib.suppress(SwarmError):  # the regular repair reports it
+                        await self._dataplane.tables(TableKeeper.restore_guards, HOST)
+                    removed = self._has_table.until(lambda: not self._has_table.value)
+                    await first_of(table_changed(subscription, TABLE), removed)
+
+    def _hold(self, *entries: Held) -> None:
+        if self._keeper is not None:
+            self._keeper.hold(GUARD, entries)

@@ -1,0 +1,118 @@
+"""Sockets that keep other programs from binding a published port, even while no daemon runs.
+
+They are bound but never listen, so a port refuses connections when its nftables rules are missing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+from pathlib import Path
+from typing import Final
+
+from agent.keeper.handover import PORT, Held
+from agent.keeper.keeper import SocketKeeper
+from agent.linux.descriptors import lifted
+from swarm.ip import IPAddress
+
+MARKER: Final = "held-ports"
+"""The keeper holds the sockets while the run directory has this file."""
+
+_FAMILIES: Final = {4: socket.AF_INET, 6: socket.AF_INET6}
+_SOCKETS: Final = {
+    "tcp": (socket.SOCK_STREAM, socket.IPPROTO_TCP),
+    "udp": (socket.SOCK_DGRAM, socket.IPPROTO_UDP),
+    "sctp": (socket.SOCK_STREAM, 132),  # IPPROTO_SCTP
+}
+_UNSUPPORTED: Final = {errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT, errno.ESOCKTNOSUPPORT}
+_IP_FREEBIND: Final = 15
+
+
+class HeldPorts:
+    """The sockets of the mesh and of host-mode ports."""
+
+    def __init__(self, keeper: SocketKeeper | None = None, run_dir: Path = Path()) -> None:
+        self._keeper, self._path = keeper, str(run_dir / MARKER)
+        earlier = keeper.take(PORT) if keeper else ()
+        self._unclaimed = {held.key: held.sockets[0] for held in earlier}
+        self._keys = {sock: key for key, sock in self._unclaimed.items()}
+        self._is_parked = False
+
+    @property
+    def inodes(self) -> set[str]:
+        """Those of the UDP sockets, which look like listeners."""
+        udp = (sock for sock, key in self._keys.items() if key.startswith("udp"))
+        return {str(os.fstat(sock.fileno()).st_ino) for sock in udp}
+
+    def bind(
+        self,
+        protocol: str,
+        address: IPAddress,
+        number: int,
+        *,
+        free: bool = False,
+        shared: bool = False,
+    ) -> socket.socket | None:
+        """Return a bound socket; None if the kernel lacks the protocol, so that nobody can use it.
+
+        With ``free``, the address may still be tentative, or be gone already. A ``shared`` port can
+        also be bound by root with SO_REUSEPORT, as by the IPv6 relay. Raises OSError.
+        """
+        if sock := self._unclaimed.pop(f"{protocol} {address} {number}", None):
+            return sock
+        try:
+            sock = lifted(socket.socket(_FAMILIES[address.version], *_SOCKETS[protocol]))
+        except OSError as error:
+            if error.errno in _UNSUPPORTED:
+                return None
+            raise
+        with contextlib.ExitStack() as on_failure:
+            on_failure.enter_context(sock)
+            if address.version == 6:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, free)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
+            _bind(sock, protocol, (str(address), number))
+            on_failure.pop_all()
+        self._keys[sock], self._is_parked = f"{protocol} {address} {sock.getsockname()[1]}", False
+        return sock
+
+    def release(self, sock: socket.socket) -> None:
+        """Close a socket. Its port is free after the next :meth:`park`."""
+        self._keys.pop(sock, None)
+        self._is_parked = False
+        sock.close()
+
+    def park(self) -> None:
+        """Pass the changes on to the keeper."""
+        if self._keeper is not None and not self._is_parked:
+            with contextlib.suppress(OSError):  # then they are held only while a daemon runs
+                Path(self._path).touch()
+            entries = (Held(PORT, key, self._path, (), (sock,)) for sock, key in self._keys.items())
+            self._keeper.hold(PORT, entries)
+        self._is_parked = True
+
+    def restored(self) -> None:
+        """Release the earlier agent's ports that have not been bound again."""
+        while self._unclaimed:
+            self.release(self._unclaimed.popitem()[1])
+        self.park()
+
+    def close(self) -> None:
+        """Leave the sockets to the keeper, or close them if there is none."""
+        while self._keeper is None and self._keys:
+            self._keys.popitem()[0].close()
+
+
+def _bind(sock: socket.socket, protocol: str, address: tuple[str, int]) -> None:
+    try:
+        sock.bind(address)
+    except OSError as error:
+        if protocol != "tcp" or error.errno != errno.EADDRINUSE:
+            raise
+        # The last owner's connections may linger. Left set, the option would let others listen.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind(address)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)

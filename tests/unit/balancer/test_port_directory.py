@@ -1,0 +1,59 @@
+"""Gossip and the managers tell a node about a port in any order."""
+
+import pytest
+
+from agent.balancer.client_filter import ClientFilter
+from agent.balancer.mesh_rules import task_elements
+from agent.endpoints import Endpoint
+from agent.gossip.records import EndpointRecord
+from swarm.api.overswarm.v1.policy_pb2 import WatchPortsResponse
+from swarm.model import PortConfig
+
+PORT = ("db", "tcp", 5432)
+TASK = Endpoint(
+    local=True,
+    record=EndpointRecord(
+        name="db.1",
+        service_id="db",
+        endpoint_ip="10.0.0.5",
+        ingress_ports=(PortConfig(published_port=5432, target_port=5432),),
+    ),
+)
+
+
+def message(clients, **fields):
+    port = {"protocol": "tcp", "number": 5432, **fields}
+    return WatchPortsResponse(services={"db": {"ports": [port], "client_lists": [clients]}})
+
+
+def started(run_dir, *, has_networks=False):
+    clients = ClientFilter(None, run_dir)
+    clients.load(has_networks=has_networks)
+    return clients.directory
+
+
+def test_a_port_stays_closed_until_its_list_is_known(tmp_path):
+    assert not started(tmp_path).described(TASK).record.ingress_ports
+    directory = started(tmp_path, has_networks=True)
+    assert not directory.described(TASK).record.ingress_ports
+    directory.update(message("none", in_mesh=True), ())
+    restarted = started(tmp_path, has_networks=True)
+    assert restarted.described(TASK) == TASK
+    assert restarted.claims([])[PORT].is_held
+    elements = task_elements([TASK], (), restarted.with_lists())
+    assert (len(elements["open4"]), len(elements["restricted4"])) == (0, 1)
+
+
+def test_an_upgraded_node_keeps_its_ports_without_a_manager(tmp_path):
+    assert started(tmp_path, has_networks=True).described(TASK) == TASK
+
+
+@pytest.mark.parametrize("news", [WatchPortsResponse(complete=True), message("any", retired=True)])
+def test_a_removed_port_keeps_its_list_while_a_task_has_it(tmp_path, news):
+    directory = started(tmp_path)
+    directory.update(message("none", in_mesh=True), ())
+    directory.update(news, {PORT})
+    assert directory.with_lists() == {PORT}
+    assert not directory.claims([TASK])[PORT].is_held
+    directory.update(WatchPortsResponse(complete=True), ())
+    assert not directory.ports
