@@ -1,0 +1,138 @@
+"""Virtual addresses and the routing mesh beside those of a Docker swarm, in an emulated machine.
+
+Docker needs IPVS for both, which Debian's stock kernel has. An emulator weighs instructions
+differently from a processor, so only the ratios are reported, and they are estimates.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from kernel import machine
+from kernel.test_engine import CALL_SECONDS, prepare_kernel
+from support import conversations
+from support.cluster import Cluster
+from support.mixed import engine_lab, engines_in
+
+from bench import exchanges
+from bench.exchanges import Route
+from bench.table import Row, SkippedError, progress
+from swarmctl.lab.cluster import Lab
+from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
+from swarmctl.lab.processes import wait_until
+
+TIMEOUT = 1200
+PORTS = {"near": 8000, "far": 8001}
+ROLES = {"near": "manager", "far": "worker"}
+OURS, PEER = "Overswarm", "Docker Swarm"
+
+
+def run() -> Sequence[Row]:
+    if missing := missing_programs():
+        raise SkippedError(f"needs {', '.join(missing)}")
+    try:
+        cache = machine.prepare()
+    except machine.UnavailableError as error:
+        raise SkippedError(f"needs an emulated machine: {error}") from error
+    with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder:
+        guest = machine.run(
+            [sys.executable, "-m", "bench.ipvs", "/run/out/rows.json"],
+            cache=cache,
+            share=Path(folder),
+            timeout=TIMEOUT,
+            slow_clock=True,
+            say=sys.stderr.write,
+        )
+        if guest.status != 0:
+            raise RuntimeError(f"the emulated machine has failed: {guest.console[-500:]}")
+        return [Row(**row) for row in json.loads(Path(folder, "rows.json").read_text())]
+
+
+def measure() -> list[Row]:
+    with engine_lab("ipvs") as lab:
+        lab.forks_daemons = True  # only the kernel is measured
+        lab.build(["m1", "w1"])
+        lab.add_bare("client")
+        ours = _ours(lab)
+        with engines_in(lab, ("d1", "d2"), Path("/tmp")) as engines:
+            theirs = _theirs(lab, *engines.values())
+            return [
+                row for path in ours for row in _rows(path, {OURS: ours[path], PEER: theirs[path]})
+            ]
+
+
+def _service(name: str) -> tuple[str, ...]:
+    flags = ("--network=net", f"--constraint=node.role=={ROLES[name]}")
+    return "service", "create", "-d", f"--name={name}", *flags, "-p", f"{PORTS[name]}:{PORTS[name]}"
+
+
+def _ours(lab: Lab) -> dict[str, Route]:
+    progress(f"setting up {OURS}")
+    cluster, manager = Cluster(lab), lab.state.require("m1").address
+    swarm = partial(cluster.swarm, "m1")
+    swarm("init", "--advertise-addr", manager, "--dispatcher-heartbeat=90s")
+    cluster.swarm("w1", "join", "--token", lab.tokens("m1")["worker"], manager)
+    network = cluster.network("net")
+    for name in PORTS:
+        swarm(*_service(name), "--", "sleep", "3600")
+    wait_until(
+        lambda: swarm("service", "ls").count("1/1") == 2, seconds=30, what="no tasks", pause=1
+    )
+    tasks = [conversations.container_netns(lab, host, "") for host in ("m1", "w1")]
+    return _routes(
+        lab, manager, _virtual_address(swarm("service", "inspect", "far"), network), tasks
+    )
+
+
+def _theirs(lab: Lab, manager: DockerEngine, worker: DockerEngine) -> dict[str, Route]:
+    progress(f"setting up {PEER}")
+    docker = partial(manager.docker, timeout=CALL_SECONDS)
+    docker("swarm", "init", "--advertise-addr", manager.address, "--dispatcher-heartbeat=90s")
+    token = docker("swarm", "join-token", "-q", "worker").strip()
+    worker.docker("swarm", "join", "--token", token, manager.address, timeout=CALL_SECONDS)
+    network, tasks = docker("network", "create", "-d", "overlay", "net").strip(), []
+    for name in PORTS:
+        docker(*_service(name), "--no-resolve-image", IMAGE, "sleep", "3600")
+    for engine in (manager, worker):
+        running = partial(engine.docker, "ps", "-q")
+        wait_until(running, seconds=30, what=f"no task on {engine.host}", pause=2)
+        tasks.append(conversations.engine_netns(engine, running().strip()))
+    address = _virtual_address(docker("service", "inspect", "far"), network)
+    return _routes(lab, manager.address, address, tasks)
+
+
+def _virtual_address(inspected: str, network: str) -> str:
+    entries = json.loads(inspected)[0]["Endpoint"]["VirtualIPs"]
+    return next(vip["Addr"].partition("/")[0] for vip in entries if vip["NetworkID"] == network)
+
+
+def _routes(lab: Lab, entry: str, virtual: str, tasks: Sequence[str]) -> dict[str, Route]:
+    client, (near, far) = str(lab.state.netns("client")), tasks
+    return {
+        "virtual address, two nodes": Route(near, far, virtual),
+        "mesh, task on that node": Route(client, near, entry, PORTS["near"]),
+        "mesh, task on another node": Route(client, far, entry, PORTS["far"]),
+    }
+
+
+def _rows(path: str, routes: Mapping[str, Route]) -> Iterator[Row]:
+    for name, route in routes.items():
+        wait_until(partial(exchanges.connects, route), seconds=10, what=f"{name} fails: {path}")
+    for what, step in (("round trips", exchanges.round_trips), ("bulk data", exchanges.bulk)):
+        with ExitStack() as stack:
+            talks = {name: stack.enter_context(route.open()) for name, route in routes.items()}
+            rates = exchanges.in_turns({name: partial(step, talk) for name, talk in talks.items()})
+        yield exchanges.ratio(f"emulated, {path}, {what} per CPU second", rates, OURS, PEER, "")
+
+
+if __name__ == "__main__":  # in the emulated machine
+    prepare_kernel()
+    exchanges.TURNS, exchanges.ROUND_TRIPS, exchanges.BULK = 15, 100, 4 << 20
+    Path(sys.argv[1]).write_text(json.dumps([asdict(row) for row in measure()]))
