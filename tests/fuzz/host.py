@@ -173,6 +173,7 @@ def docker_plugin(data: bytes) -> None:
             joining=joining,
             settled=settled,
             data_root=lambda: asyncio.sleep(0, "/nowhere"),
+            name_servers=lambda: asyncio.sleep(0, ()),
             group=group,
         )
         source = Source(data, (*TEXTS, *JSON_TEXTS))

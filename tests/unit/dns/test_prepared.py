@@ -160,3 +160,17 @@ def test_a_query_whose_meaning_depends_on_its_id_is_not_prepared() -> None:
     served = make_server(TABLES[1])
     assert dns.message.from_wire(ask(served, data)).rcode() == dns.rcode.SERVFAIL
     assert dns.message.from_wire(ask(served, b"\x7f" + data[1:])).rcode() == dns.rcode.FORMERR
+
+
+def test_a_damaged_reply_is_cached_whole_or_not_at_all() -> None:
+    query, rng = messages.parse_query_untrusted(wire("tasks.db", payload=1232, id=1)), Random(1)
+    intact, kept = ask(make_server(TABLES[3]), query.data), 0
+    for _ in range(2000):
+        damaged, replies = bytearray(intact), PreparedReplies()
+        damaged[rng.randrange(len(intact))] = rng.choice((0, 1, 41, 0xC0, rng.randrange(256)))
+        reply = bytes(damaged[: rng.randrange(2 * len(intact))])
+        replies.cache(query, reply, 0, tcp=False, of_engine=False)
+        if cached := replies.get(query.data, tcp=False):
+            kept += 1
+            assert len(cached.reply(query.data, rng)) == len(reply)
+    assert 0 < kept < 1000
