@@ -18,7 +18,7 @@ from typing import Any, Final
 from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import HostError
 from swarm.linux.distribution import how_to_install
-from swarmctl.diagnose import netstate
+from swarmctl.diagnose import interfaces, netstate
 from swarmctl.diagnose.check import Check, failed, passed, unknown, warning
 from swarmctl.diagnose.cluster import check_disk
 from swarmctl.diagnose.firewall import check_firewall
@@ -49,7 +49,7 @@ def check_host(state_dir: Path, *, daemon_runs: bool) -> Iterator[Check]:
         yield unknown("kernel", "only root can test what the kernel supports")
     yield from check_programs(f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
     yield _check_clock()
-    yield _check_vxlan_users()
+    yield from _check_interfaces()
     if not daemon_runs:
         while not state_dir.exists():
             state_dir = state_dir.parent
@@ -112,19 +112,15 @@ def _check_clock() -> Check:
     )
 
 
-def _check_vxlan_users() -> Check:
-    """Look for VXLAN devices of other programs on our port; ours are not in the host's namespace."""
+def _check_interfaces() -> Iterator[Check]:
     try:
-        others = netstate.vxlan_devices(VXLAN_PORT)
+        links = netstate.dump("links")["links"]
     except HostError as error:
-        return unknown("vxlan", str(error))
-    if not others:
-        return passed("vxlan", f"no other program uses VXLAN on UDP port {VXLAN_PORT}")
-    return warning(
-        "vxlan",
-        f"{', '.join(others)} of another program uses VXLAN on UDP port {VXLAN_PORT}, too",
-        "give that program another port, or create the swarm with --data-path-port",
-    )
+        yield unknown("vxlan", str(error))
+        return
+    yield interfaces.judge_vxlan_devices(links)
+    if Path("/run/firewalld").exists():
+        yield from interfaces.judge_names_with_firewalld(links)
 
 
 def _check_ports() -> Check:

@@ -14,16 +14,6 @@ _NOISE: Final = frozenset(
 )
 
 
-def vxlan_devices(port: int) -> list[str]:
-    """Return the names of the VXLAN devices on a UDP port. Raises as :func:`dump`."""
-    return [
-        link["ifname"]
-        for link in dump("links")["links"]
-        if (info := link.get("linkinfo", {})).get("info_kind") == "vxlan"
-        and info["info_data"]["vxlan_port"] == port
-    ]
-
-
 def dump(*kinds: str) -> dict[str, list[dict[str, Any]]]:
     """Return the objects of some kinds, by default of all, as JSON values.
 

@@ -1,0 +1,50 @@
+"""Findings about interfaces of other programs that get in the way of ours. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from swarm.contract import VXLAN_PORT
+from swarmctl.diagnose.check import Check, passed, warning
+
+Links = Sequence[Mapping[str, Any]]
+"""As :func:`swarmctl.diagnose.netstate.dump` returns them."""
+
+LIKELY_VNIS: Final = range(4096, 8192)
+"""The VNIs of a swarm's first networks."""
+_EXTENSIONS: Final = {"vxlan_collect_metadata": "external", "vxlan_gbp": "gbp", "vxlan_gpe": "gpe"}
+_OUR_GROUP: Final = 0x6F76
+
+
+def judge_vxlan_devices(links: Links) -> Check:
+    """Return whether the host's devices can share our port; ours are in other namespaces."""
+    devices = {
+        link["ifname"]: info["info_data"]
+        for link in links
+        if (info := link.get("linkinfo", {})).get("info_kind") == "vxlan"
+        and info["info_data"]["vxlan_port"] == VXLAN_PORT
+    }
+    port, otherwise = f"UDP port {VXLAN_PORT}", "or create the swarm with --data-path-port"
+    for name, device in devices.items():
+        for key, option in _EXTENSIONS.items():
+            if device.get(key, 0) != 0:
+                text = f"{name} of another program cannot share {port}, because of '{option}'"
+                return warning("vxlan", text, f"give it another port, {otherwise}")
+        if (vni := device["vxlan_id"]) in LIKELY_VNIS:
+            text = f"{name} of another program uses VNI {vni} on {port}, which a network may need"
+            return warning("vxlan", text, f"give it a VNI from 2 to 4095, {otherwise}")
+    if devices:
+        return passed("vxlan", f"{', '.join(devices)} of another program can share {port}")
+    return passed("vxlan", f"no other program uses VXLAN on {port}")
+
+
+def judge_names_with_firewalld(links: Links) -> Iterator[Check]:
+    """Yield the interfaces that firewalld cannot tell from those of containers."""
+    for link in links:
+        if link["ifname"].startswith("gw") and link.get("group") != _OUR_GROUP:
+            yield warning(
+                "interfaces",
+                f"firewalld may trust {link['ifname']}, like containers' interfaces (gw+)",
+                "give it a name that does not begin with 'gw'",
+            )
