@@ -8,16 +8,17 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import asdict, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
 from agent.dataplane import names
-from agent.dataplane.drivers import drops
-from agent.dataplane.kernel.path_probe import PathProber, PathResult, send_vxlan
+from agent.dataplane.drivers import drops, host_ipsec
+from agent.dataplane.kernel.path_probe import PathResult, send_vxlan
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.plan import roll_call, tunnel_rules
+from agent.dataplane.probers import Probers
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.places import HOST
@@ -41,6 +42,21 @@ ROLL_CALL_NETWORKS: Final = 3
 log = structlog.get_logger(component="agent.dataplane")
 
 
+class _Encrypted(NamedTuple):
+    """The format of the encrypted packets to a node, and the largest MTU of their networks."""
+
+    format: str
+    mtu: int
+    host_policy: host_ipsec.HostPolicy | None = None
+
+    @property
+    def has_conflict(self) -> bool:
+        return self.host_policy is not None and self.host_policy.priority == 0
+
+
+_PLAIN: Final = _Encrypted("", 0)
+
+
 class Paths:
     """The paths to other nodes; ``adapt`` is awaited when one of them carries something else than before."""
 
@@ -48,23 +64,24 @@ class Paths:
         self, settings: DataplaneSettings, worker: Worker, adapt: Callable[[], Awaitable[object]]
     ) -> None:
         self._settings, self._worker, self._adapt = settings, worker, adapt
-        self._prober: PathProber | None = None
+        self._probers = Probers(worker)
+        self._examinations = 0
         self._probing = asyncio.Lock()
         self._tracing = asyncio.Lock()
         self.next_probe: dict[IPAddress, float] = {}
         self._unanswered: Counter[IPAddress] = Counter()  # probes since the last answer
-        self._paused = False
+        self._encrypted_losses: Counter[IPAddress] = Counter()  # likewise
 
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
         """Leave the device for probes alone meanwhile."""
-        self._paused = True
+        self._probers.paused = True
         try:
             self.close()
             async with self._probing:
                 yield
         finally:
-            self._paused = False
+            self._probers.paused = False
 
     async def run(self) -> None:
         while True:
@@ -82,53 +99,68 @@ class Paths:
         """
         async with self._probing:
             known = await self._worker.call(lambda node: node.networks.vteps())
-            if only_due and self._is_up_to_date(known):
+            if not self._examinations:
+                await self._probers.release_old_vni(known)
+            if (only_due and self._is_up_to_date(known)) or not await self._probers.open():
                 return 0
-            prober, answers = await self._open_prober(), 0
-            if prober is None:
-                return 0
-            vteps = sorted(known.intersection(prober.peers), key=lambda ip: ip.packed)
+            encrypted, answers = await self._worker.call(_encrypted_paths, self._settings), 0
+            vteps = sorted(known.intersection(self._probers.peers or ()), key=lambda ip: ip.packed)
             interval = min(max(PROBE_INTERVAL[0], len(vteps)), PROBE_INTERVAL[1])
             for vtep in vteps:
                 now = time.monotonic()
                 if only_due and now < self.next_probe.get(vtep, 0.0):
                     continue
-                result = await prober.measure(vtep)
-                if self._prober is not prober:
+                result = await self._probers.measure(vtep, encrypted.get(vtep, _PLAIN).mtu)
+                if self._probers.peers is None:
                     break  # the device is being removed
-                self.next_probe[vtep] = now + interval / (10 if result is None else 1)
                 self._unanswered[vtep] = 0 if result is not None else self._unanswered[vtep] + 1
+                is_settled = False
                 if result is not None:
                     answers += 1
-                    if await self._apply_path_result(vtep, result):
-                        self.next_probe[vtep] = now + interval / 10
+                    is_new = await self._apply_path_result(vtep, result)
+                    is_settled = not is_new and not result.encrypted_loss
+                self.next_probe[vtep] = now + interval / (1 if is_settled else 10)
             return answers
 
     def _is_up_to_date(self, vteps: frozenset[IPAddress]) -> bool:
         """Return whether the device reaches these nodes, and no probe is due; opening it reads all of the host's links."""
         now = time.monotonic()
         return (
-            self._prober is not None
-            and vteps <= self._prober.peers
+            self._probers.peers is not None
+            and vteps <= self._probers.peers
             and all(now < self.next_probe.get(vtep, 0.0) for vtep in vteps)
         )
 
     async def examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         """Probe the paths to nodes now, adapt to the results, and find rules that drop the probes."""
-        vteps = [vtep for vtep in vteps if vtep != self._settings.vtep]
-        prober = await self._open_prober(vteps)
-        if prober is None:
+        self._examinations += 1
+        try:
+            return await self._examine([vtep for vtep in vteps if vtep != self._settings.vtep])
+        finally:
+            self._examinations -= 1
+
+    async def _measure(self, vteps: Collection[IPAddress]) -> dict[IPAddress, PathResult | None]:
+        if not await self._probers.open(vteps):
             raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
+        encrypted = await self._worker.call(_encrypted_paths, self._settings)
+        results = await asyncio.gather(
+            *(self._probers.measure(vtep, encrypted.get(vtep, _PLAIN).mtu) for vtep in vteps)
+        )
+        return dict(zip(vteps, results, strict=True))
+
+    async def _examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         start = time.monotonic()
-        results = await _measure(prober, vteps)
+        results = await self._measure(vteps)
         trace = drops.Trace()
-        if silent := [vtep for vtep, result in results.items() if result is None]:
+        if silent := [
+            vtep for vtep, result in results.items() if not result or result.encrypted_loss
+        ]:
             async with self._tracing:
                 port = self._settings.port
                 with drops.listen() as sock:
                     try:
                         await self._worker.run_in(HOST, lambda nft: drops.start(nft, port, silent))
-                        results |= await _measure(prober, silent)
+                        results |= await self._measure(silent)
                     finally:
                         # The worker starts and stops tracing even if this task is cancelled, twice.
                         stopping = self._worker.run_in(
@@ -136,13 +168,18 @@ class Paths:
                         )
                         trace = await asyncio.shield(stopping)
         device_mtu = await self._worker.call(lambda node: node.underlay.device_mtu())
+        encrypted = await self._worker.call(_encrypted_paths, self._settings)
         probes = []
         for vtep, result in results.items():
-            heard = vtep in trace.seen or prober.heard.get(vtep, 0.0) > start
+            heard = vtep in trace.seen or self._probers.last_heard(vtep) > start
+            path = encrypted.get(vtep, _PLAIN)
             facts = ProbeFacts(
                 vtep=str(vtep),
                 device_mtu=device_mtu,
                 heard=heard,
+                encryption=path.format,
+                host_ipsec=str(path.host_policy or ""),
+                ipsec_conflict=path.has_conflict,
                 drops=tuple(sorted(trace.drops.get(vtep, ()))),
             )
             if result is not None:
@@ -151,9 +188,11 @@ class Paths:
                     answered=True,
                     mtu=result.mtu + VXLAN_OVERHEAD[vtep.version],
                     checksum_offload=result.checksum_offload,
+                    encrypted_loss=result.encrypted_loss,
                     changed=await self._apply_path_result(vtep, result),
                 )
-                self.next_probe[vtep] = time.monotonic() + PROBE_INTERVAL[0]
+                pause = PROBE_INTERVAL[0] / (10 if result.encrypted_loss else 1)
+                self.next_probe[vtep] = time.monotonic() + pause
                 self._unanswered[vtep] = 0
             probes.append(facts)
         return tuple(probes)
@@ -162,11 +201,15 @@ class Paths:
         """Return what the paths to other nodes carry."""
         vteps = await self._worker.call(lambda node: node.networks.vteps())
         received = await self._received(vteps)
+        encrypted = await self._worker.call(_encrypted_paths, self._settings)
         return tuple(
             PeerFacts(
                 vtep=str(vtep),
                 silent=self._unanswered[vtep] >= SILENT_AFTER,
                 received_bytes=received[vtep],
+                encryption=encrypted.get(vtep, _PLAIN).format,
+                encrypted_silent=vtep in encrypted
+                and (self._encrypted_losses[vtep] >= SILENT_AFTER or encrypted[vtep].has_conflict),
             )
             for vtep in vteps
         )
@@ -200,16 +243,10 @@ class Paths:
         bypassed = await self._worker.call(lambda _: self._worker.kernel.fast_received_bytes(vteps))
         return {vtep: received.get(str(vtep), 0) + bypassed[vtep] for vtep in vteps}
 
-    async def _open_prober(self, others: Collection[IPAddress] = ()) -> PathProber | None:
-        device = await self._worker.call(lambda node: node.underlay.open_probe_device(others))
-        if device is None or self._paused:
-            return None
-        if self._prober is None:
-            self._prober = PathProber(device)
-        return self._prober
-
     async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
         """Adapt the networks to what a path carries; return whether that is new."""
+        losses = self._encrypted_losses
+        losses[vtep] = losses[vtep] + 1 if result.encrypted_loss else 0
         changed = await self._worker.call(lambda node: node.underlay.record_path(vtep, result))
         if changed:
             log.warning("path.changed", peer=str(vtep), **asdict(result))
@@ -217,13 +254,27 @@ class Paths:
         return changed
 
     def close(self) -> None:
-        if self._prober is not None:
-            self._prober.close()
-            self._prober = None
+        self._probers.close()
 
 
-async def _measure(
-    prober: PathProber, vteps: Collection[IPAddress]
-) -> dict[IPAddress, PathResult | None]:
-    results = await asyncio.gather(*map(prober.measure, vteps))
-    return dict(zip(vteps, results, strict=True))
+def _encrypted_paths(node: Reconciler, settings: DataplaneSettings) -> dict[IPAddress, _Encrypted]:
+    """Return the nodes that share an encrypted network with this one.
+
+    Others only accept our packets if we have an endpoint on it, or it is the ingress network.
+    """
+    mtus: dict[IPAddress, int] = {}
+    for network_id, network in node.networks.items():
+        if network.requested.encrypted and (
+            network.endpoints or network_id == node.mesh.network_id
+        ):
+            mtus |= {vtep: max(network.mtu, mtus.get(vtep, 0)) for vtep in network.vteps}
+    policies = node.kernel.host_ipsec_policies() if mtus else []
+    return {
+        vtep: _Encrypted(
+            str(format_),
+            mtus[vtep],
+            host_ipsec.displaced(policies, settings.source, vtep, settings.port),
+        )
+        for vtep, format_ in node.encryption.formats().items()
+        if vtep in mtus
+    }

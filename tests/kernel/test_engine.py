@@ -20,7 +20,7 @@ from support.cluster import Cluster
 from support.mixed import engine_lab, engines_in
 from support.services import Service, make, process, scheduler
 
-from agent.dataplane.kernel.path_probe import PROBE_VNI
+from agent.dataplane.kernel.path_probe import PROBE_VNIS
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.errors import NotFoundError
@@ -228,7 +228,7 @@ def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
         assert big.returncode == 0, big.stdout
     show(f"{name}: {capture.counts}")
     assert capture.counts.esp > 8
-    assert set(capture.counts.vxlan) <= {PROBE_VNI}, "only path probes are not encrypted"
+    assert set(capture.counts.vxlan) <= PROBE_VNIS, "only path probes are not encrypted"
     assert not capture.counts.fragments
     assert len(capture.counts.spis) == 2, "one association each way"
 
@@ -259,7 +259,7 @@ def test_encrypted_with_an_engine_in_our_cluster(ours: Sides) -> None:
                 what=lambda: f"still under {capture.counts.spis}",
             )
             show(f"{keys} keys used: {len(capture.counts.spis)} associations")
-    assert set(capture.counts.vxlan) <= {PROBE_VNI}, "only path probes are not encrypted"
+    assert set(capture.counts.vxlan) <= PROBE_VNIS, "only path probes are not encrypted"
 
 
 def test_virtual_addresses_and_published_ports_on_an_engine(ours: Sides) -> None:

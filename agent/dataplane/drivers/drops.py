@@ -51,14 +51,15 @@ def listen() -> socket.socket:
 
 
 def start(nft: Nftables, port: int, peers: Collection[IPAddress]) -> None:
-    """Trace the VXLAN packets between this host and other nodes."""
+    """Trace the VXLAN and ESP packets between this host and other nodes."""
     lines = [_DELETE, f"add table {TABLE}"]
     for hook, end in (("prerouting", "saddr"), ("output", "daddr")):
         lines.append(f"add chain {TABLE} {hook} {{ type filter hook {hook} priority -400; }}")
         lines += [
             f"add rule {TABLE} {hook} {'ip' if peer.version == 4 else 'ip6'} {end} {peer} "
-            f"udp dport {port} meta nftrace set 1"
+            f"{match} meta nftrace set 1"
             for peer in peers
+            for match in (f"udp dport {port}", "meta l4proto 50")
         ]
     nft.run("\n".join(lines))
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 import itertools
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
-from agent.dataplane.drivers import xfrm
+from agent.dataplane.drivers import host_ipsec, xfrm
+from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.model import DataplaneSettings, IpsecKey
 from agent.dataplane.plan import firewall, ipsec_keys
 from agent.dataplane.plan.objects import Delete, IpsecPolicy, Operation, Put, SecurityAssociation
@@ -39,12 +41,27 @@ def observe(vtep: IPAddress) -> Iterator[IpsecPolicy | SecurityAssociation]:
             return
         raise
     with netlink:
-        for body in netlink.dump(xfrm.ALL_POLICIES):
+        bodies = netlink.dump(xfrm.ALL_POLICIES)
+        others = list(host_ipsec.parse(bodies))
+        for body in bodies:
             if (policy := xfrm.parse_policy(body)) is not None:
-                yield policy
+                yield replace(policy, outdated=xfrm.outer_templates(body) != _outer(policy, others))
         for body in netlink.dump(xfrm.ALL_ASSOCIATIONS):
             if (association := xfrm.parse_association(body, vtep)) is not None:
                 yield association
+
+
+def host_policies() -> list[HostPolicy]:
+    """Return the outbound policies of other programs."""
+    with NetlinkSocket(NETLINK_XFRM) as netlink:
+        return list(host_ipsec.parse(netlink.dump(xfrm.ALL_POLICIES)))
+
+
+def _outer(policy: IpsecPolicy, others: Sequence[HostPolicy]) -> bytes:
+    if policy.spi is None or policy.local is None or policy.remote is None:
+        return b""
+    displaced = host_ipsec.displaced(others, policy.local, policy.remote, policy.port)
+    return displaced.templates if displaced else b""
 
 
 def apply(settings: DataplaneSettings, operations: Sequence[Operation]) -> None:
@@ -59,17 +76,18 @@ def apply(settings: DataplaneSettings, operations: Sequence[Operation]) -> None:
             if creates:
                 _create_associations(netlink, settings.source, batch)
             else:
-                _request(netlink, batch, list(map(_message, batch)))
+                others = host_policies() if any(isinstance(step, Put) for step in batch) else []
+                _request(netlink, batch, [_message(step, others) for step in batch])
 
 
 def _creates_association(operation: Operation) -> bool:
     return isinstance(operation, Put) and isinstance(operation.object, SecurityAssociation)
 
 
-def _message(operation: Operation) -> Message:
+def _message(operation: Operation, others: Sequence[HostPolicy]) -> Message:
     match operation:
         case Put(IpsecPolicy() as policy):
-            return xfrm.put_policy(policy)
+            return xfrm.put_policy(policy, _outer(policy, others))
         case Delete(IpsecPolicy() as policy):
             return xfrm.delete_policy(policy)
         case Delete(SecurityAssociation() as association):

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
+from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE, OUTBOUND_PREFIX
 from agent.dataplane.plan.objects import AcceptRule
 from swarm.errors import HostError
 from swarm.linux.distribution import how_to_install
@@ -32,10 +32,16 @@ MATCHES: Final = tuple(
     for direction in ("-i", "-o")
 )
 """Our interfaces, as iptables' options."""
+EXACT_MATCHES: Final = (
+    f"-i {OUTBOUND_PREFIX}+ -m devgroup --src-group {DEVICE_GROUP:#x}",
+    f"-o {OUTBOUND_PREFIX}+ -m devgroup --dst-group {DEVICE_GROUP:#x}",
+    *MATCHES[2:],
+)
+"""For hosts whose own interfaces have our prefix. Not every kernel has this module."""
 
 _PREFIX: Final = {4: "ip", 6: "ip6"}
 _CHAIN: Final = "FORWARD"
-_OURS: Final = {f"-A {_CHAIN} {match} -j ACCEPT": match for match in MATCHES}
+_OURS: Final = {f"-A {_CHAIN} {match} -j ACCEPT": match for match in MATCHES + EXACT_MATCHES}
 _UNCONDITIONAL: Final = re.compile(
     r"""-A \S+(?: -m comment --comment (?:".*"|\S+))? -[jg] (\S+)(?: --reject-with \S+)?"""
 )

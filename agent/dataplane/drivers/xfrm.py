@@ -85,8 +85,11 @@ def _selector(policy: IpsecPolicy) -> bytes:
     )
 
 
-def put_policy(policy: IpsecPolicy) -> Message:
-    """Create a policy, or replace the one with the same selector in one step."""
+def put_policy(policy: IpsecPolicy, outer: bytes = b"") -> Message:
+    """Create a policy, or replace the one with the same selector in one step.
+
+    ``outer`` has further templates, which are applied after its own.
+    """
     priority, action = _PRIORITY_BLOCK, _ACTION_BLOCK
     template = b""
     if policy.spi is not None:
@@ -104,7 +107,8 @@ def put_policy(policy: IpsecPolicy) -> Message:
                 0,
                 0,
                 *algorithms,
-            ),
+            )
+            + outer,
         )
     tail = _POLICY_TAIL.pack(priority, 0, _DIR_OUT, action, 0, 0)
     # NEWPOLICY does not replace; UPDPOLICY also creates.
@@ -195,9 +199,14 @@ def parse_policy(body: bytes) -> IpsecPolicy | None:
     if (action, priority) == (_ACTION_BLOCK, _PRIORITY_BLOCK):
         spi = None
     elif (action, priority) == (_ACTION_ALLOW, _PRIORITY_ALLOW) and local and remote:
-        spi = _template_spi(found.get(_XFRMA_TMPL, b""), local, remote)
+        spi = _template_spi(found.get(_XFRMA_TMPL, b"")[: _TEMPLATE.size], local, remote)
     port: int = _PORTS.unpack(dports)[0]
     return IpsecPolicy(local=local, remote=remote, port=port, version=version, spi=spi)
+
+
+def outer_templates(body: bytes) -> bytes:
+    """Return the templates of a policy after the first."""
+    return attributes(body, _POLICY_SIZE).get(_XFRMA_TMPL, b"")[_TEMPLATE.size :]
 
 
 def _template_spi(raw: bytes, local: IPAddress, remote: IPAddress) -> int:

@@ -112,11 +112,12 @@ class ForwardingControl:
         if self._closed:
             found.append(firewall.closed_table(self._closed))
             found += map(firewall.earlier_bridge, self._bridges)
+        is_ambiguous = self._runner.kernel.shares_outbound_prefix()
         found += [
             AcceptRule(program=program, match=match)
             for version in self._versions
             for program in self._runner.kernel.iptables_programs(version)
-            for match in iptables.MATCHES
+            for match in (iptables.EXACT_MATCHES if is_ambiguous else iptables.MATCHES)
         ]
         if self._runner.kernel.has_firewalld():
             found += [TrustedInterface(interface=each) for each in firewalld.INTERFACES]

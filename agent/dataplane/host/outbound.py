@@ -284,7 +284,6 @@ class OutboundAccess:
             gateway_mac=names.router_mac("exit"),
         )
         sysctls = {
-            "ipv4/conf/{}/rp_filter": "1",
             "ipv4/conf/{}/forwarding": "1",
             "ipv4/conf/{}/send_redirects": "0",
             "ipv6/conf/{}/disable_ipv6": str(int(not interface.ipv6)),

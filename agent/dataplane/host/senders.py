@@ -13,7 +13,7 @@ import ipaddress
 from collections.abc import Iterable
 from dataclasses import replace
 
-from agent.dataplane.kernel.path_probe import PROBE_VNI
+from agent.dataplane.kernel.path_probe import PROBE_VNIS
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, OverlayNetwork
 from agent.dataplane.names import TUNNEL_TABLE, router_name
@@ -116,7 +116,7 @@ class Senders:
         self._change_rules()
 
     def _table(self) -> PlannedTable:
-        probes = {PROBE_VNI} - {tunnel.vni for tunnel in self._foreign}
+        probes = PROBE_VNIS - {tunnel.vni for tunnel in self._foreign}
         port, version = self._settings.port, self._settings.vtep.version
         return tunnel_rules.table(port, version, probes.union(*self._vnis.values()), self._foreign)
 

@@ -97,9 +97,9 @@ class Underlay:
         paths = (mtu for vtep, mtu in self.path_mtus.items() if vtep in vteps)
         return min([self.device_mtu(), *paths])
 
-    def open_probe_device(self, others: Collection[IPAddress]) -> ProbeDevice | None:
+    def open_probe_device(self, vni: int, others: Collection[IPAddress]) -> ProbeDevice | None:
         """Return the device that probes our networks' nodes and ``others``, if there is one."""
-        device = self._kernel.open_probe_device()
+        device = self._kernel.open_probe_device(vni)
         self._examined = tuple(dict.fromkeys((*others, *self._examined)))[:MAX_EXAMINED]
         if device is not None:
             device.set_peers(self._networks.vteps().union(self._examined))

@@ -93,6 +93,9 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
                 create_vxlan(item, host)
             elif isinstance(item, objects.VethPort):
                 _create_port(item, netlink, host)
+                if item.ifname.startswith(OUTBOUND_PREFIX):
+                    # Only once: udev may apply the host's value, and nftables checks sources too.
+                    sysctls.write(f"net/ipv4/conf/{item.ifname}/rp_filter", "1")
             elif item.netns:
                 _create_mesh_link(item, netlink)
         set_up(item, netlink)

@@ -18,6 +18,7 @@ from agent.dataplane.drivers import (
     ipsec,
     iptables,
 )
+from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.kernel import executor, fast_upgrade, features, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
@@ -29,6 +30,7 @@ from agent.dataplane.names import (
     MESH_MARK_TABLE,
     MESH_PEER,
     MULTICAST_TABLE,
+    OUTBOUND_PREFIX,
     PLAIN_SOURCE_PORTS,
     PORT_PREFIX,
     TABLE,
@@ -92,7 +94,7 @@ class Kernel:
         self._host = own_netns()
         self._routers = NetnsDirectory(settings.run_dir / "netns")
         self._nftables: dict[str, Nftables] = {}
-        self._probe_device: ProbeDevice | None = None
+        self._probe_devices: dict[int, ProbeDevice] = {}
         self.legacy_iptables: tuple[bytes, ...] = ()
         """Not empty if the host has old iptables, which must be polled."""
         with self._inside(HOST_SCOPE):
@@ -288,6 +290,19 @@ class Kernel:
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:
             return frozenset(link.name for link in netlink.links() if link.kind == "bridge")
 
+    def shares_outbound_prefix(self) -> bool:
+        """Tell whether an interface of another program is named like our outbound interfaces."""
+        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
+            similar = {
+                index for index, name in socket.if_nameindex() if name.startswith(OUTBOUND_PREFIX)
+            }
+            return any(link.group != DEVICE_GROUP for link in netlink.links(similar))
+
+    def host_ipsec_policies(self) -> list[HostPolicy]:
+        """Return the IPsec policies of other programs."""
+        with self._inside(HOST_SCOPE):
+            return ipsec.host_policies()
+
     def needs_forwarding(self) -> bool:
         """Tell whether the host has an interface of ours whose packets it forwards."""
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:
@@ -424,17 +439,18 @@ class Kernel:
 
     # --- path probes -------------------------------------------------------------------------
 
-    def open_probe_device(self) -> ProbeDevice | None:
-        """Return the device for path probes, None without an underlay."""
-        underlay = self.underlay()
-        if self._probe_device is None and underlay is not None:
+    def open_probe_device(self, vni: int) -> ProbeDevice | None:
+        """Return a device for path probes, None without an underlay."""
+        underlay, devices = self.underlay(), self._probe_devices
+        if underlay is not None and vni in devices:
+            devices[vni].follow_underlay(underlay.mtu)
+        elif underlay is not None:
             with self._inside(HOST_SCOPE):
-                self._probe_device = ProbeDevice.create(self._settings, underlay.mtu, self._host)
-        elif self._probe_device is not None and underlay is not None:
-            self._probe_device.follow_underlay(underlay.mtu)
-        return self._probe_device
+                devices[vni] = ProbeDevice.create(self._settings, vni, underlay.mtu, self._host)
+        return devices.get(vni)
 
-    def close_probe_device(self) -> None:
-        if self._probe_device is not None:
-            self._probe_device.close()
-            self._probe_device = None
+    def close_probe_device(self, *vnis: int) -> None:
+        """Remove the devices with these VNIs; by default all."""
+        for vni in vnis or tuple(self._probe_devices):
+            if device := self._probe_devices.pop(vni, None):
+                device.close()

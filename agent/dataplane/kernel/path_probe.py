@@ -8,6 +8,9 @@ later probe gets through.
 
 Each node has a VXLAN device with a VNI of its own in a namespace of its own, with the tunnel address inside as
 well as outside, and an echo service behind it. Docker engines do not answer, so silence proves nothing.
+
+Nodes that share an encrypted network also send probes through its IPsec policies. The answers are
+not encrypted, so each node tests one direction.
 """
 
 from __future__ import annotations
@@ -21,20 +24,23 @@ import socket
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal
 
 from agent.dataplane import names
-from agent.dataplane.kernel.executor import create_vxlan
+from agent.dataplane.kernel.executor import create_vxlan, set_up
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import overlay_mtu
+from agent.dataplane.plan import probe_packet
 from agent.dataplane.plan.objects import VxlanDevice
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, loopback_up
 from swarm.ip import IPAddress
 from swarm.linux.netns import in_new_netns
 
-PROBE_VNI: Final = 1
-"""Managers allocate higher ones."""
+PROBE_VNI: Final = 0xFF6F76
+"""Managers allocate upwards from 4096."""
+OLD_PROBE_VNI: Final = 1
+PROBE_VNIS: Final = frozenset({PROBE_VNI, OLD_PROBE_VNI})
 PROBE_PORT: Final = 7
 
 NONCE: Final = 16
@@ -53,7 +59,9 @@ MAX_ROUNDS: Final = 2 * MANY
 
 _HEADERS: Final = {4: 28, 6: 48}
 _SO_NO_CHECK, _UDP_NO_CHECK6_TX, _UDP_NO_CHECK6_RX = 11, 101, 102
-_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE = 10, 23, 3
+_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_DONT, _PMTUDISC_PROBE = 10, 23, 0, 3
+
+_Kind = Literal["plain", "offloaded", "encrypted"]
 
 
 @dataclass(slots=True)
@@ -68,6 +76,8 @@ class ProbeDevice:
         peers: the tunnel endpoints that it reaches.
     """
 
+    settings: DataplaneSettings
+    vni: int
     version: int
     mtu: int
     netlink: RouteSocket
@@ -78,7 +88,9 @@ class ProbeDevice:
     peers: frozenset[IPAddress] = field(default=frozenset())
 
     @classmethod
-    def create(cls, settings: DataplaneSettings, underlay_mtu: int, host: int) -> ProbeDevice:
+    def create(
+        cls, settings: DataplaneSettings, vni: int, underlay_mtu: int, host: int
+    ) -> ProbeDevice:
         """Create the device in a new namespace, which ends with it.
 
         Raises:
@@ -87,21 +99,22 @@ class ProbeDevice:
         """
         vtep = settings.vtep
         mtu = overlay_mtu(underlay_mtu, vtep.version, encrypted=False)
-        device = VxlanDevice.create(settings, PROBE_VNI, mtu)
+        device = VxlanDevice.create(settings, vni, mtu)
         with in_new_netns():
             create_vxlan(device, host, dont_fragment=True)
             loopback_up()
             netlink = RouteSocket()
             index = netlink.index(device.ifname)
+            set_up(device, netlink)
             netlink.request(
-                rtnetlink.set_link(index, up=True),
                 rtnetlink.put_address(index, ipaddress.ip_interface(vtep), prefix_route=False),
             )
             echo, offloaded, plain = (_open_socket(vtep.version) for _ in range(3))
         echo.bind((str(vtep), PROBE_PORT))
+        plain.bind((str(vtep), 0))
         for sock in (echo, plain):
             _disable_checksum(sock, vtep.version)
-        return cls(vtep.version, device.mtu, netlink, index, echo, offloaded, plain)
+        return cls(settings, vni, vtep.version, device.mtu, netlink, index, echo, offloaded, plain)
 
     def follow_underlay(self, underlay_mtu: int) -> None:
         """Adapt the size of the largest probe."""
@@ -113,7 +126,7 @@ class ProbeDevice:
     def set_peers(self, peers: Collection[IPAddress]) -> None:
         """Make exactly these tunnel endpoints reachable."""
         for peer in self.peers.symmetric_difference(peers):
-            mac, target = names.vxlan_mac(peer, PROBE_VNI), ipaddress.ip_network(peer)
+            mac, target = names.vxlan_mac(peer, self.vni), ipaddress.ip_network(peer)
             if peer in self.peers:
                 self.netlink.request(
                     rtnetlink.delete_route(target, protocol=names.ROUTE_PROTOCOL, index=self.index),
@@ -128,6 +141,16 @@ class ProbeDevice:
                 )
         self.peers = frozenset(peers)
 
+    def send(self, data: bytes, peer: IPAddress, kind: _Kind) -> None:
+        """Send a probe, from the host's network namespace."""
+        if kind == "encrypted":
+            ports = self.plain.getsockname()[1], PROBE_PORT
+            packet = probe_packet.build(self.vni, self.settings.vtep, peer, ports, data)
+            send_vxlan(self.settings, packet, peer, encrypted=True)
+        else:
+            sock = self.offloaded if kind == "offloaded" else self.plain
+            sock.sendto(data, (str(peer), PROBE_PORT))
+
     def close(self) -> None:
         """Remove the device."""
         self.netlink.results([rtnetlink.delete_link_group(names.DEVICE_GROUP)])
@@ -140,20 +163,20 @@ def send_vxlan(
 ) -> None:
     """Send a packet from the host as a VXLAN device would: its source port selects IPsec. It may be lost."""
     first, last = names.ENCRYPTED_SOURCE_PORTS if encrypted else names.PLAIN_SOURCE_PORTS
-    with contextlib.suppress(OSError), _open_socket(vtep.version) as sock:
+    with contextlib.suppress(OSError), _open_socket(vtep.version, _PMTUDISC_DONT) as sock:
         if vtep.version == 4:  # NAT cannot correct a checksum that is encrypted
             _disable_checksum(sock, 4)
         sock.bind((str(settings.source), first + secrets.randbelow(last - first)))
         sock.sendto(packet, (str(vtep), settings.port))
 
 
-def _open_socket(version: int) -> socket.socket:
+def _open_socket(version: int, discovery: int = _PMTUDISC_PROBE) -> socket.socket:
     sock = socket.socket(socket.AF_INET if version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
     sock.setblocking(False)
     if version == 4:
-        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, discovery)
     else:
-        sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE)
+        sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, discovery)
         sock.setsockopt(socket.IPPROTO_UDP, _UDP_NO_CHECK6_RX, 1)
     return sock
 
@@ -172,10 +195,12 @@ class PathResult:
     Attributes:
         mtu: size of the largest IP packet inside the tunnel that arrives, bytes.
         checksum_offload: whether packets with offloaded checksums arrive.
+        encrypted_loss: which encrypted packets are lost, ``all`` or ``large``; else empty.
     """
 
     mtu: int
     checksum_offload: bool
+    encrypted_loss: str = ""
 
 
 class _InconclusiveError(Exception):
@@ -231,21 +256,38 @@ class PathProber:
         if answer is not None and not answer.done():
             answer.set_result(None)
 
-    async def measure(self, peer: IPAddress) -> PathResult | None:
-        """Probe the path to another node; None if it does not answer reliably."""
+    async def reaches(self, peer: IPAddress) -> bool:
+        """Tell whether a node answers at all."""
+        return await self._arrives(peer, SMALL, FEW, FIRST_TIMEOUT)
+
+    async def measure(self, peer: IPAddress, encrypted_mtu: int = 0) -> PathResult | None:
+        """Probe the path to another node; None if it does not answer reliably.
+
+        ``encrypted_mtu`` is the largest MTU of the encrypted networks that they share, if any.
+        """
         start = time.monotonic()
-        if not await self._arrives(peer, SMALL, FEW, FIRST_TIMEOUT):
+        if not await self.reaches(peer):
             return None
         elapsed = time.monotonic() - start
         timeout = min(FIRST_TIMEOUT, max(MIN_TIMEOUT, TIMEOUT_FACTOR * elapsed))
         try:
-            offload = await self._passes(peer, SMALL, MANY, timeout, offload=True)
+            offload = await self._passes(peer, SMALL, MANY, timeout, kind="offloaded")
             mtu = self._device.mtu
             if not await self._passes(peer, mtu, MANY, timeout):
                 mtu = await self._find_mtu(peer, timeout)
+            loss = ""
+            if encrypted_mtu and not await self._passes(
+                peer, SMALL, MANY, timeout, kind="encrypted"
+            ):
+                loss = "all"
+            # Networks with a larger MTU than the path's are about to be adapted.
+            elif 0 < encrypted_mtu < mtu and not await self._passes(
+                peer, encrypted_mtu, MANY, timeout, kind="encrypted"
+            ):
+                loss = "large"
         except _InconclusiveError:
             return None
-        return PathResult(mtu=mtu, checksum_offload=offload) if mtu else None
+        return PathResult(mtu=mtu, checksum_offload=offload, encrypted_loss=loss) if mtu else None
 
     async def _find_mtu(self, peer: IPAddress, seconds: float) -> int:
         """Return the size of the largest packet that arrives, a multiple of MTU_STEP; 0 if none does."""
@@ -262,7 +304,7 @@ class PathProber:
         return good * MTU_STEP
 
     async def _passes(
-        self, peer: IPAddress, size: int, losses: int, seconds: float, *, offload: bool = False
+        self, peer: IPAddress, size: int, losses: int, seconds: float, *, kind: _Kind = "plain"
     ) -> bool:
         """Tell whether a path carries a kind of packet.
 
@@ -274,7 +316,7 @@ class PathProber:
         lost = 0
         for _ in range(MAX_ROUNDS):
             arrived, control = await asyncio.gather(
-                self._arrives(peer, size, 1, seconds, offload=offload),
+                self._arrives(peer, size, 1, seconds, kind=kind),
                 self._arrives(peer, SMALL, 1, seconds),
             )
             lost = lost + 1 if control else 0
@@ -289,10 +331,9 @@ class PathProber:
         attempts: int,
         seconds: float,
         *,
-        offload: bool = False,
+        kind: _Kind = "plain",
     ) -> bool:
         """Tell whether one of several packets of ``size`` bytes is answered, each within some seconds."""
-        sock = self._device.offloaded if offload else self._device.plain
         padding = bytes(size - _HEADERS[self._device.version] - NONCE)
         for _ in range(attempts):
             if self._closed:
@@ -300,7 +341,7 @@ class PathProber:
             nonce = os.urandom(NONCE)
             answer = self._answers[nonce] = asyncio.get_running_loop().create_future()
             try:
-                sock.sendto(nonce + padding, (str(peer), PROBE_PORT))
+                self._device.send(nonce + padding, peer, kind)
                 async with asyncio.timeout(seconds):
                     await answer
             except TimeoutError:

@@ -35,7 +35,6 @@ from agent.dataplane.names import (
     IPSEC_REQID,
     IPSEC_TABLE,
     MESH_DEVICE,
-    OUTBOUND_PREFIX,
     PORT_PREFIX,
     REPLIES_TABLE,
     TABLE,
@@ -209,11 +208,8 @@ def closed_table(versions: Collection[int]) -> PlannedTable:
     """
     later = {way: f'meta {way}kind "bridge" {way}name != @bridges' for way in ("iif", "oif")}
     rules = [
-        *(
-            f'{way}name "{device}" accept'
-            for device in (MESH_DEVICE, f"{OUTBOUND_PREFIX}*")
-            for way in ("iif", "oif")
-        ),
+        *(f'{way}name "{MESH_DEVICE}" accept' for way in ("iif", "oif")),
+        *(f"{way}group {DEVICE_GROUP} accept" for way in ("iif", "oif")),
         f"{later['iif']} accept",
         f"{later['oif']} ct state established,related accept",
         f"{later['oif']} ct status dnat accept",
@@ -261,17 +257,20 @@ def ipsec_tables(
         esp_port: of the socket for ESP inside UDP, which gets all packets without VXLAN's I flag.
     """
     vxlan, sets = f"udp dport {port} @th,68,1 1 @th,96,24 @vnis", {"vnis": "typeof @th,96,24"}
+    accept = "udp checksum set 0 accept" if translated else "accept"
     received = (
-        f"{vxlan} meta ipsec missing counter drop",
-        f"{vxlan} ipsec in reqid != {IPSEC_REQID} counter drop",
-        *([f"{vxlan} udp checksum set 0"] if translated else []),
+        # The host's own IPsec may have put up to two layers around ours.
+        *(f"{vxlan} ipsec in spnum {layer} reqid {IPSEC_REQID} {accept}" for layer in range(3)),
+        f"{vxlan} counter drop",
     )
+    # The host's own tunnel is no substitute: it may end at a gateway.
+    sent = (f"{vxlan} ipsec out reqid {IPSEC_REQID} accept", f"{vxlan} counter drop")
     chains = {
         "input": Chain("input priority -300", received),
         # What another host forwards through this one would be encrypted after address translation.
         "forward": Chain("forward priority -300", (f"{vxlan} counter drop",)),
         # Packets that are about to be encrypted still look like UDP here.
-        "output": Chain("postrouting priority 300", (f"{vxlan} rt ipsec missing counter drop",)),
+        "output": Chain("postrouting priority 300", sent),
     }
     if esp_port:
         # After the host's firewall. In IPv4, nftables would update the checksum of 0, for "none".

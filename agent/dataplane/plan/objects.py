@@ -378,6 +378,7 @@ class IpsecPolicy(KernelObject):
         port: UDP destination port of the VXLAN packets.
         version: IP version.
         spi: SPI of the association that encrypts the packets; None if they are dropped.
+        outdated: it does not continue with the templates of the host's own policy.
     """
 
     identifiers: ClassVar = ("local", "remote", "port", "version")
@@ -386,6 +387,7 @@ class IpsecPolicy(KernelObject):
     port: int
     version: int
     spi: int | None
+    outdated: bool = field(default=False, repr=False)
 
     @property
     def order(self) -> int:

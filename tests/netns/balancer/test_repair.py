@@ -56,7 +56,6 @@ ON_HOST = (
     "ip route replace blackhole 172.30.192.0 table local",
     "ip -6 route replace fd6f:7673:7761:726e::6 dev eth0 table local",
     f"ip neigh replace 172.30.192.2 dev {GW} lladdr {WRONG_MAC} nud permanent",
-    f"sysctl -w net.ipv4.conf.{GW}.rp_filter=2",  # as systemd does for each new interface
     f"sysctl -w net.ipv4.conf.{GW}.send_redirects=1",
     f"sysctl -w net.ipv6.conf.{GW}.disable_ipv6=1",
     *(f"sysctl -w net.ipv4.conf.ovmesh0.{each}=0" for each in ("forwarding", "route_localnet")),

@@ -340,3 +340,33 @@ def test_our_own_changes_cause_no_check(site: Site) -> None:
     for peers in (site.world.peers_of(site.outside, endpoint), ()):
         site.host.in_worker(set_peers, site.net.id, peers)
     assert site.host.call(dataplanes.plane_changes) == (set(), set())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "setup", ["true", "sysctl -w net.ipv4.ip_forward=1; iptables -P FORWARD DROP"]
+)
+def test_an_interface_that_is_named_like_ours_stays_closed(world, network, setup):
+    site = Site(world, network)
+    neighbour = site.neighbour()
+    site.host.sh(f"ip link set t0 down; ip link set t0 name gwlan up; {setup}")
+    site.start()
+    assert site.attach(2).call(packets.ping_until, OUTSIDE, packets.PATIENCE)
+    assert neighbour.call(packets.ping_until, "198.51.100.1", packets.PATIENCE)
+    assert neighbour.ping(OUTSIDE, timeout=0.2) == 0
+    assert site.host.plane.check().drift == 0
+
+
+def test_udev_may_relax_the_reverse_path_filter(world, network):
+    """That is no drift, and a container still cannot use another address."""
+    site = Site(world, network)
+    site.start()
+    container = site.attach(2)
+    site.host.sh("for file in /proc/sys/net/ipv4/conf/gw*/rp_filter; do echo 2 >$file; done")
+    assert site.host.plane.check().drift == 0
+    container.sh("ip addr add 192.0.2.77/32 dev gw0")
+    site.outside.call(packets.udp_count_start, OUTSIDE)
+    assert container.call(packets.ping_until, OUTSIDE, packets.PATIENCE)
+    container.call(packets.send_udp, "192.0.2.77", OUTSIDE)
+    assert container.call(packets.ping_until, OUTSIDE, packets.PATIENCE)
+    assert site.outside.call(packets.finish, "count") == []

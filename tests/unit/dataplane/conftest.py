@@ -137,6 +137,9 @@ class FakeKernel:
     def foreign_tunnels(self) -> frozenset:
         return frozenset()
 
+    def shares_outbound_prefix(self) -> bool:
+        return False
+
     def has_egress_hook(self) -> bool:
         return True
 
@@ -154,7 +157,7 @@ class FakeKernel:
     def open_esp_socket(self) -> Any:
         return SimpleNamespace(getsockname=lambda: (str(VTEP), 61400))
 
-    def open_probe_device(self) -> None:
+    def open_probe_device(self, vni: int) -> None:
         pass
 
     def close_probe_device(self) -> None:

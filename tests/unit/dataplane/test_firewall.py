@@ -26,10 +26,10 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "9cc6d888cea8a3ef",  # and these two, which now tell VXLAN from ESP inside UDP
+        "c50d7e434f315bb7",  # and these two, which now tell VXLAN from ESP inside UDP
         "1c396af069f64760",
         "a239afcdd17f6991",
-        "7e630b4cbc58fad8",
+        "c937544686dabad6",  # and this one, which now matches our interfaces by their group
         "cae0a7041ecda8bf",
         "e7fa3479a1c72c1d",
     ]

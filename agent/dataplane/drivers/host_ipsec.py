@@ -1,0 +1,74 @@
+"""The host's own IPsec policies, such as those of strongSwan. Pure.
+
+The kernel applies only one policy to a packet. Ours wins, so our packets would bypass the host's
+tunnel, and the receiver would reject them for that. Therefore our policy continues with the
+templates of the one that it displaces, and packets are encrypted twice.
+
+Source: Linux ``include/uapi/linux/xfrm.h``; ``net/xfrm/xfrm_policy.c``, ``xfrm_tmpl_resolve_one``.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from agent.linux.netlink import attributes
+from swarm.ip import IPAddress, IPNetwork
+
+_POLICY: Final = struct.Struct("=16s16s 2s2s 2xH HBBB 11x 96x I4xBB6x")  # xfrm_userpolicy_info
+_XFRMA_TMPL, _XFRMA_MARK, _XFRMA_IF_ID = 5, 21, 31
+_DIR_OUT, _ACTION_ALLOW = 1, 0
+
+
+class HostPolicy(NamedTuple):
+    """An outbound policy of another program; the lowest ``priority`` wins, and ours is 0."""
+
+    source: IPNetwork
+    destination: IPNetwork
+    port: int
+    port_mask: int
+    priority: int
+    templates: bytes
+
+    def __str__(self) -> str:
+        return f"src {self.source} dst {self.destination}"
+
+
+def parse(bodies: Iterable[bytes]) -> Iterator[HostPolicy]:
+    """Yield the policies of a dump that can match our packets. Only ours select source ports."""
+    for body in bodies:
+        fields = _POLICY.unpack_from(body)
+        destination, source, port, port_mask, source_port_mask, family = fields[:6]
+        destination_bits, source_bits, protocol, priority, direction, action = fields[6:]
+        if source_port_mask or (direction, action) != (_DIR_OUT, _ACTION_ALLOW):
+            continue
+        extras = attributes(body, _POLICY.size)
+        if protocol in {0, socket.IPPROTO_UDP} and not extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}:
+            size = 4 if family == socket.AF_INET else 16
+            yield HostPolicy(
+                source=ipaddress.ip_network((source[:size], source_bits), strict=False),
+                destination=ipaddress.ip_network(
+                    (destination[:size], destination_bits), strict=False
+                ),
+                port=int.from_bytes(port),
+                port_mask=int.from_bytes(port_mask),
+                priority=priority,
+                templates=extras.get(_XFRMA_TMPL, b""),
+            )
+
+
+def displaced(
+    policies: Iterable[HostPolicy], local: IPAddress, remote: IPAddress, port: int
+) -> HostPolicy | None:
+    """Return the policy that applies to unencrypted VXLAN packets to a node."""
+    matching = (
+        policy
+        for policy in policies
+        if local in policy.source
+        and remote in policy.destination
+        and not (port ^ policy.port) & policy.port_mask
+    )
+    return min(matching, key=lambda policy: policy.priority, default=None)

@@ -1,0 +1,98 @@
+"""Chooses the VNI on which each node is probed.
+
+Releases up to 0.3.0 use VNI 1, which the host's own tunnels often need. So a device with that VNI
+only exists while some node has not answered on the other one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Collection
+
+from agent.dataplane.kernel.path_probe import OLD_PROBE_VNI, PROBE_VNI, PathProber, PathResult
+from agent.dataplane.worker import Worker
+from swarm.errors import ConflictError
+from swarm.ip import IPAddress
+
+
+class Probers:
+    """A prober for each VNI in use; none is opened while ``paused`` is set."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._probers: dict[int, PathProber] = {}
+        self._current: set[IPAddress] = set()  # nodes that answer on PROBE_VNI
+        self._changing = asyncio.Lock()
+        self.paused = False
+
+    @property
+    def peers(self) -> frozenset[IPAddress] | None:
+        """The nodes that can be probed; None while there is no device."""
+        return self._probers[PROBE_VNI].peers if self._probers else None
+
+    def last_heard(self, peer: IPAddress) -> float:
+        """Return when a node has last sent a probe, in monotonic seconds."""
+        return max((prober.heard.get(peer, 0.0) for prober in self._probers.values()), default=0.0)
+
+    async def open(self, others: Collection[IPAddress] = ()) -> bool:
+        """Prepare to probe our networks' nodes and ``others``; return whether that is possible."""
+        async with self._changing:
+            known = await self._worker.call(lambda node: node.networks.vteps())
+            await self._open(PROBE_VNI, others)
+            self._current &= self.peers or set()
+            if self._probers and not self._current.issuperset((*known, *others)):
+                with contextlib.suppress(ConflictError):  # the host has a tunnel with this VNI
+                    await self._open(OLD_PROBE_VNI, others)
+            return bool(self._probers)
+
+    async def _open(self, vni: int, others: Collection[IPAddress]) -> None:
+        if self.paused:
+            return
+        device = await self._worker.call(lambda node: node.underlay.open_probe_device(vni, others))
+        if device is not None and vni not in self._probers:
+            self._keep(vni, PathProber(device))
+
+    def _keep(self, vni: int, prober: PathProber) -> None:
+        self._probers[vni] = prober
+        if self.paused:  # since the device was requested
+            self.close()
+
+    async def release_old_vni(self, peers: Collection[IPAddress]) -> None:
+        """Remove the device with the old VNI, unless one of these nodes may need it."""
+        async with self._changing:
+            if OLD_PROBE_VNI in self._probers and self._current.issuperset(peers):
+                self._probers.pop(OLD_PROBE_VNI).close()
+                await self._worker.call(lambda node: node.kernel.close_probe_device(OLD_PROBE_VNI))
+
+    async def measure(self, peer: IPAddress, encrypted_mtu: int) -> PathResult | None:
+        """Probe a path, like :meth:`PathProber.measure`."""
+        vni = PROBE_VNI if peer in self._current else await self._answering_vni(peer)
+        prober = self._probers.get(vni)
+        result = await prober.measure(peer, encrypted_mtu) if prober else None
+        if result is not None and vni == PROBE_VNI:
+            self._current.add(peer)
+        else:
+            self._current.discard(peer)
+        return result
+
+    async def _answering_vni(self, peer: IPAddress) -> int:
+        """Return the VNI on which a node answers first; 0 if it does not."""
+
+        async def ask(vni: int, prober: PathProber) -> int:
+            return vni if await prober.reaches(peer) else 0
+
+        vni = 0
+        async with asyncio.TaskGroup() as group:
+            attempts = [group.create_task(ask(*item)) for item in self._probers.items()]
+            pending = set(attempts)
+            while pending and not vni:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                vni = max(attempt.result() for attempt in done)
+            for attempt in pending:
+                attempt.cancel()
+        return vni
+
+    def close(self) -> None:
+        while self._probers:
+            self._probers.popitem()[1].close()
