@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from swarm.addressing import is_address_like, port_key, show_prefix
 from swarm.errors import InvalidArgumentError
 from swarm.ip import IPAddress, IPNetwork
-from swarm.model import Endpoint, PortConfig, PublishMode
+from swarm.model import Endpoint, PortConfig, PublishMode, ServiceSpec
 
 CLIENTS: Final = "overswarm.clients"
 ANY: Final = "any"
@@ -77,6 +77,13 @@ def key_of(labels: Mapping[str, str], number: int, protocol: str) -> str:
 def clients_of(labels: Mapping[str, str], number: int, protocol: str) -> ClientList:
     key = key_of(labels, number, protocol)
     return parse_lenient(labels[key]) if key else None
+
+
+def effective_key(spec: ServiceSpec) -> str:
+    """Return the key of a list that closes one of a service's ports; empty if there is none."""
+    labels, ports = spec.annotations.labels, spec.endpoint.ports if spec.endpoint else ()
+    closed = (port for port in map(port_key, ports) if clients_of(labels, *port) is not None)
+    return next((key_of(labels, *port) for port in closed), "")
 
 
 def named_ports(endpoint: Endpoint | None) -> Iterator[tuple[PortConfig, tuple[int, str]]]:

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator
 
 from manager.cluster.network_spec import is_local
 from swarm import client_lists
-from swarm.addressing import port_key
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import Network, ServiceSpec
@@ -29,8 +28,5 @@ def check_client_lists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
     """Yield the feature if a port has a list, with the label that needs it."""
-    labels = spec.annotations.labels
-    for port in map(port_key, spec.endpoint.ports if spec.endpoint else ()):
-        if client_lists.clients_of(labels, *port) is not None:
-            yield Feature.CLIENT_LISTS, f"label {client_lists.key_of(labels, *port)}"
-            return
+    if key := client_lists.effective_key(spec):
+        yield Feature.CLIENT_LISTS, f"label {key}"

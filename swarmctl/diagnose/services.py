@@ -7,8 +7,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
+from swarm.client_lists import effective_key
 from swarm.contract import PAUSED_LABEL, SCHEDULER_LABEL, STICKY_LABEL, TIMEOUT_LABEL
 from swarm.cron import SECOND
+from swarm.features import FEATURES_LABEL, Feature
 from swarm.homes import status_of
 from swarm.job_health import failure_of, is_scheduled, last_success
 from swarm.local_data import risk_of
@@ -31,7 +33,8 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
             progress = _judge_tasks(facts, service, explained=len(waiting))
         else:
             progress = _judge_job(facts, service, service.job_status)
-        for check in (*waiting, *progress, *_judge_data(facts, service)):
+        risks = (*_judge_data(facts, service), *_judge_clients(facts, service))
+        for check in (*waiting, *progress, *risks):
             yield check.about(service=service.id)
 
 
@@ -55,6 +58,24 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     elif update and update.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
         text = f"the rollback of {name} is paused: {update.message}"
         yield warning("services", text, "deploy a version that works", "update-paused")
+
+
+def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
+    """Docker and earlier releases store a client list without checking the nodes."""
+    key = effective_key(service.spec)
+    unable = [
+        name
+        for name, node in (facts.nodes.items() if key else ())
+        if node.description and (engine := node.description.engine)
+        if Feature.CLIENT_LISTS not in engine.labels.get(FEATURES_LABEL, "").split(",")
+    ]
+    if unable:
+        yield warning(
+            "services",
+            f"label {key} of {service.spec.annotations.name} has no effect on {listed(unable)}",
+            "migrate or upgrade these nodes; until then, any client can use the port there",
+            "unenforced-clients",
+        )
 
 
 def _see_tasks(check: str, text: str, name: str, fault: str) -> Check:

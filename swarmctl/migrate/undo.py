@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.client_lists import effective_key
 from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, PreconditionError, SwarmError, UnimplementedError
@@ -207,6 +208,7 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
         return []
     try:
         nodes, now = host.daemon.nodes(), inventory(host.daemon)
+        specs = [service.spec for service in host.daemon.services()]
     except SwarmError as error:
         if force:
             return ["all changes since the takeover; they cannot be listed"]
@@ -224,6 +226,11 @@ def _swarm_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     if not record.inventory:
         return ["all changes since the takeover, which was interrupted; they cannot be listed"]
     lines = lost_changes(record.inventory, now)
+    lines += (
+        f"service {spec.annotations.name} is open to all clients, because Docker ignores {key}"
+        for spec in specs
+        if (key := effective_key(spec))
+    )
     if now["root"] != record.inventory["root"] and not force:
         raise PreconditionError(
             "the root CA has been replaced since the takeover, so no node would trust Docker's"

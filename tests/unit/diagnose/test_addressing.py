@@ -6,10 +6,13 @@ import pytest
 
 from swarm import model
 from swarm.facts import EndpointFacts
+from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import failed
 from swarmctl.diagnose.client_lists import explain_refusal
+from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.names import Located, Names, judge_target
+from swarmctl.diagnose.services import judge_services
 
 PORTS = (model.PortConfig(target_port=80, published_port=8080),)
 LABELS = {"overswarm.address.2": "10.0.1.12", "overswarm.publish": "10.1.0.0/16"}
@@ -72,3 +75,13 @@ def test_a_container_is_a_client_with_the_address_of_its_node(node_id, target, t
     names = Names(source="c", target=target, sources=[source])
     check = failed("outside", "unexplained", "", "outside")
     assert text in explain_refusal(check, names, 8080, [SERVICE], nodes).text
+
+
+def test_the_doctor_names_the_nodes_that_ignore_a_stored_client_list():
+    def node(labels):
+        engine = model.EngineDescription(labels=labels)
+        return model.Node(description=model.NodeDescription(engine=engine))
+
+    nodes = {"m1": node({FEATURES_LABEL: SUPPORTED}), "w1": node({})}
+    (check,) = judge_services(ClusterFacts(nodes=nodes, services={"": SERVICE}, now=0))
+    assert check.text == "label overswarm.clients.8080 of shop_db has no effect on w1"
