@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from kernel.test_encryption import PLAIN, SECRET, Site
+from netns.balancer import test_fast_mesh as mesh
 from netns.balancer import test_fast_path as balancer
 from netns.dataplane import test_fast_path as dataplane
 from support import wire
@@ -47,6 +48,7 @@ def test_connections(world: World, network: Any, supported: None) -> None:
 
 def test_offloads_and_changes(world: World, network: Any, supported: None) -> None:
     site = dataplane.Site(world, network)
+    dataplane.test_connections_within_a_node(site)
     dataplane.test_connections_take_it_with_and_without_offloads(site)
     dataplane.test_every_change_takes_effect_at_once(site)
 
@@ -61,3 +63,7 @@ def test_virtual_addresses(nodes: Any, supported: None) -> None:
 
 def test_connection_tracking(nodes: Any, supported: None) -> None:
     balancer.test_connection_tracking_copes_with_the_packets_that_it_misses(nodes)
+
+
+def test_the_routing_mesh(nodes: Any, supported: None) -> None:
+    mesh.test_both_nodes_take_it_and_keep_the_clients_address(mesh.Mesh(nodes))

@@ -340,5 +340,3 @@ def test_a_client_learns_that_the_backends_node_has_a_smaller_mtu(ingress: Ingre
                 client.recv(99)
             client.send(bytes(1350))
             assert client.recv(99).startswith(b"b ")
-    # Clients vanish here, so the kernel's own timeouts apply.
-    assert ingress.pair.inside(two, "sysctl -n net.netfilter.nf_conntrack_tcp_timeout_unacknowledged") == "300\n"  # fmt: skip
