@@ -100,7 +100,7 @@ def router_table(
         )
         for name in ("open", "restricted"):
             sets[f"{name}{version}"] = f"{address} . inet_proto . inet_service"
-    rules = ['in-mark iifname != "vx-*" ct mark != 0 ct direction reply meta mark set ct mark']
+    rules = ['in-mark ct mark != 0 ct direction reply iifname != "vx-*" meta mark set ct mark']
     # The router's own errors, such as those about a smaller MTU, return through the same node.
     rules.append(f"out-errors ct state related ct mark & {NODE_MARK:#x} != 0 meta mark set ct mark")
     rules.append(f"out-source {CLEAR_MARK}")
@@ -112,7 +112,7 @@ def router_table(
         target = f"{ip} daddr . meta l4proto . th dport map @targets{version}"
         rules += [
             f'in-zone iifname "vx-*" {from_client} ct original zone set ether saddr map @zones',
-            f'in-mark iifname "vx-*" {from_client} ct state new ct mark set ether saddr map @nodes',
+            f'in-target iifname "vx-*" {from_client} ct state new ct mark set ether saddr map @nodes',
             f'in-target iifname "vx-*" {ip} saddr {_one_of(own)} dnat {ip} to {target}',
         ]
         rules += [
@@ -139,6 +139,7 @@ def router_table(
     chains = {
         "in-zone": Chain("prerouting priority -290"),
         "in-mark": Chain("prerouting priority -150"),
+        # Only a connection's first packet passes a NAT chain.
         "in-target": Chain("prerouting priority -100", type="nat"),
         "forward": Chain("forward priority 10"),
         "no-backend": Chain(),

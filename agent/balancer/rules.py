@@ -22,7 +22,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE, MESH_PEER, MESH_TABLE, SERVICES_TABLE
+from agent.dataplane.names import (
+    DEVICE_GROUP,
+    MESH_DEVICE,
+    MESH_PEER,
+    MESH_TABLE,
+    SERVICES_TABLE,
+    TUNNEL_ZONE,
+)
 from agent.nft.table import Chain, Table, with_rules
 
 CLEAR_MARK: Final = "meta mark set 0"
@@ -132,6 +139,7 @@ def _published_ports() -> Layout:
         f"leave oifgroup {DEVICE_GROUP} ip saddr 127.0.0.0/8 masquerade",
         f"leave oifgroup {DEVICE_GROUP} ip6 saddr ::1 masquerade",
         "first ct state != new accept",
+        f"first ct zone {TUNNEL_ZONE} accept",  # VXLAN gets no replies, so it is always new
         # The mesh is reached through published ports, not by sending packets to its address.
         "forward ct status dnat accept",
         f'forward oifname "{MESH_DEVICE}" drop',
