@@ -6,5 +6,6 @@ The questions come from the daemon's socket, or from other nodes through a manag
 - ``answers`` handles the questions.
 - ``connections`` tests reachability with real packets, and ``listeners`` lists a container's listening sockets.
 - ``disks`` measures the container engine's file systems.
+- ``outdated_rules`` finds firewall rules that were written for an earlier release.
 - ``kernel`` tests kernel features in a separate process.
 """

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
+from agent.diagnostics import outdated_rules
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.disks import engine_disks
 from agent.diagnostics.listeners import listeners
@@ -216,7 +217,7 @@ class Answers:
             certificate_expiry=int(expiry(running.credentials).timestamp()) * 1_000_000_000,
         )
         if running.dataplane is not None:
-            warnings = await running.dataplane.preflight()
+            warnings = await running.dataplane.preflight() + await self._outdated_rules()
             stats = running.dataplane.stats()
             facts = replace(
                 facts,
@@ -235,6 +236,14 @@ class Answers:
                 gossip_missing=missing_hosts(running.gossip.members()),
             )
         return facts
+
+    async def _outdated_rules(self) -> tuple[str, ...]:
+        try:
+            networks = self._member.networks().local.in_use()
+        except SwarmError:  # they have not started
+            return ()
+        tasks = [task for net in networks if net.ingress for task in net.endpoints.rows.values()]
+        return tuple(await asyncio.to_thread(outdated_rules.find, tasks))
 
     async def _status(self) -> StatusFacts:
         attached = self._member.networks().attachments()

@@ -1,4 +1,4 @@
-"""Predicts which of the host's firewall rules an IPv4 packet meets, before such packets exist.
+"""Predicts which of the host's firewall rules a packet meets, before such packets exist.
 
 A packet is described in part, and many kinds of match are not modelled. So a rule matches, does
 not match, or may match. :mod:`swarm.linux.firewall_reader` reads the rules.
@@ -69,7 +69,7 @@ class Filter:
     """A base chain with the chains that it can jump to. A packet must pass every filter."""
 
     program: str
-    """``nft``, ``iptables-nft`` or ``iptables-legacy``."""
+    """``nft``, or a variant of iptables such as ``ip6tables-legacy``."""
     table: str
     hook: str
     policy: Rule

@@ -1,4 +1,4 @@
-"""Reads the IPv4 filter rules of nftables and of both backends of iptables.
+"""Reads the filter rules of nftables and of both backends of iptables.
 
 Source: iptables-extensions(8), libnftables-json(5).
 """
@@ -40,22 +40,23 @@ _OPTION: Final = re.compile(r'(! )?(-\S+)((?: (?:"(?:\\.|[^"\\])*"|[^-!"\s]\S*))
 _TIMEOUT: Final = 20.0
 
 
-def read_filters() -> list[Filter]:
-    """Return the filters for incoming and forwarded packets, except for the agent's own.
+def read_filters(version: int = 4) -> list[Filter]:
+    """Return an IP version's input and forward filters, except for the agent's own.
 
     Raises:
         HostError: they cannot be read.
     """
-    filters = list(_read_iptables("iptables-nft"))
+    family = "ip" if version == 4 else "ip6"
+    filters = list(_read_iptables(family, "nft"))
     known = {(found.table, found.policy.chain) for found in filters}
-    legacy_tables = Path("/proc/thread-self/net/ip_tables_names")
+    legacy_tables = Path(f"/proc/thread-self/net/{family}_tables_names")
     if legacy_tables.exists() and "filter" in legacy_tables.read_text().split():
-        filters += _read_iptables("iptables-legacy")  # this would create a missing table
+        filters += _read_iptables(family, "legacy")  # this would create a missing table
     with Nftables() as nft:
         for chain in (item["chain"] for item in nft.query("list chains") if "chain" in item):
             table = f"{chain['family']} {chain['table']}"
             if (
-                chain["family"] in {"ip", "inet"}
+                chain["family"] in {family, "inet"}
                 and chain.get("type") == "filter"
                 and chain["hook"] in {"input", "forward"}
                 and not chain["table"].startswith("overswarm")
@@ -65,7 +66,8 @@ def read_filters() -> list[Filter]:
     return filters
 
 
-def _read_iptables(program: str) -> Iterator[Filter]:
+def _read_iptables(family: str, backend: str) -> Iterator[Filter]:
+    program = f"{family}tables-{backend}"
     path = shutil.which(program, path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
     if path is None:
         return
@@ -75,7 +77,7 @@ def _read_iptables(program: str) -> Iterator[Filter]:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise HostError(f"{program} cannot be run: {error}") from error
-    if result.returncode and program != "iptables-nft":  # nft reads what that one cannot
+    if result.returncode and backend != "nft":  # nft reads what that one cannot
         raise HostError(f"{program} failed: {result.stderr.strip()}")
     chains: dict[str, list[Rule]] = {}
     policies, counts = [], Counter[str]()
@@ -91,7 +93,9 @@ def _read_iptables(program: str) -> Iterator[Filter]:
                 chains.setdefault(chain, []).extend(_parse_options(rule, chains))
     for policy in policies:
         hook = policy.chain.lower()
-        yield Filter(program=program, table="ip filter", hook=hook, policy=policy, chains=chains)
+        yield Filter(
+            program=program, table=f"{family} filter", hook=hook, policy=policy, chains=chains
+        )
 
 
 def _parse_options(rule: Rule, chains: Mapping[str, object]) -> Iterator[Rule]:
@@ -104,7 +108,8 @@ def _parse_options(rule: Rule, chains: Mapping[str, object]) -> Iterator[Rule]:
         elif option not in {"-m", "--comment"}:
             if field == "state":
                 field, value = option if "NAT" in value else field, value.lower()
-            values = value.replace("+", "*").replace(":", "-").split(",")
+            value = value.replace(":", "-") if field == "dport" else value
+            values = value.replace("+", "*").split(",")
             conditions.append(Condition(field, tuple(values), bool(negation)))
 
 

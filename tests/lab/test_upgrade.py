@@ -6,6 +6,8 @@ No request fails, no task restarts, and no packet, row or write to the store is 
 from __future__ import annotations
 
 import re
+import socket
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -18,6 +20,7 @@ from support.releases import LAST, Release, downgrade, source_of, upgrade
 from support.waiting import eventually
 from support.writer import Ledger, Writer, check
 
+from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import destroy_engines, start_engines
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -50,6 +53,26 @@ def site(release):
             destroy_engines(engines.values())
 
 
+@contextmanager
+def open_connections(lab, port):
+    """Begin a request through each node's routing mesh, and finish it after the block."""
+    with ExitStack() as stack:
+        clients = []
+        for host in HOSTS:
+            address = lab.state.require(host).address
+            fetch = partial(
+                lab.run, "m1", "curl", "-sf", "-m5", "--noproxy", "*", f"{address}:{port}"
+            )
+            eventually(fetch, lambda result: result.returncode == 0)
+            with in_netns(lab.state.netns("m1")):
+                clients.append(stack.enter_context(socket.create_connection((address, port), 30)))
+            clients[-1].sendall(b"GET / HTTP/1.0\r\n")
+        yield
+        for client in clients:
+            client.sendall(b"\r\n")
+            assert b" 200 " in client.recv(64)
+
+
 @pytest.mark.timeout(1200)
 def test_upgrade_and_go_back(site, release) -> None:
     """The leader comes last, as the documentation says; traffic crosses all nodes meanwhile."""
@@ -57,7 +80,7 @@ def test_upgrade_and_go_back(site, release) -> None:
     # The application has no containers without an image.
     cluster.network("blue")
     cluster.swarm(
-        *("m1", "service", "create", "--name", "plain", "--network", "blue"),
+        *("m1", "service", "create", "--name", "plain", "--network", "blue", "-p", "8081:8080"),
         *("--constraint", "node.hostname==w1", "--", *PROGRAM, "serve", "8080"),
     )
     plain_tasks = partial(cluster.swarm, "m1", "service", "ps", "-q", "--no-trunc", "plain")
@@ -78,7 +101,10 @@ def test_upgrade_and_go_back(site, release) -> None:
         for ping in pings:  # the first requests may leave before gossip has arrived
             eventually(partial(answered, *ping), bool)
         leader = leader_of(lab, "m1")
-        with Writer(lab, MANAGERS, name, ledger, attachable=False).running():
+        with (
+            Writer(lab, MANAGERS, name, ledger, attachable=False).running(),
+            open_connections(lab, 8081),
+        ):
             for host in (*others(leader), leader, "w1"):
                 await_writes(ledger, 3)
                 install(lab, host)
@@ -90,7 +116,10 @@ def test_upgrade_and_go_back(site, release) -> None:
         assert stack.running() == tasks
 
     with site.client.undisturbed():
+        rule = "-s 203.0.113.9/32 -p tcp -m tcp --dport 8080 -j DROP"
+        lab.run("w1", "iptables", "-I", "DOCKER-USER", *rule.split()).check_returncode()
         replace_daemons("old", upgrade)
+        assert f"w1: the rule '{rule}'" in " ".join(cluster.attempt("m1", "doctor").stdout.split())
         stack.operator.root = False
         stack.deploy("2")
         stack.await_update("web")

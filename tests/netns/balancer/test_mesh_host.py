@@ -10,7 +10,7 @@ from support.namespaces import balancers, service_traffic
 from support.namespaces.balanced import Nodes
 from support.waiting import eventually
 
-from agent.gossip.records import EndpointRecord
+from agent.gossip.records import EndpointRecord, RestrictedPorts
 from swarm.balancing import Balancing
 from swarmctl.lab.processes import wait_until
 
@@ -224,3 +224,17 @@ def test_a_host_without_tasks_or_agent_answers_on_the_ingress_network(ingress: I
     one, two = ingress.pair.one, ingress.pair.two
     two.stop()
     eventually(lambda: one.plane.answering({two.vtep}), {two.vtep})
+
+
+@pytest.mark.long
+def test_a_udp_flow_ends_when_its_address_is_no_longer_published(ingress) -> None:
+    one, client = ingress.pair.one, ingress.client
+    ingress.task(one, TASK, "task")
+    ingress.record(one, TASK)
+    flow = (service_traffic.ask_udp, "198.51.100.1", 30080, 5555)
+    assert client.call(*flow) == f"task {CLIENT}"
+    ports = RestrictedPorts(prefixes=(ipaddress.ip_network("192.0.2.0/24"),), ports=PORTS)
+    record = EndpointRecord(name="t", service_id="s", endpoint_ip=TASK, restricted_ports=(ports,))
+    one.ingress.put(TASK, record, local=True)
+    eventually(lambda: client.call(*flow), "ConnectionRefusedError")
+    assert one.call(service_traffic.ask_udp, "192.0.2.1", 30080) == "task 192.0.2.1"

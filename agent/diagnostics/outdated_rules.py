@@ -1,0 +1,99 @@
+"""Finds firewall rules that suit only the routing mesh of release 0.3.0 and earlier.
+
+Those forwarded a client's packets with the task's address and target port. Now the host's firewall
+sees the mesh's address and the published port, and one packet cannot have both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from agent.dataplane.names import MESH_DEVICE
+from agent.endpoints import Endpoint
+from swarm.errors import HostError
+from swarm.ip import IPAddress
+from swarm.linux.firewall import ACCEPT, DROP, RETURN, Condition, Filter, Packet, Rule
+from swarm.linux.firewall_reader import read_filters
+from swarm.mesh import MESH_ADDRESSES
+from swarm.model import PortConfig
+
+
+def find(tasks: Iterable[Endpoint]) -> list[str]:
+    """Return a warning, as ``problem: remedy``, for each such rule and port. This blocks."""
+    ports: dict[int, dict[PortConfig, IPAddress]] = {}
+    for task in tasks:
+        restricted = (port for group in task.record.restricted_ports for port in group.ports)
+        for port in (*task.record.ingress_ports, *restricted):
+            ports.setdefault(task.ip.version, {})[port] = task.ip
+    try:
+        warnings = [
+            warning
+            for version, targets in ports.items()
+            for table in read_filters(version)
+            if table.hook == "forward"
+            for warning in _warnings(table, targets)
+        ]
+    except HostError as error:
+        return [f"the firewall rules cannot be read ({error}): check them by hand"]
+    return list(dict.fromkeys(warnings))
+
+
+def _warnings(table: Filter, targets: Mapping[PortConfig, IPAddress]) -> Iterator[str]:
+    # A firewall can have thousands of bans, so it is walked only for ports that a rule names.
+    rules = (rule for chain in table.chains.values() for rule in chain)
+    named = {part for rule in rules for part in rule.conditions if part.field in {"daddr", "dport"}}
+    for port, task in targets.items():
+        protocol, mesh = port.protocol.name.lower(), MESH_ADDRESSES[task.version]
+        packet = {"oifname": MESH_DEVICE, "l4proto": protocol, "state": "new", "status": "dnat"}
+        former = packet | {"daddr": str(task), "dport": str(port.target_port)}
+        current = packet | {"daddr": str(mesh), "dport": str(port.published_port)}
+        if any(_names(part, former, current) for part in named):
+            yield from _describe(table, former, current)
+
+
+def _describe(table: Filter, former: Packet, current: Packet) -> Iterator[str]:
+    port, protocol, mesh = current["dport"], current["l4proto"], current["daddr"]
+    place = f"table {table.table}" if table.program == "nft" else table.program
+    for rule, effect in _outdated(table, former, current):
+        fields = {part.field for part in rule.conditions if _names(part, former, current)}
+        changes = [f"port {port}"] if "dport" in fields else []
+        changes += [f"the address {mesh}"] if "daddr" in fields else []
+        yield (
+            f"the rule '{rule.text}' in chain {rule.chain} of {place} names the target of"
+            f" published port {port}/{protocol}, which firewalls do not see since"
+            f" release 0.4.0, so that port may be {effect}:"
+            f" if the rule is meant for it, use {' and '.join(changes)}"
+        )
+
+
+def _outdated(table: Filter, former: Packet, current: Packet) -> Iterator[tuple[Rule, str]]:
+    """Yield the rules that single out the former packet, and what may become of the port."""
+    before, now = table.walk(former), table.walk(current)
+    may_drop = any(rule.target == DROP for rule in now)
+    for rule in before | now:
+        if not any(_names(part, former, current) for part in rule.conditions):
+            continue
+        is_lost = rule in before
+        if is_lost and any(_replaces(other, rule, former, current) for other in now):
+            continue
+        if is_lost != (rule.target in {ACCEPT, RETURN}):
+            yield rule, "open"
+        elif may_drop:
+            yield rule, "closed"
+
+
+def _names(condition: Condition, former: Packet, current: Packet) -> bool:
+    """Tell whether a condition lists a value of only the first packet, negated or not."""
+    listed = replace(condition, negated=False)
+    return bool(listed.holds(former)) and not listed.holds(current)
+
+
+def _replaces(other: Rule, rule: Rule, former: Packet, current: Packet) -> bool:
+    """Tell whether another rule decides about the same clients by what the firewall sees now."""
+    if other.unknowns(current) - rule.unknowns(former):
+        return False
+    fields = {part.field for part in other.conditions if _names(part, current, former)}
+    return bool(fields) and (
+        other.target == rule.target or ("dport" in fields and other.target == DROP)
+    )
