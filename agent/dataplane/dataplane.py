@@ -89,7 +89,7 @@ class Dataplane:
         self.check, self.run_in = self._repairs.check, self._worker.run_in
         self.probe_paths, self.examine_tunnels, self.peers = paths.probe, paths.examine, paths.peers
         self.answering = paths.answering
-        self._key_exchange = KeyExchange(settings, self._worker, esp_socket)
+        self.key_exchange = KeyExchange(settings, self._worker, esp_socket)
         self.esp_in_udp = settings.esp_in_udp
         self._attach_seconds = 0.0
         self.problem = ""
@@ -160,16 +160,16 @@ class Dataplane:
                 await self.run_in(HOST, drops.stop)
                 await self._call(lambda node: node.routes.read())
                 await self._call(lambda node: node.underlay.has_changed())
-                await self._key_exchange.start()
+                await self.key_exchange.start()
                 self._ready.set()
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._repairs.run())
                     group.create_task(self._paths.run())
-                    group.create_task(self._key_exchange.run())
+                    group.create_task(self.key_exchange.run())
             finally:
                 self._ready.clear()
                 self._paths.close()
-                self._key_exchange.close()
+                self.key_exchange.close()
 
     async def ready(self) -> None:
         """Wait until calls are served."""
@@ -271,5 +271,5 @@ class Dataplane:
         self._repairs.watchers.clear()  # they would restore what is removed
         async with self._paths.paused():
             await self._call(Reconciler.destroy)
-        await self._key_exchange.follow_socket()
+        await self.key_exchange.follow_socket()
         log.info("dataplane.destroyed")

@@ -1,4 +1,4 @@
-"""Gives the links of :mod:`agent.dataplane.plan.esp_link` a socket and a clock."""
+"""Gives the links of :mod:`agent.dataplane.plan.esp_link` a channel and a clock."""
 
 from __future__ import annotations
 
@@ -7,23 +7,29 @@ import ipaddress
 import math
 import socket
 import time
+from collections import deque
+from collections.abc import Callable
 from typing import Final
 
-from agent.dataplane.drivers import esp_socket
-from agent.dataplane.kernel.path_probe import send_vxlan
 from agent.dataplane.model import DataplaneSettings
+from agent.dataplane.plan.esp_link import Announcement
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.keeper.kept_socket import KeptSocket
 from agent.supervision import RetryLoop
 
 RETRY: Final = 1.0
+MAX_WAITING: Final = 1 << 14
+"""Received announcements; beyond that the oldest are dropped, and their nodes repeat them."""
+MAX_BATCH: Final = 64
+"""Announcements that are handled in one step of the worker."""
 
 
 class KeyExchange:
-    """Sends and receives the messages, and has the keeper hold the socket while it is needed.
+    """Passes announcements to and from the worker, and has the keeper hold the worker's socket.
 
-    The worker opens the socket. Only the event loop closes it, because it may be watching it.
+    Attributes:
+        send: delivers announcements through an authenticated channel, or loses them.
     """
 
     def __init__(
@@ -31,6 +37,8 @@ class KeyExchange:
     ) -> None:
         self._settings, self._worker, self._kept = settings, worker, kept
         self._socket: socket.socket | None = None
+        self._waiting: deque[Announcement] = deque(maxlen=MAX_WAITING)
+        self.send: Callable[[list[Announcement]], None] = lambda _: None
         self._rounds = RetryLoop("key exchange", "ipsec.exchange.failed", RETRY)
 
     async def start(self) -> None:
@@ -52,6 +60,10 @@ class KeyExchange:
     async def run(self) -> None:
         await self._rounds.run(self._round)
 
+    def receive(self, announcement: Announcement) -> None:
+        self._waiting.append(announcement)
+        self._rounds.set()
+
     async def follow_socket(self) -> None:
         """Hold the socket that the worker uses now."""
         current = await self._worker.call(lambda node: node.encryption.socket)
@@ -64,24 +76,23 @@ class KeyExchange:
     def close(self) -> None:
         """Close the socket, except for the keeper's copy."""
         if self._socket is not None:
-            asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
             self._socket = None
 
     async def _round(self) -> float | None:
         await self.follow_socket()
-        due = await self._worker.call(self._exchange)
-        if self._socket is not None:
-            asyncio.get_running_loop().add_reader(self._socket, self._on_readable, self._socket)
+        received = [self._waiting.popleft() for _ in range(min(len(self._waiting), MAX_BATCH))]
+        ours: list[Announcement] = []
+
+        def exchange(node: Reconciler) -> float:
+            ours.extend(node.encryption.exchange(received, time.monotonic()))
+            return node.encryption.due
+
+        try:
+            due = await self._worker.call(exchange)
+        finally:
+            if ours:  # a failure with one peer must not hold up the others
+                self.send(ours)
+        if self._waiting:
+            return 0.0
         return None if due == math.inf else max(0.0, due - time.monotonic())
-
-    def _on_readable(self, sock: socket.socket) -> None:
-        asyncio.get_running_loop().remove_reader(sock)  # until the worker has read it
-        self._rounds.set()
-
-    def _exchange(self, node: Reconciler) -> float:
-        encryption = node.encryption
-        received = esp_socket.receive(encryption.socket) if encryption.socket else ()
-        for peer, data in encryption.exchange(received, time.monotonic()):
-            send_vxlan(self._settings, data, peer, encrypted=False)
-        return encryption.due

@@ -247,6 +247,7 @@ class Paths:
         """Adapt the networks to what a path carries; return whether that is new."""
         losses = self._encrypted_losses
         losses[vtep] = losses[vtep] + 1 if result.encrypted_loss else 0
+        await self._worker.call(lambda node: node.encryption.path_answered(vtep))
         changed = await self._worker.call(lambda node: node.underlay.record_path(vtep, result))
         if changed:
             log.warning("path.changed", peer=str(vtep), **asdict(result))

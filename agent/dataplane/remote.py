@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from agent.dataplane.host.encryption import announcements
+from agent.dataplane.host.encryption import peer_formats
 from agent.dataplane.model import ReconcileFailure, RemoteEndpoint
 from agent.dataplane.plan.wanted import WantedNetwork
 from agent.dataplane.reconciler import Reconciler
@@ -55,7 +55,7 @@ def _change(
     affected = network.affected([*(endpoint.ip for endpoint in put), *remove], put)
     before = network.remote_state(affected)
     encrypted = network.requested.encrypted
-    announced = announcements(network) if encrypted else set()
+    announced = peer_formats(network) if encrypted else set()
     old = [network.remote[ip] for ip in affected if ip in network.remote]
     for ip in remove:
         network.remove_remote_endpoint(ip)
@@ -64,7 +64,7 @@ def _change(
     after = network.remote_state(affected)
     try:
         node.senders.accept({endpoint.vtep for endpoint in put})
-        if encrypted and not announcements(network) <= announced:
+        if encrypted and not peer_formats(network) <= announced:
             node.encryption.extend()
         node.runner.change(network.router, before, after)
     except SwarmError:
@@ -74,5 +74,5 @@ def _change(
             network.add_remote_endpoint(endpoint)
         raise
     finally:
-        if encrypted and announcements(network) != announced:
+        if encrypted and peer_formats(network) != announced:
             node.remove_unused_rules()

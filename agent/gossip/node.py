@@ -24,6 +24,7 @@ from typing import Final
 from agent.gossip.config import GossipConfig
 from agent.gossip.networkdb.core import NetworkDB
 from agent.gossip.networkdb.tables import TableChange
+from agent.gossip.networkdb.wire import DirectMessage, encode
 from agent.gossip.rejects import GossipReject
 from agent.gossip.swim.core import Swim
 from agent.gossip.swim.security import GossipKey, GossipKeyring
@@ -118,6 +119,14 @@ class GossipNode:
 
     def take_changes(self) -> list[TableChange]:
         return self.db.state.tables.take_changes()
+
+    def send_direct(self, member: str, body: bytes) -> None:
+        """Send a datagram to one member, even if it counts as dead. It may be lost or repeated."""
+        self.swim.send_user_message(member, encode(DirectMessage(body)))
+
+    def take_direct(self) -> list[bytes]:
+        messages, self.db.direct_messages = self.db.direct_messages, []
+        return messages
 
     # -- seeds -----------------------------------------------------------------------------
 

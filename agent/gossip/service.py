@@ -31,7 +31,7 @@ from agent.gossip.swim import security
 from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.transport import Packet, StreamRequest
 from agent.watched import Wakeup
-from swarm.errors import HostError, InvariantError
+from swarm.errors import HostError, InvariantError, WireError
 
 RECEIVE_BUFFER: Final = 4 << 20
 REPORT_INTERVAL: Final = 60.0
@@ -55,6 +55,8 @@ class Gossip:
 
     Attributes:
         members_changed: set when a member has come or gone; the caller clears it.
+        on_direct: called with what a member has passed to :meth:`send_direct`. It may raise
+            WireError.
     """
 
     def __init__(
@@ -85,6 +87,7 @@ class Gossip:
         )
         self._log = log.bind(node=self.node_name)
         self._on_change = on_change
+        self.on_direct: Callable[[bytes], None] = lambda _: None
         self.members_changed = asyncio.Event()
         self._ready = asyncio.Event()
         self._wake = Wakeup()
@@ -194,6 +197,9 @@ class Gossip:
         """Withdraw an entry of this node, if there is one."""
         self._act(lambda: self._node.db.publisher.delete(table, network, key))
 
+    def send_direct(self, member: str, body: bytes) -> None:
+        self._act(lambda: self._node.send_direct(member, body))
+
     # -- status ----------------------------------------------------------------------------
 
     def addresses(self) -> set[IPv4Address | IPv6Address]:
@@ -256,6 +262,11 @@ class Gossip:
             self._send_outputs()
             for change in self._node.take_changes():
                 self._on_change(change)
+            for body in self._node.take_direct():
+                try:
+                    self.on_direct(body)
+                except WireError:
+                    self._node.rejects[GossipReject.MALFORMED] += 1
             if swim.changes != changes:
                 changes = swim.changes
                 self.members_changed.set()

@@ -17,7 +17,7 @@ from agent.dataplane import Dataplane
 from agent.gossip import LAN, LOCAL, Gossip, GossipConfig, GossipKey, MemberState, random_name
 from agent.member.manager_client import ManagerClient
 from agent.member.state import MemberInfo, RunDirectory
-from agent.networks import LocalNetworks
+from agent.networks import LocalNetworks, esp_announcements
 from agent.session.events import (
     KeysChanged,
     ManagersChanged,
@@ -124,6 +124,7 @@ class Gossiping:
                 self.gossip = gossip
                 self.error = ""
                 networks.set_gossip(gossip)  # before any exchange, or our old entries look stale
+                group.create_task(esp_announcements.carry(gossip, networks.by_id, dataplane))
                 self._last_members = self._run_dir.load_members()
                 self._update_seeds()
                 group.create_task(self._save_members(gossip))

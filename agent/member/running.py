@@ -15,6 +15,7 @@ import structlog
 
 from agent.config import Options
 from agent.dataplane import Dataplane, DataplaneSettings, IpsecKey
+from agent.dataplane.drivers import hardened_port
 from agent.dataplane.drivers.host_routes import routes_label
 from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
@@ -329,7 +330,7 @@ class RunningMember:
             run_dir=run_dir,
             state_dir=self._settings.state_dir,
             fast_path=self._settings.fast_path,
-            esp_in_udp=self._settings.esp_in_udp,
+            esp_in_udp=await self._can_use_esp_in_udp(vtep.version),
         )
         settings = replace(
             settings,
@@ -387,6 +388,14 @@ class RunningMember:
         if self.session.has_all_tasks:
             service.events.assignments_complete()
         return networks, dataplane
+
+    async def _can_use_esp_in_udp(self, version: int) -> bool:
+        if not self._settings.esp_in_udp:
+            return False
+        if rule := await asyncio.to_thread(hardened_port.find_rule, self.data_path_port, version):
+            text = f"encrypted networks keep Docker's format because of the firewall rule '{rule}'"
+            log.warning("host.finding", text=text)
+        return not rule
 
     def _routes_changed(self) -> None:
         with contextlib.suppress(HostError):  # the data plane reports this

@@ -23,7 +23,7 @@ SNAPSHOT_LENGTH: Final = 128
 
 _ETH_P_ALL, _SO_RCVBUFFORCE, _SOL_PACKET, _PACKET_STATISTICS = 3, 33, 263, 6
 _ESP, _UDP, _FRAGMENT = 50, 17, 44
-_HAS_VNI: Final = 0x08
+_ESP_IN_UDP: Final = 0x80
 
 
 @dataclass(slots=True)
@@ -58,11 +58,11 @@ class PacketCounts:
             and len(payload) >= 16
             and payload[2:4] == vxlan_port.to_bytes(2, "big")
         ):
-            if payload[8] & _HAS_VNI:
+            if payload[8] != _ESP_IN_UDP:
                 self.vxlan[int.from_bytes(payload[12:15], "big")] += 1
-            elif spi := int.from_bytes(payload[8:12], "big"):  # 0 marks the key exchange
+            else:
                 self.esp += 1
-                self.spis.add(spi)
+                self.spis.add(int.from_bytes(payload[8:12], "big"))
 
 
 class Capture:

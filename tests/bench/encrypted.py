@@ -33,7 +33,7 @@ from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs
 
 KEYS = [IpsecKey(lamport=number, key=bytes([number]) * 16) for number in (1, 2, 3)]
 AEAD = "'rfc4106(gcm(aes))' 0x000102030405060708090a0b0c0d0e0f10111213 64"
-"""As ours: AES-128-GCM, 64-bit ICV."""
+"""As Docker's: AES-128-GCM, 64-bit ICV."""
 GUEST_ROUNDS, GUEST_SECONDS, GUEST_PINGS = 10, 2.0, 200
 TIMEOUT = 1800
 ENGINE_SECONDS = 300

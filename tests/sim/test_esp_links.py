@@ -111,12 +111,12 @@ class Cluster:
 
     def exchange(self, node, *received):
         with contextlib.suppress(HostError):
-            for peer, data in node.encryption.exchange(received, self.now):
-                self.in_flight.append((node.vtep, peer, data))
-                self.recorded.append(self.in_flight[-1])
+            for announcement in node.encryption.exchange(received, self.now):
+                self.in_flight.append(announcement)
+                self.recorded.append(announcement)
 
-    def deliver(self, source, destination, data):
-        self.exchange(self.nodes[destination], (source, data))
+    def deliver(self, announcement, to=None):
+        self.exchange(self.nodes[to or announcement.destination], announcement)
 
     def tick(self):
         self.now += TICK
@@ -127,12 +127,12 @@ class Cluster:
         """Lose, reorder, replay or misdirect a message, or let time pass."""
         rng, chance = self.rng, self.rng.random()
         if chance < 0.15 and self.recorded:
-            *ends, data = rng.choice(self.recorded[-rng.choice((10, 1000)) :])
-            self.deliver(*(ends if chance < 0.12 else rng.sample(list(self.nodes), 2)), data)
+            recording = rng.choice(self.recorded[-rng.choice((10, 1000)) :])
+            self.deliver(recording, None if chance < 0.12 else rng.choice(list(self.nodes)))
         elif chance < 0.95 and self.in_flight:
             message = self.in_flight.pop(rng.randrange(len(self.in_flight)))
             if chance < 0.8:
-                self.deliver(*message)
+                self.deliver(message)
         else:
             self.tick()
 
@@ -169,7 +169,7 @@ class Cluster:
             for _ in range(1000):
                 if not self.in_flight:
                     break
-                self.deliver(*self.in_flight.pop(0))
+                self.deliver(self.in_flight.pop(0))
             assert not self.in_flight, "the exchange does not end"
 
     def settle(self):
@@ -179,6 +179,8 @@ class Cluster:
             node.set_keys(newest, self.now)
             node.meet_peers()
             node.encryption.check(self.now)
+            for peer in self.nodes:
+                node.encryption.path_answered(peer)
         self.run_reliably(RETRY_PAUSE[1])
         assert self.is_connected()
         self.run_reliably(LINGER)
@@ -197,6 +199,7 @@ def upgrade_without_loss(cluster):
         node.start(0, in_udp=False)
     for node in cluster.rng.sample(nodes * 2, 6):
         node.start(cluster.now)
+        node.encryption.path_answered(cluster.rng.choice(node.peers).vtep)
         if node.generation == 1 and cluster.rng.random() < 0.5:
             node.set_keys(2, cluster.now)
         for _ in range(cluster.rng.randrange(40)):
@@ -219,17 +222,17 @@ def recover(cluster):
 def simulate(seed):
     rng = random.Random(seed)
 
-    def entropy(size):
-        return rng.randrange(12).to_bytes(3) if size == 3 else rng.randbytes(size)
-
-    with patch("agent.dataplane.host.encryption.os", SimpleNamespace(urandom=entropy)):
+    with (
+        patch("agent.dataplane.host.encryption.os", SimpleNamespace(urandom=rng.randbytes)),
+        patch("agent.dataplane.plan.esp_keys.SPIS", 16),
+    ):
         cluster = Cluster(rng)
         upgrade_without_loss(cluster)
         recover(cluster)
         recover(cluster)
         before = [dict(node.kernel.ipsec) for node in cluster.nodes.values()]
         for message in rng.sample(cluster.recorded, 30):
-            cluster.deliver(*message)
+            cluster.deliver(message)
         cluster.run_reliably(TICK)
         assert [node.kernel.ipsec for node in cluster.nodes.values()] == before
 
@@ -242,3 +245,17 @@ def test_links_recover_and_use_each_key_once(block):
         except Exception as error:
             error.add_note(f"to repeat: call simulate({seed})")
             raise
+
+
+def test_a_working_pair_switches_only_after_a_probe_has_passed():
+    cluster = Cluster(random.Random(0))
+    for node in cluster.nodes.values():
+        node.kernel.may_use_docker = True
+        node.start(0, in_udp=False)
+        node.start(0)
+        node.set_keys(5, 0)
+    one, two, three = cluster.nodes.values()
+    two.encryption.path_answered(one.vtep)
+    cluster.run_reliably(10)
+    assert one.encryption.formats() == {two.vtep: "esp-in-udp", three.vtep: "upgrading"}
+    assert cluster.is_connected()

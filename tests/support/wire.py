@@ -13,7 +13,7 @@ UDP, ESP, FRAGMENT = 17, 50, 44
 
 
 def kinds(frames: Iterable[bytes], port: int = 4789) -> Counter[str]:
-    """Count frames: ``esp``, ``esp-in-udp``, ``exchange``, ``vxlan <VNI>`` and ``fragment``."""
+    """Count frames: ``esp``, ``esp-in-udp``, ``vxlan <VNI>`` and ``fragment``."""
     found: Counter[str] = Counter()
     for frame in frames:
         (ethertype,) = struct.unpack_from("!H", frame, 12)
@@ -31,7 +31,7 @@ def kinds(frames: Iterable[bytes], port: int = 4789) -> Counter[str]:
             found["fragment"] += 1
         elif proto == UDP and port in struct.unpack_from("!HH", rest):
             vxlan = f"vxlan {int.from_bytes(rest[12:15], 'big')}"
-            found[{0x80: "esp-in-udp", 0: "exchange"}.get(rest[8], vxlan)] += 1
+            found["esp-in-udp" if rest[8] == 0x80 else vxlan] += 1
     return found
 
 

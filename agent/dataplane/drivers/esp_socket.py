@@ -1,28 +1,22 @@
 """The UDP socket through which the kernel receives ESP, because VXLAN owns the data path's port.
 
-The kernel decrypts only while some process holds it open. What it cannot take for ESP, it queues.
+The kernel decrypts only while some process holds it open. Nothing is ever read from it.
 
 Source: Linux ``include/uapi/linux/udp.h``; RFC 3948.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
-import ipaddress
 import socket
-from collections.abc import Iterator
 from typing import Final
 
-from agent.dataplane.plan import esp_messages
 from agent.linux.rtnetlink import FAMILY
 from swarm.errors import HostError
 from swarm.ip import IPAddress
 
 PORTS: Final = range(61400, 61440)
 """The socket takes the first free one. They are not ephemeral ports, and never on the wire."""
-MAX_BATCH: Final = 64
-"""Messages that are read in one step of the worker."""
 
 ENCAP_ESPINUDP: Final = 2
 _UDP_ENCAP, _IP_FREEBIND = 100, 15
@@ -44,16 +38,8 @@ def create(address: IPAddress) -> socket.socket:
                         raise
     except OSError as error:
         raise HostError(
-            f"cannot receive ESP inside UDP ({error}): start the daemon with --no-esp-in-udp"
+            f"cannot receive ESP inside UDP ({error}): set esp-in-udp = false in daemon.toml"
         ) from error
     raise HostError(
         f"encrypted networks need one of the local UDP ports {PORTS[0]}-{PORTS[-1]}: free one"
     )
-
-
-def receive(sock: socket.socket) -> Iterator[tuple[IPAddress, bytes]]:
-    """Yield waiting datagrams with their alleged senders."""
-    with contextlib.suppress(OSError):
-        for _ in range(MAX_BATCH):
-            data, sender = sock.recvfrom(esp_messages.SIZE + 1)
-            yield ipaddress.ip_address(sender[0]), data

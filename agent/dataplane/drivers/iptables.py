@@ -72,6 +72,14 @@ def programs(version: int, nft: Nftables) -> Iterator[str]:
         yield f"{prefix}tables-legacy"
 
 
+def filter_rules(version: int, *, has_nft_table: bool) -> Iterator[str]:
+    """Yield the rules of both backends' filter tables, without creating a table."""
+    for backend, exists in (("nft", has_nft_table), ("legacy", _legacy_state(version) is not None)):
+        with suppress(HostError):
+            if exists:
+                yield from _run(f"{_PREFIX[version]}tables-{backend}", "-S").splitlines()
+
+
 def observe(program: str) -> Iterator[AcceptRule]:
     """Yield our rules that packets reach; none if the program fails, which ``change`` reports."""
     with suppress(HostError):

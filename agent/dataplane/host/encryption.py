@@ -21,8 +21,8 @@ from dataclasses import replace
 
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, IpsecKey, OverlayNetwork
-from agent.dataplane.plan import esp_messages, examination, firewall, ipsec_keys
-from agent.dataplane.plan.esp_link import Format, Link
+from agent.dataplane.plan import examination, firewall, ipsec_keys
+from agent.dataplane.plan.esp_link import Announcement, Format, Link
 from agent.dataplane.plan.ipsec_keys import IpsecKeyring
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
@@ -37,12 +37,12 @@ from agent.dataplane.plan.objects import (
 )
 from agent.dataplane.plan.planner import plan
 from agent.dataplane.plan.wanted import WantedNetwork, WantedNetworks
-from swarm.errors import HostError, SwarmError, WireError
+from swarm.errors import HostError, SwarmError
 from swarm.facts import DifferenceFacts, KeyFacts
 from swarm.ip import IPAddress
 
 
-def announcements(*networks: WantedNetwork) -> set[tuple[bool, bool, IPAddress]]:
+def peer_formats(*networks: WantedNetwork) -> set[tuple[bool, bool, IPAddress]]:
     """Return what endpoints say about their nodes: is it alive, does it use ESP in UDP, and where."""
     return {
         (not endpoint.stale, endpoint.esp_in_udp, endpoint.vtep)
@@ -92,7 +92,7 @@ class Encryption:
         vnis = {vni for network in networks for vni in network.requested.vnis}
         peers = {
             peer: in_udp and self._settings.esp_in_udp
-            for _, in_udp, peer in sorted(announcements(*networks))
+            for _, in_udp, peer in sorted(peer_formats(*networks))
         }
         return vnis.union(*self.unfinished.values()), peers
 
@@ -279,38 +279,40 @@ class Encryption:
         """The monotonic time at which to call :meth:`exchange`, if nothing arrives before."""
         return min((link.due for link in self._links.values()), default=math.inf)
 
-    def exchange(
-        self, received: Iterable[tuple[IPAddress, bytes]], now: float
-    ) -> Iterator[tuple[IPAddress, bytes]]:
-        """Handle datagrams and timers; yield datagrams to send, once the kernel is ready for them."""
-        ring, own = self._keyring or IpsecKeyring(), self._settings.vtep
-        for peer, data in received:
-            if (link := self._links.get(peer)) is None:
-                continue  # it repeats the message until gossip has told this node about it
-            try:
-                message = esp_messages.decode_untrusted(data, peer, own, ring.decrypting)
-            except WireError:
+    def path_answered(self, peer: IPAddress) -> None:
+        """Note that a node has answered a probe on the data path's port."""
+        if peer in self._links and self._links[peer].format is Format.UPGRADING:
+            self._links[peer].path_answered()
+            self.wake()
+
+    def exchange(self, received: Iterable[Announcement], now: float) -> Iterator[Announcement]:
+        """Handle announcements and timers; yield our own, once the kernel has what they say."""
+        ring = self._keyring or IpsecKeyring()
+        for theirs in received:
+            link = self._links.get(theirs.source)  # an unknown node repeats its announcement
+            if link is None or theirs.destination != self._settings.vtep:
                 continue
-            with self._applying(link, ring) as existing:
-                reply, association = link.receive(message, ring, now, self._state)
+            with self._applying(theirs.source) as existing:
+                reply, association = link.receive(theirs, ring, now, self._state)
                 if association is not None:
                     self._runner.execute(ENCRYPTION, [Put(association)])
                     existing[association.key] = replace(association, key_material=None)
             if reply is not None:
-                yield peer, reply.encode(own, peer)
+                yield reply
         for peer, link in self._links.items():
             if link.due <= now:
-                with self._applying(link, ring):
-                    messages = link.poll(ring, now)
-                yield from ((peer, message.encode(own, peer)) for message in messages)
+                with self._applying(peer):
+                    ours = link.poll(ring, now)
+                yield from ours
 
     @contextlib.contextmanager
-    def _applying(self, link: Link, ring: IpsecKeyring) -> Iterator[dict[Key, KernelObject]]:
+    def _applying(self, peer: IPAddress) -> Iterator[dict[Key, KernelObject]]:
         """Yield a link's existing objects, and apply its changes without a look at other peers."""
-        before = {key: self._state[key] for key in keyed(link.objects(ring)) if key in self._state}
+        keys = keyed(self._objects_for(peer))
+        before = {key: self._state[key] for key in keys if key in self._state}
         with self._observing_after_failure():
             yield before
-            after = keyed(link.objects(ring))
+            after = keyed(self._objects_for(peer))
             self._runner.apply(ENCRYPTION, after, before, create_first=True)
         for key in before:
             self._state.pop(key, None)

@@ -254,7 +254,7 @@ def ipsec_tables(
         underlay: index and name of the device that the tunnels use; None if the kernel has no egress hook.
         translated: this node is behind IPv4 NAT, which cannot correct an encrypted UDP checksum. It is cleared:
             ESP has already authenticated the packet.
-        esp_port: of the socket for ESP inside UDP, which gets all packets without VXLAN's I flag.
+        esp_port: of the socket for ESP inside UDP, whose packets begin with 0x80.
     """
     vxlan, sets = f"udp dport {port} @th,68,1 1 @th,96,24 @vnis", {"vnis": "typeof @th,96,24"}
     accept = "udp checksum set 0 accept" if translated else "accept"
@@ -274,7 +274,7 @@ def ipsec_tables(
     }
     if esp_port:
         # After the host's firewall. In IPv4, nftables would update the checksum of 0, for "none".
-        redirect = f"udp dport {port} @th,68,1 0 udp dport set {esp_port}"
+        redirect = f"udp dport {port} @th,64,8 0x80 udp dport set {esp_port}"
         rule = f"{redirect} meta nfproto ipv4 udp checksum set 0"
         chains["esp-in-udp"] = Chain("input priority 500", (rule,))
     yield build_table("inet", IPSEC_TABLE, chains, sets=sets)

@@ -27,8 +27,6 @@ from swarm.linux.nftables import Listing
 
 _VNI: Final = "@th,96,24"
 _IS_VXLAN: Final = "@th,64,8 & 0x08 != 0"
-_IS_HANDSHAKE: Final = "@th,64,8 0"
-"""Of ESP inside UDP, whose other packets begin with 0x80."""
 
 
 class ForeignTunnel(NamedTuple):
@@ -46,8 +44,7 @@ def table(
     tunnel = f"udp dport {port} meta nfproto ipv{version}"
     # After the raw table, where an administrator may have switched tracking off.
     zone = f"{tunnel} ct state != untracked ct zone set {TUNNEL_ZONE}"
-    ours = [f"{_IS_VXLAN} {_VNI} {_any_of(vnis)}"] if vnis else []
-    checked = tuple(f"{tunnel} {match} goto members" for match in (*ours, _IS_HANDSHAKE))
+    checked = (f"{tunnel} {_IS_VXLAN} {_VNI} {_any_of(vnis)} goto members",) if vnis else ()
     # The packets of the host's tunnels belong to the user whose data they carry; ours have no
     # owner. The remotes matter because another node may have a network with the same VNI.
     exempt = sorted(

@@ -25,6 +25,7 @@ from agent.gossip.networkdb.state import DeferredEvents, NetworkDBState, ThisNod
 from agent.gossip.networkdb.tables import TableEntry, TableKey
 from agent.gossip.networkdb.wire import (
     BulkSync,
+    DirectMessage,
     NetworkEvent,
     NetworkPushPull,
     NodeEvent,
@@ -77,6 +78,7 @@ class NetworkDB:
         self.broadcasts = self.publisher.broadcasts
         self.deferred = DeferredEvents()
         self.trimmed = 0
+        self.direct_messages: list[bytes] = []
         self._work_queue = WorkQueue(rejects)
         self.bulk_syncs = BulkSyncs(self.state, self.publisher, self._work_queue)
         swim.delegate = self
@@ -139,6 +141,8 @@ class NetworkDB:
                 self._node_event(event, data)
             case BulkSync() if sender is None:
                 self._bulk_sync(event)
+            case DirectMessage() if sender is None:
+                self.direct_messages.append(event.body)
             case _:
                 self.state.rejects[GossipReject.MALFORMED] += 1
 

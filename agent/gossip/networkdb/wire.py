@@ -88,13 +88,23 @@ class NetworkPushPull:
     networks: tuple[NetworkEvent, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class DirectMessage:
+    """For one node only: it is neither stored nor passed on. Engines do not have this type."""
+
+    body: bytes
+
+
 Event = NodeEvent | NetworkEvent | TableEvent
-GossipMessage = Event | BulkSync | NetworkPushPull
+GossipMessage = Event | BulkSync | NetworkPushPull | DirectMessage
 
 
 def encode(message: GossipMessage) -> bytes:
     body: Message
     match message:
+        case DirectMessage():
+            outer = pb.GossipMessage(type=pb.MESSAGE_TYPE_DIRECT, data=message.body)
+            return outer.SerializeToString()
         case NodeEvent():
             kind = pb.MESSAGE_TYPE_NODE_EVENT
             body = pb.NodeEvent(
@@ -208,6 +218,8 @@ def decode_untrusted(data: bytes) -> GossipMessage:
             return _bulk_sync(parse_untrusted(pb.BulkSyncMessage, outer.data))
         case pb.MESSAGE_TYPE_PUSH_PULL:
             return _push_pull(parse_untrusted(pb.NetworkPushPull, outer.data))
+        case pb.MESSAGE_TYPE_DIRECT:
+            return DirectMessage(outer.data)
         case kind:
             raise WireError(f"message type {kind} is unknown")
 

@@ -93,7 +93,7 @@ def test_the_hosts_tunnel_works_for_all_users_and_opens_no_network(world):
     assert one.plane.peers()[0].received_bytes > 100_000, "the counters survive"
     assert one.plane.check().drift == 0
 
-    for data in (header(VNI, flags=0x80), bytes(8), header(VNI)):  # the first is ESP
+    for data in (header(VNI, flags=0x80), header(VNI), header(VNI)):  # the first is ESP
         outside.call(packets.send_payload, str(one.vtep), 4789, data)
     eventually(lambda: rejected(one, "members"), lambda count: count == 2)
     before = rejected(one, "users")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import os
 import signal
+import socket
 import sys
 import threading
 import traceback
@@ -27,6 +29,8 @@ class RunningDataplane:
         self.loop = asyncio.new_event_loop()
         self.gone: list[str] = []
         self.plane = Dataplane(settings, gone=self.gone.extend)
+        self.version = settings.vtep.version
+        self.gossip: socket.socket | None = None
         self.thread = threading.Thread(target=self._run)
         self.thread.start()
         self.call("ready")
@@ -40,9 +44,32 @@ class RunningDataplane:
             pass
         finally:
             self.loop.close()
+            if self.gossip is not None:
+                self.gossip.close()
+
+    def _stand_in_for_gossip(self) -> None:
+        """Carry the announcements of encrypted links in bare datagrams."""
+        from agent.networks.esp_announcements import decode_untrusted, encode
+
+        family = socket.AF_INET if self.version == 4 else socket.AF_INET6
+        sock = self.gossip = socket.socket(family, socket.SOCK_DGRAM)
+        sock.bind(("", 7946))
+
+        def send(announcements: Any) -> None:
+            for announcement in announcements:
+                with contextlib.suppress(OSError):
+                    sock.sendto(encode(announcement), (str(announcement.destination), 7946))
+
+        def receive() -> None:
+            self.plane.key_exchange.receive(decode_untrusted(sock.recv(1500)))
+
+        self.plane.key_exchange.send = send
+        self.loop.call_soon_threadsafe(self.loop.add_reader, sock, receive)
 
     def call(self, name: str, *args: Any, **kwargs: Any) -> Any:
         """Call a method from another thread."""
+        if name == "set_keys" and self.gossip is None:
+            self._stand_in_for_gossip()
         method = getattr(self.plane, name)
         if not asyncio.iscoroutinefunction(method):
             return method(*args, **kwargs)
