@@ -6,6 +6,8 @@ has_systemd() { [ -d /run/systemd/system ]; }
 # Its members may use the daemon.
 create_group() { getent group swarm >/dev/null || groupadd --system swarm; }
 
+create_config_directory() { [ -d /etc/swarm ] || mkdir -m 755 /etc/swarm; }
+
 daemon_runs() {
   case $(systemctl show --property ActiveState --value swarm.service) in
     active | activating) return 0 ;;
@@ -53,7 +55,7 @@ remove_leftovers() {
   cut -d ' ' -f 2 /proc/mounts | grep '^/run/swarm/' | sort -r | xargs -r umount --lazy || true
   rm -rf /run/swarm /dev/shm/run-swarm /run/docker/plugins/overswarm.sock
   rm -rf /usr/lib/overswarm  # Python may have compiled modules again
-  rmdir /run/docker/plugins /run/docker 2>/dev/null || true
+  rmdir /run/docker/plugins /run/docker /etc/swarm 2>/dev/null || true
   if has_systemd; then systemctl daemon-reload; fi
 }
 

@@ -110,6 +110,7 @@ def test_a_package_is_installed_upgraded_and_removed(kind, package, host):
         stack.callback(host.attempt, kind.remove)
         host.run(kind.install)
         assert_started(host)
+        assert host.run("stat -c %A /etc/swarm") == "drwxr-xr-x"
         host.run(f"swarm init --advertise-addr {host.address}")  # the daemon already answers
         host.run("swarm network create --attachable blue")
         for name in "ab":

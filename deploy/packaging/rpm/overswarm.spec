@@ -22,6 +22,7 @@ and can take over a running Docker swarm.
 %post
 %include %{hooks}
 create_group
+create_config_directory
 if [ "$1" = 1 ]; then start_for_the_first_time; else touch /run/overswarm-upgraded; fi
 
 %preun

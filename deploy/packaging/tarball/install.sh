@@ -41,6 +41,7 @@ case $* in
       xargs restorecon -RF $home < $home/FILES || echo "warning: run 'restorecon -R $home' if the daemon does not start" >&2
     fi
     create_group
+    create_config_directory
     $finish
     ;;
   *) die "usage: $0 [--remove]" ;;
