@@ -50,6 +50,7 @@ def judge_encrypted_paths(probes: Mapping[tuple[str, str], ProbeFacts]) -> Itera
 def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts | None) -> Check:
     """Return whether encrypted packets from a node arrive; ``back`` is the peer's own probe."""
     way, between = f"from {node} to {peer}", f"between {node} and {peer}"
+    gossip = f"start the daemon on {peer}, or open UDP 7946 {between}"
     if probe.ipsec_conflict:
         return failed(
             NAME,
@@ -62,7 +63,7 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
         return failed(
             NAME,
             f"no encrypted packets are sent {way}: the handshake of ESP in UDP gets no answer",
-            f"if the daemon on {peer} is running, {_OPEN_PORT.format(between)}",
+            gossip,
             "handshake",
         )
     if not probe.answered:
@@ -82,7 +83,7 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
             NAME,
             f"{_PROTOCOL_50} is still in use {way}, and will stop at the next reboot: the "
             "handshake of ESP in UDP gets no answer",
-            _OPEN_PORT.format(between),
+            f"if this lasts, {gossip}",
             "handshake",
         )
     return passed(NAME, f"full-size packets pass {way} as {_format(probe)}")
