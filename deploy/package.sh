@@ -102,6 +102,8 @@ add_shared_files() {
     "$share"/zsh/{site-functions,vendor-completions}
   ln -s ../lib/overswarm/bin/swarm "$root/usr/bin/swarm"
   install -Dm644 -t "$root/usr/lib/systemd/system" deploy/systemd/*
+  install -Dm644 -t "$root/usr/lib/systemd/network" deploy/packaging/network/*.network
+  install -Dm644 -t "$root/usr/lib/NetworkManager/conf.d" deploy/packaging/network/*.conf
   sed -i "s#/usr/local/bin/swarm#/usr/bin/swarm#" "$root/usr/lib/systemd/system/swarm.service"
   # With the paths of the source tree, so that the links between the pages work.
   find ./*.md LICENSE docs deploy/{ansible,examples,monitoring} -name __pycache__ -prune \
