@@ -91,7 +91,7 @@ test: $(STAMP) $(PROGRAMS)
 	$(PYTEST) -m "not long and not release" --costs 10 $(ARGS)
 
 test-tools: $(STAMP) $(PROGRAMS)
-	@bash deploy/packages.sh engine compose podman firewalld package test browser monitoring discovery hosts wireguard kernel
+	@bash deploy/packages.sh engine compose podman package test browser monitoring discovery hosts wireguard kernel
 
 test-all: test-tools
 	$(WITH_ENGINES) $(PYTEST) -m "(long or hypothesis) and not release" --hypothesis-profile all --costs 60 $(ARGS)

@@ -6,7 +6,6 @@
 #   engine  a stock Docker engine, for the demo and the tests (no engine is started)
 #   compose Docker Compose, for its test
 #   podman  Podman and containerd, for their tests
-#   firewalld  what firewalld needs, for its test (firewalld itself is not installed)
 #   fetch   what prepare-programs.sh needs
 #   fresh   what fresh.sh needs
 #   images  what prepare-images.sh needs
@@ -67,10 +66,6 @@ for group in "$@"; do
       # crun refuses some hosts.
       need runc program runc
       need busybox-static static_busybox
-      ;;
-    firewalld)
-      need dbus-daemon program dbus-daemon
-      for module in dbus gi nftables firewall; do need "python3-$module" /usr/bin/python3 -c "import $module"; done
       ;;
     fetch)
       need curl program curl

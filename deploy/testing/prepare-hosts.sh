@@ -4,15 +4,16 @@
 #
 # The hosts have no route to the internet, so the image includes what the tests install later:
 #   /opt/tools/*.deb          programs for the tests of the packages
-#   /opt/repository           an apt repository with Docker and firewalld, for the playbooks
+#   /opt/repository           an apt repository with Docker, firewalls and network managers
 #   /opt/upgrade/apt.conf     with it, apt upgrades a host to the next Debian release
 set -euo pipefail
-cache=${OVERSWARM_HOSTS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/hosts}
 # Includes everything that the packages of this and earlier releases depend on.
 packages=(systemd systemd-sysv dbus docker.io iptables nftables busybox-static curl procps
   python3 conmon crun iproute2 libbpf1 libnftables1 tini
   openssh-server sudo python3-apt ufw)
 tools='rpm zsh fish man-db'
+repository='docker.io firewalld fail2ban iptables-persistent network-manager systemd-resolved
+  wireguard-go wireguard-tools'
 next=trixie
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
@@ -20,7 +21,9 @@ die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || die "building the image needs root"
 # shellcheck source=/dev/null
 . /etc/os-release
-wanted="$VERSION_CODENAME ${packages[*]} $tools $next"
+wanted="$VERSION_CODENAME ${packages[*]} $tools $repository $next"
+digest=$(sha256sum <<< "$wanted")
+cache=${OVERSWARM_HOSTS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/overswarm/hosts-${digest::12}}
 mkdir -p "$cache"
 exec 9> "$cache/lock"
 flock 9
@@ -32,8 +35,8 @@ if [ "$(cat "$cache/ready" 2>/dev/null)" != "$wanted" ]; then
   FRESH_SHARE=$cache/root bash "$(dirname "${BASH_SOURCE[0]}")/fresh.sh" bash -o pipefail -ec '
     printf "#!/bin/sh\nexit 101\n" > /usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d
-    tools=$1 next=$2
-    shift 2
+    tools=$1 repository=$2 next=$3
+    shift 3
     export DEBIAN_FRONTEND=noninteractive
     apt-get update
     apt-get install -y --no-install-recommends --purge --autoremove "$@" git- make- perl-  # less to upgrade
@@ -42,7 +45,7 @@ if [ "$(cat "$cache/ready" 2>/dev/null)" != "$wanted" ]; then
 
     mkdir -p /opt/repository/partial
     apt-get install -y --no-install-recommends --download-only --reinstall \
-      -o Dir::Cache::Archives=/opt/repository docker.io firewalld
+      -o Dir::Cache::Archives=/opt/repository $repository
     for deb in /opt/repository/*.deb; do
       dpkg-deb --field "$deb"
       printf "Filename: ./%s\nSize: %s\nSHA256: %.64s\n\n" \
@@ -61,7 +64,7 @@ if [ "$(cat "$cache/ready" 2>/dev/null)" != "$wanted" ]; then
 
     tar --create --one-file-system --directory / --exclude "./root/*" --exclude "./var/cache/apt/*" \
       --exclude "./var/lib/apt/lists/*_*" . |
-      tar --extract --directory /mnt' bash "$tools" "$next" "${packages[@]}" \
+      tar --extract --directory /mnt' bash "$tools" "$repository" "$next" "${packages[@]}" \
     > "$cache/log" 2>&1 || { tail -n 5 "$cache/log" >&2; die "could not build the image; see $cache/log"; }
   echo "$wanted" > "$cache/ready"
 fi

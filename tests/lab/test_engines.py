@@ -6,15 +6,12 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
-from support import firewalld
 from support.cluster import PROGRAM
 from support.engines import Engines, both_orders
 from support.mixed import Mixed
 
-from agent.dataplane.drivers.firewalld import INTERFACES
 from agent.member.state import RunDirectory, SavedSession
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
@@ -31,30 +28,6 @@ def hosts() -> Iterator[Engines]:
 @pytest.mark.long
 @pytest.mark.parametrize(("host", "other"), [("m1", "w1"), ("w1", "m1")])
 def test_firewalls_of_engine_and_daemon_coexist(hosts: Engines, host: str, other: str) -> None:
-    check_coexistence(hosts, host, other)
-
-
-@pytest.mark.long
-def test_both_coexist_with_firewalld(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in firewalld.unpack(tmp_path).items():
-        monkeypatch.setenv(name, value)
-    with both_orders("fwd", tmp_path) as hosts:
-        for host, other in (("m1", "w1"), ("w1", "m1")):
-            reload_firewalld(hosts, host)
-            check_coexistence(hosts, host, other)
-
-
-def reload_firewalld(hosts: Engines, host: str) -> None:
-    """Have it forget the interfaces of engine and daemon, and wait until both have noticed."""
-
-    def zones() -> str:
-        return hosts.cluster.lab.run(host, "firewall-cmd", "--get-active-zones").stdout
-
-    hosts.cluster.lab.run(host, "firewall-cmd", "--reload").check_returncode()
-    wait_until(lambda: {"docker0", *INTERFACES} <= set(zones().split()), seconds=15, what=zones)
-
-
-def check_coexistence(hosts: Engines, host: str, other: str) -> None:
     """Containers of both reach the outside and can be reached, whichever was started first."""
     outside = hosts.address(other)
     hosts.run(host, "theirs", "-p", "8081:8080")

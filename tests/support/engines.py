@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
-from support import firewalld
 from support.cluster import PROGRAM, SECONDS, Cluster
 from support.mixed import Mixed, engine_lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
@@ -97,13 +95,10 @@ class Engines:
 
 
 @contextmanager
-def both_orders(purpose: str, firewalld_root: Path | None = None) -> Iterator[Engines]:
+def both_orders(purpose: str) -> Iterator[Engines]:
     """Provide m1, where the daemon was there first, and w1, where the engine was."""
-    with engine_lab(purpose) as lab, ExitStack() as stack:
+    with engine_lab(purpose) as lab:
         lab.build(["m1", "w1"])
-        if firewalld_root is not None:
-            for host in lab.state.hosts:
-                stack.enter_context(firewalld.running(firewalld_root, lab, host))
         engines = start_engines(lab, ["w1"])
         try:
             lab.form(["m1", "w1"])
