@@ -66,6 +66,14 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
             gossip,
             "handshake",
         )
+    if probe.encryption == "upgrading" and not probe.encrypted_loss:
+        return warning(
+            NAME,
+            f"{_PROTOCOL_50} is still in use {way}, and will stop at the next reboot unless "
+            "ESP in UDP works by then",
+            f"if this lasts, {gossip}" if probe.answered else _OPEN_PORT.format(between),
+            "handshake",
+        )
     if not probe.answered:
         return unknown(NAME, f"{_format(probe)} {way} was not tested: probes get no answer")
     if probe.encrypted_loss == "large":
@@ -78,14 +86,6 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
         )
     if probe.encrypted_loss:
         return _judge_loss(node, peer, probe, back or ProbeFacts())
-    if probe.encryption == "upgrading":
-        return warning(
-            NAME,
-            f"{_PROTOCOL_50} is still in use {way}, and will stop at the next reboot: the "
-            "handshake of ESP in UDP gets no answer",
-            f"if this lasts, {gossip}",
-            "handshake",
-        )
     return passed(NAME, f"full-size packets pass {way} as {_format(probe)}")
 
 
