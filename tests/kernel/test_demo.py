@@ -8,6 +8,7 @@ import pytest
 from kernel.quick import run_demo
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 def test_the_encrypted_demo_shows_esp_and_nothing_else(capsys: pytest.CaptureFixture[str]) -> None:
     """Real daemons, keys from the managers, a capture, forged frames, three rotations, a dead agent."""

@@ -14,6 +14,7 @@ from support.waiting import eventually
 from agent.keeper import handover, standby
 from agent.keeper.handover import API, DNS, Held
 from agent.keeper.keeper import SocketKeeper
+from agent.keeper.kept_socket import KeptSocket
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -199,3 +200,26 @@ def test_sockets_survive_an_upgrade_and_a_downgrade(tmp_path, netns, in_place):
         eventually(lambda: is_listening(tmp_path / "keeper.sock"), True)
     assert len(addresses) == 1
     assert is_listening(mounted)
+
+
+def test_a_kept_socket_passes_through_daemons_that_never_use_it(tmp_path):
+    keeper = SocketKeeper(tmp_path)
+    kept = KeptSocket(keeper, handover.ESP, tmp_path)
+    with udp_socket() as udp:
+        address = udp.getsockname()
+        kept.keep(udp)
+    try:
+        for _ in range(2):
+            previous = keeper
+            previous.leave()
+            kept.socket.close()
+            keeper = SocketKeeper(tmp_path)
+            kept = KeptSocket(keeper, handover.ESP, tmp_path)
+            keeper.take_over()
+            kept.take_over()
+            assert kept.socket.getsockname() == address
+            previous._process.wait(60)
+    finally:
+        kept.keep(None)
+    with socket.socket(type=socket.SOCK_DGRAM) as again:
+        again.bind(address)
