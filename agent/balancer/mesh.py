@@ -194,9 +194,12 @@ class RoutingMesh:
         is_waiting = self._claims.is_waiting
         while await is_waiting.until(lambda: is_waiting.value):
             await next_poll(POLL)
-            async with self._lock:
-                if await self._claim_ports():
-                    self.updates.set()
+            try:
+                async with self._lock:
+                    if await self._claim_ports():
+                        self.updates.set()
+            except SwarmError as error:
+                self.updates.failed(error)
 
     async def _claim_ports(self) -> bool:
         sockets = await self._dataplane.run_in(HOST, lambda _: tuple(listeners()))
