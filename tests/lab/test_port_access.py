@@ -184,16 +184,18 @@ def test_ports_stay_closed_and_held_without_rules_or_daemon(lab):
         assert lab.run("w1", "nft", "-f", "-", stdin=script).returncode == 0
         eventually(lambda: has_filter(lab), True)
 
-    with never_open(lab, BY_AGENT):
+    # Until the filter is back, the relay completes a handshake, but has no way to the task.
+    listening = {*BY_ENGINE, "tcp/fd77::2/7001"}
+    with never_open(lab, ALL - listening):
         assert not run(lab, "w1", BIND, HELD)
         flush()
-        with never_open(lab, BY_ENGINE):
+        with never_open(lab, listening):
             await_open(lab, "friend", ALL)
             lab.kill("w1")
             await_open(lab, "friend", ALL - RELAYED)
         for _ in range(2):  # the keeper may still be starting the first time
             flush()
-        with never_open(lab, BY_ENGINE):
+        with never_open(lab, listening):
             assert not run(lab, "w1", BIND, HELD)
             lab.start("w1")
             await_open(lab, "friend", ALL)
