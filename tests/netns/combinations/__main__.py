@@ -35,6 +35,12 @@ from swarmctl.flows.collect import Collector
 SEEDS_PER_CLUSTER = 20
 PATIENCE = 20.0
 """Seconds to wait for what must happen."""
+CACHED = frozenset({"container", "virtual", "gateway", "ingress port"})
+"""Kinds of paths with a shortcut."""
+LONG_TALK = 20
+"""Round trips of a connection that shows which path it takes."""
+ATTEMPTS = 10
+"""Of such a connection: an agent may empty the cache at any time."""
 
 
 class Comparison:
@@ -70,6 +76,7 @@ class Comparison:
             if batch := self._choose(rng, expected, client):
                 self._traffic.attempt(batch, PATIENCE)
                 results += batch
+        yield from self._shortcuts(rng, results)
         yield from self._names(rng, expected)
         optional = set().union(*(result.path.possible for result in results))
         for path, target in self._choose_trace(rng, expected):
@@ -100,6 +107,35 @@ class Comparison:
                 size = rng.choice((8, mtu - (48 if ":" in path.address else 28), 3000))
             results.append(Result(path, size))
         return results
+
+    def _shortcuts(self, rng: random.Random, results: list[Result]) -> Iterator[str]:
+        """Repeat one working connection of each kind alone, and count what the routers forward."""
+        kinds: dict[tuple[str, bool], list[model.Path]] = {}
+        for path in (result.path for result in results):
+            if path.kind in CACHED and path.protocol != "icmp" and path.receivers:
+                hosts = {box.host for box in self._cluster.boxes if box.name in path.receivers}
+                kinds.setdefault((path.kind, _first_host(path) in hosts), []).append(path)
+        for path in map(rng.choice, kinds.values()):
+            if problem := self._shortcut(path):
+                yield f"fast path: {problem}"
+
+    def _shortcut(self, path: model.Path) -> str:
+        """Exactly those hosts on the way that have the fast path must take it."""
+        hosts, is_fast = self._site.hosts, self._cluster.fast_path
+        first = _first_host(path)
+        for _ in range(ATTEMPTS):
+            result = Result(path, 8, LONG_TALK)
+            before = {host: host.forwarded() for host in hosts}
+            self._traffic.attempt([result], PATIENCE)
+            if not result.is_right or len(result.reached) != 1:
+                return str(result)
+            packets = {host.number: host.forwarded() - before[host] for host in hosts}
+            (last,) = (box.host for box in self._cluster.boxes if box.name in result.reached)
+            if all((packets[host] < LONG_TALK) == is_fast[host] for host in (first, last)):
+                where = "one node" if first == last else "two nodes"
+                self._seen[f"fast path: {path.kind}, {where}"] += is_fast[first] and is_fast[last]
+                return ""
+        return f"{path}: in {LONG_TALK} round trips, the hosts' routers forwarded {packets}"
 
     def _names(self, rng: random.Random, expected: Model) -> Iterator[str]:
         for box in self._cluster.boxes:
@@ -153,6 +189,11 @@ class Comparison:
         self._seen.update(f"flow: {flow.verdict}" for flow in flows)
 
 
+def _first_host(path: model.Path) -> int:
+    """Return the host on which a connection enters a router."""
+    return int(path.address.rpartition(".")[2]) if path.kind == "ingress port" else path.client.host
+
+
 def _outcome(path: model.Path) -> str:
     return "passes" if path.receivers else "refused" if path.refused else "dropped"
 
@@ -172,10 +213,6 @@ def compare(number: int, seeds: list[int], seen: Counter[str]) -> tuple[int, lis
                 policy = Policy.draw(random.Random(seed), cluster)
                 return seed, [*found, *map(repr, (*cluster.apps, cluster.fast_path, policy))]
             seen["seeds"] += 1
-        vteps = [host.vtep for host in site.hosts]
-        for host in site.hosts:
-            cached = host.plane._worker.kernel.fast_received_bytes(vteps)
-            seen["bytes on the fast path"] += sum(cached.values())
     return None
 
 

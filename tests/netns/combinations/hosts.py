@@ -19,6 +19,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from netns.combinations.model import OUTSIDE, PUBLISHED, App, Box, Cluster, Net, Policy, text
+from support.conversations import forwarded
 from support.networks import FakeSession
 
 from agent.dataplane import Dataplane, DataplaneSettings
@@ -161,6 +162,11 @@ class Host:
                 )
                 self.answers = Answers(member, SimpleNamespace(list=list))
                 ready.set_result(None)
+
+    def forwarded(self) -> int:
+        """Count the packets that its routers have forwarded on the ordinary path."""
+        routers = NetnsDirectory(self.site.directory / self.node_name / "netns")
+        return sum(forwarded(str(routers.path(name))) for name in routers.names())
 
     def start(self, coroutine) -> concurrent.futures.Future:
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)

@@ -14,13 +14,17 @@ EXPECTED = {
     *(f"{kind}: {outcome}" for kind in PASSING for outcome in ("passes", "refused")),
     *("multicast: passes", "other network: dropped", "name: answered", "name: unknown"),
     *("flow: allowed", "flow: audited", "flow: refused", "trace: passes", "trace: fails"),
-    "bytes on the fast path",
+    *(
+        f"fast path: {kind}, {where}"
+        for kind in ("container", "virtual", "ingress port")
+        for where in ("one node", "two nodes")
+    ),
 }
 
 
 @pytest.mark.timeout(600)
 def test_packets_traces_and_flows_agree_with_the_model():
-    command = [sys.executable, "-m", "netns.combinations", "--seeds", "40", "--step", "3"]
+    command = [sys.executable, "-m", "netns.combinations", "--seeds", "42", "--step", "3"]
     done = subprocess.run(
         command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False
     )

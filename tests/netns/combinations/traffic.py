@@ -31,6 +31,7 @@ class Result:
 
     path: Path
     size: int
+    round_trips: int = ROUND_TRIPS
     reached: set[str] = field(default_factory=set)
     answers: int = 0
     reset: bool = False
@@ -42,7 +43,7 @@ class Result:
         if path.kind == "multicast":
             return self.reached >= path.receivers
         if path.receivers:
-            return self.answers == ROUND_TRIPS
+            return self.answers == self.round_trips
         return self.reset or not (path.refused and path.protocol == "tcp")
 
     @property
@@ -176,7 +177,7 @@ class Traffic:
                     result.answers += 1
                 else:
                     self._close(sock)
-                if result.answers < ROUND_TRIPS:
+                if result.answers < result.round_trips:
                     sock.send(request)
             except OSError as error:
                 result.reset = isinstance(error, ConnectionRefusedError)
