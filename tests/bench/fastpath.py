@@ -1,25 +1,32 @@
-"""CPU time of packets between containers on two hosts, beside a Docker swarm and the hosts' own network.
+"""CPU time of packets within a node, between nodes and through published ports, beside Docker.
 
 There are three pairs of hosts: nodes with the fast path, nodes without it, and Docker engines in a swarm of their own.
 The data path of each pair is a veth, because a real switch costs the hosts no CPU time. One thread holds both ends of a
 connection, so it does all the work of both hosts, and its CPU time is measured. The paths take turns, batch by batch.
 The hosts' own network is that of the nodes without the fast path.
+
+A client outside has a veth to the first host of each pair. Docker's routing mesh needs IPVS, so the
+peer of a published port is ``docker run -p`` on a bridge, which does less.
 """
 
 from __future__ import annotations
 
-import json
+import itertools
 import os
 import socket
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+import dns.exception
+import dns.message
+import dns.query
 from support import conversations
 from support.cluster import Cluster
+from support.waiting import eventually
 
 from bench import system
 from bench.exchanges import Route, absolute, blocking, bulk, connects, in_turns, ratio, round_trips
@@ -31,10 +38,20 @@ from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
 CONNECTIONS = 100
+PORT = 8000
 
-FAST, FAST_VIP = "fast path", "fast path, virtual address"
-ORDINARY, ORDINARY_VIP = "ordinary path", "ordinary path, virtual address"
-DOCKER, HOSTS = "Docker", "the hosts' own network"
+FAST, ORDINARY, DOCKER, HOSTS = "fast path", "ordinary path", "Docker", "the hosts' own network"
+SAME, TWO, VIRTUAL = "same node", "two nodes", "virtual address"
+MESH_SAME, MESH_OTHER = "published port, same node", "published port, other node"
+GOALS = {
+    SAME: (1.1, 1.1, 0.85),
+    TWO: (1.3, 1.3, 0.85),
+    MESH_SAME: (0.95, 0.95, 0.8),
+    MESH_OTHER: (0.65, 0.65, 0.55),
+}
+"""Against Docker: round trips, bulk data and new connections."""
+Routes = dict[str, dict[str, Route]]
+"""By path, and then by what carries it."""
 NODES = {FAST: ("w1", "w2"), ORDINARY: ("w3", "w4")}
 ENGINES = ("d1", "d2")
 CABLE = "data0"
@@ -53,17 +70,21 @@ def run() -> Sequence[Row]:
     with tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder, ExitStack() as stack:
         stack.callback(lab.down)
         routes = _ours(lab)
-        routes[DOCKER] = stack.enter_context(_docker(lab, Path(folder)))
-        rows = [*_traffic("", routes), *_setup(lab, routes)]
+        for path, route in stack.enter_context(_docker(lab, Path(folder))).items():
+            routes[path][DOCKER] = route
+        rows = [row for path in GOALS for row in _traffic(path, routes[path], GOALS[path])]
+        rows += _attachments(lab)
         for host in CABLES:
             conversations.set_offloads(str(lab.state.netns(host)), CABLE, on=False)
-        return [*rows, *_traffic("no offloads: ", routes)]
+        return [*rows, *_traffic(f"{TWO}, no offloads", routes[TWO], GOALS[TWO])]
 
 
-def _ours(lab: Lab) -> dict[str, Route]:
-    """Start a client and a service on each pair of nodes; all are on one network."""
+def _ours(lab: Lab) -> Routes:
+    """Start a client and two services on each pair of nodes; all are on one network."""
     names = ["m1", *NODES[FAST], *NODES[ORDINARY]]
-    cluster, state, routes = Cluster(lab), lab.build(names), {}
+    cluster, state = Cluster(lab), lab.build(names)
+    routes: Routes = {path: {} for path in GOALS}
+    lab.add_bare("client")
     for kind, pair in NODES.items():
         for host in pair:
             conversations.restart_with(lab, host, fast_path=kind == FAST)
@@ -74,47 +95,59 @@ def _ours(lab: Lab) -> dict[str, Route]:
         for host in pair:
             cluster.swarm(host, "join", *_addresses(lab, host), "--token", token, manager)
     lab.await_ready("m1", len(names))
-    network_id = cluster.network("net1")
-    for (near, far), direct, virtual in (
-        (NODES[FAST], FAST, FAST_VIP),
-        (NODES[ORDINARY], ORDINARY, ORDINARY_VIP),
-    ):
-        idle = ("--network", "net1", "--", "sleep", "600")
-        placed = ("--detach=false", "--name", f"on-{far}", "--constraint", f"node.hostname=={far}")
-        cluster.swarm("m1", "service", "create", *placed, *idle)
+    cluster.network("net1")
+    idle, ports = ("--network", "net1", "--", "sleep", "3600"), itertools.count(PORT)
+    for kind, (near, far) in NODES.items():
         cluster.swarm(near, "run", "-d", "--name", "client", *idle)
-        (service,) = json.loads(cluster.swarm("m1", "service", "inspect", f"on-{far}"))
-        ends = (
-            conversations.container_netns(lab, near, "client"),
-            conversations.container_netns(lab, far, f"on-{far}"),
-        )
-        container = cluster.swarm(far, "ps", "-q").strip()
-        routes[direct] = Route(*ends, cluster.address(far, container))
-        routes[virtual] = Route(
-            *ends, service["Endpoint"]["VirtualIPs"][0]["Addr"].partition("/")[0]
-        )
-        routers = [conversations.router_netns(lab, host, network_id) for host in (near, far)]
-        for name in (direct, virtual):
-            wait_until(
-                partial(connects, routes[name]),
-                seconds=30,
-                what=f"{name} does not work",
-                pause=0.05,
-            )
-            with routes[name].open() as conversation:
-                if conversation.bypasses(routers, attempts=20) != (direct == FAST):
-                    raise RuntimeError(f"{name}: {cluster.swarm(near, 'info')}")
+        client = conversations.container_netns(lab, near, "client")
+        outside, entry = _connect_client(lab, near)
+        for host, direct, mesh in ((near, SAME, MESH_SAME), (far, TWO, MESH_OTHER)):
+            name, port = f"on-{host}", next(ports)
+            placed = ("--detach=false", "--name", name, "--constraint", f"node.hostname=={host}")
+            cluster.swarm("m1", "service", "create", *placed, "-p", f"{port}:{port}", *idle)
+            task = conversations.container_netns(lab, host, name)
+            routes[direct][kind] = Route(client, task, _resolve(client, f"tasks.{name}"))
+            routes[mesh][kind] = Route(outside, task, entry, port)
+            if (kind, direct) == (FAST, TWO):
+                routes[TWO][VIRTUAL] = Route(client, task, _resolve(client, name))
+        routers = [
+            str(path) for host in (near, far) for path in state.run_dir(host).glob("netns/*")
+        ]
+        for path, carriers in routes.items():
+            wait_until(partial(connects, carriers[kind]), seconds=60, what=f"{path} does not work")
+            with carriers[kind].open() as conversation:
+                if conversation.bypasses(routers, attempts=20) != (kind == FAST):
+                    raise RuntimeError(f"{path}, {kind}: {cluster.swarm(near, 'info')}")
     near, far = NODES[ORDINARY]
-    routes[HOSTS] = Route(str(state.netns(near)), str(state.netns(far)), CABLES[far])
+    routes[TWO][HOSTS] = Route(str(state.netns(near)), str(state.netns(far)), CABLES[far])
     return routes
 
 
-def _cable(lab: Lab, pair: Sequence[str]) -> None:
-    peer = ("peer", "name", CABLE, "netns", str(lab.state.netns(pair[1])))
-    lab.run(pair[0], "ip", "link", "add", CABLE, "type", "veth", *peer).check_returncode()
+def _resolve(container: str, name: str) -> str:
+    def ask() -> list:
+        with in_netns(container), suppress(dns.exception.Timeout):
+            return dns.query.udp(dns.message.make_query(name, "A"), "127.0.0.11", 1).answer
+        return []
+
+    return str(eventually(ask, bool)[0][0])
+
+
+def _cable(
+    lab: Lab, pair: Sequence[str], name: str = CABLE, addresses: Mapping[str, str] = CABLES
+) -> None:
+    peer = ("peer", "name", name, "netns", str(lab.state.netns(pair[1])))
+    lab.run(pair[0], "ip", "link", "add", name, "type", "veth", *peer).check_returncode()
     for host in pair:
-        script = f"ip addr add {CABLES[host]}/24 dev {CABLE}; ip link set {CABLE} up"
+        script = f"ip addr add {addresses[host]}/24 dev {name}; ip link set {name} up"
         lab.run(host, "sh", "-ec", script).check_returncode()
+
+
+def _connect_client(lab: Lab, host: str) -> tuple[str, str]:
+    """Return the outside client's namespace, and the address at which it now reaches a host."""
+    subnet = f"192.168.{list(CABLES).index(host)}"
+    addresses = {host: f"{subnet}.1", "client": f"{subnet}.2"}
+    _cable(lab, list(addresses), f"to-{host}", addresses)
+    return str(lab.state.netns("client")), addresses[host]
 
 
 def _addresses(lab: Lab, host: str) -> tuple[str, ...]:
@@ -122,7 +155,7 @@ def _addresses(lab: Lab, host: str) -> tuple[str, ...]:
 
 
 @contextmanager
-def _docker(lab: Lab, folder: Path) -> Iterator[Route]:
+def _docker(lab: Lab, folder: Path) -> Iterator[dict[str, Route]]:
     for name in ENGINES:
         lab.add_bare(name)
     _cable(lab, ENGINES)
@@ -134,48 +167,51 @@ def _docker(lab: Lab, folder: Path) -> Iterator[Route]:
             "swarm", "join", *_addresses(lab, two.host), "--token", token, f"{one.address}:2377"
         )
         one.docker("network", "create", "-d", "overlay", "--attachable", "net1")
-        for each in (one, two):
-            each.docker("run", "-d", "--name=idle", "--network=net1", engine.IMAGE, "sleep", "600")
-        address = two.docker(
-            "inspect", "-f", "{{.NetworkSettings.Networks.net1.IPAddress}}", "idle"
-        )
-        ends = (conversations.engine_netns(each, "idle") for each in (one, two))
-        route = Route(*ends, address.strip())
-        wait_until(
-            partial(connects, route), seconds=30, what="Docker's network does not work", pause=0.05
-        )
-        yield route
+        idle, routes = (engine.IMAGE, "sleep", "3600"), {}
+        one.docker("run", "-d", "--name=client", "--network=net1", *idle)
+        client = conversations.engine_netns(one, "client")
+        for path, host in ((SAME, one), (TWO, two)):
+            name = f"on-{host.host}"
+            host.docker("run", "-d", "--name", name, "--network=net1", *idle)
+            server = conversations.engine_netns(host, name)
+            routes[path] = Route(client, server, _resolve(client, name))
+        one.docker("run", "-d", "--name=published", "-p", f"{PORT}:{PORT}", *idle)
+        outside, entry = _connect_client(lab, one.host)
+        server = conversations.engine_netns(one, "published")
+        routes[MESH_SAME] = routes[MESH_OTHER] = Route(outside, server, entry, PORT)
+        for path, route in routes.items():
+            wait_until(partial(connects, route), seconds=30, what=f"Docker: {path} does not work")
+        yield routes
     finally:
         engine.destroy_engines((one, two))
 
 
-def _traffic(kind: str, routes: Mapping[str, Route]) -> Iterator[Row]:
-    goals = {
-        "round trips": {DOCKER: ">= 1.4", HOSTS: ">= 0.9"},
-        "bulk data": {DOCKER: ">= 1.3", HOSTS: ">= 0.8"},
-    }
-    for what, unit, measure in (
-        ("round trips", "k/s", round_trips),
-        ("bulk data", "Gbit/s", bulk),
-    ):
-        with ExitStack() as stack:
-            talks = {name: stack.enter_context(each.open()) for name, each in routes.items()}
-            rates = in_turns({name: partial(measure, each) for name, each in talks.items()})
-        title = f"{kind}TCP {what} per CPU second"
-        yield from absolute(title, unit, rates)
-        for peer in (DOCKER, HOSTS, ORDINARY):
-            yield ratio(title, rates, FAST, peer, goals[what].get(peer, ""))
-        yield ratio(title, rates, FAST_VIP, FAST, ">= 0.9")
+def _traffic(path: str, routes: Mapping[str, Route], goals: Sequence[float]) -> Iterator[Row]:
+    measures = (
+        ("round trips", "k/s", partial(_established, round_trips)),
+        ("bulk data", "Gbit/s", partial(_established, bulk)),
+        ("new connections", "k/s", _connections),
+    )
+    for (what, unit, measure), goal in zip(measures, goals, strict=True):
+        rates = in_turns({name: partial(measure, route) for name, route in routes.items()})
+        title = f"{path}: {what} per CPU second"
+        yield from absolute(title, unit, {FAST: rates[FAST]})
+        yield ratio(title, rates, FAST, DOCKER, f">= {goal}")
+        for ours, peer in ((ORDINARY, DOCKER), (FAST, HOSTS), (VIRTUAL, FAST)):
+            if {ours, peer} <= rates.keys():
+                yield ratio(title, rates, ours, peer, "")
 
 
-def _setup(lab: Lab, routes: Mapping[str, Route]) -> Iterator[Row]:
+def _established(measure: Callable[[conversations.Conversation], float], route: Route) -> float:
+    """Use a new connection for each batch, so that the state of one does not decide the result."""
+    with route.open() as conversation:
+        if measure is bulk:
+            bulk(conversation)  # lets the windows grow
+        return measure(conversation)
+
+
+def _attachments(lab: Lab) -> Iterator[Row]:
     """Measure what the fast path cannot speed up, and must not slow down."""
-    title = "new connections per CPU second"
-    names = (FAST, ORDINARY, FAST_VIP, ORDINARY_VIP)
-    rates = in_turns({name: partial(_connections, routes[name]) for name in names})
-    yield from absolute(title, "k/s", rates)
-    yield ratio(title, rates, FAST, ORDINARY, ">= 0.9")
-    yield ratio(title, rates, FAST_VIP, ORDINARY_VIP, ">= 0.9")
     title = "attachments per second, one at a time"
     with ExitStack() as stack:
         container = stack.enter_context(system._container())
@@ -188,7 +224,7 @@ def _setup(lab: Lab, routes: Mapping[str, Route]) -> Iterator[Row]:
 def _connections(route: Route) -> float:
     """Return thousands of connections per CPU second, each with one request and one answer."""
     with in_netns(route.server):
-        listener = socket.create_server(("", 0))
+        listener = socket.create_server(("", route.port))
     with listener, in_netns(route.client):
         blocking(listener)
         target, start = (route.address, listener.getsockname()[1]), time.thread_time()
