@@ -125,6 +125,9 @@ def _judge_iptables(table: Filter, flows: Sequence[_Flow]) -> Iterator[Check]:
     """Docker accepts its packets right after DOCKER-USER, but the agent at the end of FORWARD."""
     users = replace(table, policy=Rule(chain="DOCKER-USER", target=ACCEPT, text=""))
     yield from _differences(users, flows)
+    for packet in (flow.ours for flow in flows if not flow.is_reply):
+        if all(rule.target != DROP for rule in users.walk(packet)):
+            yield from _bypassed_allowlist(table, packet)
     forward = table.chains.get("FORWARD", ())
     dockers = [rule.position for rule in forward if rule.target.startswith("DOCKER")]
     later = [rule for rule in forward if dockers and rule.position > dockers[-1]]
@@ -145,6 +148,25 @@ def _judge_iptables(table: Filter, flows: Sequence[_Flow]) -> Iterator[Check]:
                     f"{table.program} -I FORWARD {rule.position} {match} -j ACCEPT",
                 )
                 break
+
+
+def _bypassed_allowlist(table: Filter, packet: Packet) -> Iterator[Check]:
+    """Until release 0.3.0, a final jump to a chain that refuses everything closed the mesh."""
+    reached = table.walk(packet)
+    has_allowlist = any(
+        part.field in {"saddr", "dport"}
+        for rule in reached
+        if rule.target == ACCEPT and not rule.chain.startswith("DOCKER")
+        for part in rule.conditions
+    )
+    for rule in table.chains.get("FORWARD", ()) if has_allowlist else ():
+        chain = replace(table, policy=Rule(chain=rule.target, target=ACCEPT, text=""))
+        if rule not in reached and not rule.conditions and not chain.may_accept({}):
+            yield warning(
+                "firewall",
+                f"{_name(table, rule)} does not close published ports, as it did in release 0.3.0",
+                "drop unwanted clients in DOCKER-USER, or set the label overswarm.clients.PORT",
+            )
 
 
 def _differences(table: Filter, flows: Sequence[_Flow]) -> Iterator[Check]:
