@@ -163,7 +163,10 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         names = [name for _, name in swarm.running("")]
         before = addresses(swarm, "m1", *names)
 
+        rule = "DOCKER-USER -o docker_gwbridge -p tcp --dport 7000 -j DROP"
+        cluster.lab.run("m1", "iptables", "-w", "-I", *rule.split()).check_returncode()
         check = swarm.migrate("m1", "check")
+        assert "-I DOCKER-USER 1 -o ovmesh0 -p tcp -m tcp --dport 7000 -j DROP" in check
         assert "daemon.json has live-restore" in check
         assert "get a new container on this host: shop_proxy." in check
 
