@@ -38,7 +38,7 @@ def delete_excluded(ports: Collection[PublishedPort]) -> int:
     addresses: dict[tuple[IPAddress, int, int], set[bytes | None]] = {}
     for port in ports:
         target = MESH_ADDRESSES[port.version], _PROTOCOLS[port.protocol], port.number
-        addresses.setdefault(target, set()).add(port.address and port.address.packed)
+        addresses.setdefault(target, set()).add(port.address.packed if port.address else None)
     restricted = {target: allowed for target, allowed in addresses.items() if None not in allowed}
 
     def is_excluded(entry: conntrack.Connection) -> bool:
