@@ -7,11 +7,13 @@ import contextlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from agent.engines.adapter import Adapter
 from swarm.errors import SwarmError
 from swarm.facts import DiskFacts
+
+if TYPE_CHECKING:
+    from agent.engines.adapter import Adapter
 
 TIMEOUT: Final = 2.0
 """Seconds for the engine and its file systems, both of which can hang."""
