@@ -10,17 +10,18 @@ Source: Linux ``include/uapi/linux/xfrm.h``; ``net/xfrm/xfrm_policy.c``, ``xfrm_
 from __future__ import annotations
 
 import ipaddress
-import socket
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from agent.linux.netlink import attributes
+from agent.linux.rtnetlink import FAMILY
 from swarm.ip import IPAddress, IPNetwork
 
 _POLICY: Final = struct.Struct("=16s16s 2s2s 2xH HBBB 11x 96x I4xBB6x")  # xfrm_userpolicy_info
 _XFRMA_TMPL, _XFRMA_MARK, _XFRMA_IF_ID = 5, 21, 31
 _DIR_OUT, _ACTION_ALLOW = 1, 0
+_IPPROTO_UDP: Final = 17
 
 
 class HostPolicy(NamedTuple):
@@ -46,8 +47,8 @@ def parse(bodies: Iterable[bytes]) -> Iterator[HostPolicy]:
         if source_port_mask or (direction, action) != (_DIR_OUT, _ACTION_ALLOW):
             continue
         extras = attributes(body, _POLICY.size)
-        if protocol in {0, socket.IPPROTO_UDP} and not extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}:
-            size = 4 if family == socket.AF_INET else 16
+        if protocol in {0, _IPPROTO_UDP} and not extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}:
+            size = 4 if family == FAMILY[4] else 16
             yield HostPolicy(
                 source=ipaddress.ip_network((source[:size], source_bits), strict=False),
                 destination=ipaddress.ip_network(
