@@ -405,6 +405,7 @@ def test_a_docker_engine_and_a_node_understand_each_other(
     net = network(1, encrypted=True)
     ours, theirs = world.pair(net, planes=1)
     ours.plane.set_keys(KEYS[:3])
+    theirs.settings = replace(theirs.settings, esp_in_udp=False)  # as its records say
     engine = Engine(world, theirs, net)
     theirs.sh(docker_ipsec(ours.vtep, theirs.vtep, short=short))
     a = world.attach(ours, net, "10.0.1.2/24")
