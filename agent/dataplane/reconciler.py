@@ -173,6 +173,7 @@ class Reconciler:
     def _finish(self, network_id: str) -> None:
         """Note that a router matches :attr:`networks` again."""
         self.encryption.unfinished.pop(network_id, None)
+        self.senders.settle(network_id)
         self.remove_unused_rules()
 
     def remove_network(self, network_id: str) -> None:

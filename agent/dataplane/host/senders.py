@@ -96,6 +96,11 @@ class Senders:
         self._vnis[router] = network.vnis.union(self._vnis.get(router, ()))
         self._update_rules()
 
+    def settle(self, network_id: str) -> None:
+        """Note that a router has no devices of former subnets any more."""
+        if network := self._networks.get(network_id):
+            self._vnis[network.router] = network.requested.vnis
+
     def take_over(self, networks: Iterable[OverlayNetwork], vteps: Iterable[IPAddress]) -> None:
         """Filter the packets of exactly these networks."""
         self._vnis = {router_name(network.id): network.vnis for network in networks}

@@ -85,6 +85,7 @@ def test_the_hosts_tunnel_works_for_all_users_and_opens_no_network(world):
     _, (one, two, outside) = world.switched(NET, count=3)
     client = connect(world, one, two)
     client.call(packets.fetch, "10.0.1.3", 100_000)
+    one.plane.put_network(network_of(2))
     add_tunnel(one, outside, 5000)
     add_tunnel(outside, one, 5000)
     outside.call(packets.serve, "198.18.0.3")

@@ -246,6 +246,9 @@ class FakeKernel:
                 port = held[VethPort, item.ifname]
                 assert isinstance(port, VethPort)
                 held[port.key] = replace(port, endpoint_id=item.text)
+            case PlannedTable() if item.previous:  # changed in place, so its elements stay
+                if item.key not in held:
+                    raise NotFoundError("no such table")
             case PlannedTable():
                 assert {(VxlanDevice, device) for device in item.devices} <= held.keys()
                 self._delete_elements(held, item)
