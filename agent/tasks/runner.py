@@ -51,6 +51,7 @@ class TaskRunner:
         self._tasks: dict[str, ServiceTask] = {}
         self._runs: set[asyncio.Task[None]] = set()
         self._adopted = Changes()
+        self._is_leaving = False
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
@@ -75,6 +76,7 @@ class TaskRunner:
 
     async def leave(self) -> None:
         """Stop and delete all tasks before this node leaves the cluster."""
+        self._is_leaving = True
         for run in self._runs:
             run.cancel()
         for task, has_image in await self._found():
@@ -82,6 +84,8 @@ class TaskRunner:
         remove_others(self._host.settings.run_dir, ())
 
     def _start(self, task: Task, *, has_image: bool) -> None:
+        if self._is_leaving:  # it would be left running without its networks
+            return
         self._tasks[task.id] = self._service_task(task, has_image=has_image)
         run = self._group.create_task(self._run(task.id))
         self._runs.add(run)
@@ -122,7 +126,8 @@ class TaskRunner:
         while True:
             seen = engine.value
             for task, has_image in await self._found():
-                if task.id not in self._tasks and session.task(task.id) is None:
+                is_orphan = task.id not in self._tasks and session.task(task.id) is None
+                if is_orphan and not self._is_leaving:
                     log.info("task.orphaned", task=task.id)
                     ended = replace(task, status=TaskStatus(state=TaskState.ORPHANED))
                     self._start(ended, has_image=has_image)  # its successors wait for it
