@@ -193,13 +193,18 @@ class Encryption:
     def extend(self, *new: WantedNetwork) -> None:
         """Add what is missing, before anything that depends on it is created. Nothing is removed."""
         self._observe_once()
-        if self._underlay is None:
+        underlay = self._underlay
+        if underlay is None:
             self._observe_underlay()
         protected = {
             int(item.value) for item in self._state.values() if isinstance(item, SetElement)
         }
         vnis, peers = self._encrypted(*new)
-        self._change(self._state | self.objects(protected | vnis, peers))
+        try:
+            self._change(self._state | self.objects(protected | vnis, peers))
+        except SwarmError:
+            self._underlay = underlay  # the tables are still those for it
+            raise
 
     def reduce(self) -> None:
         """Remove what is no longer needed, after everything that depended on it was removed."""
