@@ -64,20 +64,20 @@ def leave(keeper, entries):
 def test_the_next_daemon_gets_the_last_sockets_even_after_failed_starts(
     tmp_path, netns, monkeypatch
 ):
-    monkeypatch.setattr(handover, "KINDS", (*handover.KINDS, "port"))
+    monkeypatch.setattr(handover, "KINDS", (*handover.KINDS, "future"))
     (keeper, inherited), servers = start(tmp_path), [server(str(n), netns) for n in range(70)]
     assert inherited == []
-    ports = [Held("port", str(n), str(netns), [], [udp_socket()]) for n in range(3)]
+    others = [Held("future", str(n), str(netns), [], [udp_socket()]) for n in range(3)]
     keeper.hold(DNS, servers)
     servers.pop().close()
-    keeper.hold("port", ports)
-    wanted = described(servers + ports)
-    first = leave(keeper, servers + ports)
+    keeper.hold("future", others)
+    wanted = described(servers + others)
+    first = leave(keeper, servers + others)
 
     leave(*start(tmp_path))  # it fails before it has a keeper
     keeper, inherited = start(tmp_path)
     assert described(inherited) == wanted
-    keeper.hold("port", [keeper.inherited["port"].pop(key) for key in "012"])
+    keeper.hold("future", [keeper.inherited["future"].pop(key) for key in "012"])
     second = leave(keeper, inherited)  # it fails before it serves DNS
     eventually(first.poll, 0)
 
