@@ -204,7 +204,8 @@ def test_rotated_token_is_dead_at_once(cluster: Cluster, token: str) -> None:
         if (row := json.loads(line))["Hostname"] == "w3"
     ]
     cluster.swarm("m1", "node", "rm", "--force", node["ID"])
-    assert "w3" not in cluster.swarm("m1", "node", "ls")
+    names = cluster.swarm("m1", "node", "ls", "--format", "{{.Hostname}}")
+    assert names.split() == ["m1", "w1", "w2"]
 
 
 def test_second_daemon_on_the_same_directories(cluster: Cluster) -> None:
