@@ -180,6 +180,15 @@ class RoutingMesh:
         )
         return ingress.network.id, key, record.encode()
 
+    def warnings(self) -> Iterator[str]:
+        """Yield a warning, as ``problem: remedy``, for each port that has another use here."""
+        for protocol, number in sorted(self._claims.ignored):
+            yield (
+                f"another program uses published port {number}/{protocol}, so clients that connect"
+                " to it here do not reach the service: publish another port, or stop the program"
+                f" that 'ss -lnp --{protocol} sport {number}' shows"
+            )
+
     async def run(self) -> None:
         """Write changes into the kernel until cancelled; tables and links stay."""
         self._balancer.host_addresses.watch(self.updates.set)

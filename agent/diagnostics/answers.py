@@ -217,7 +217,7 @@ class Answers:
             certificate_expiry=int(expiry(running.credentials).timestamp()) * 1_000_000_000,
         )
         if running.dataplane is not None:
-            warnings = await running.dataplane.preflight() + await self._outdated_rules()
+            warnings = await running.dataplane.preflight() + await self._port_warnings()
             stats = running.dataplane.stats()
             facts = replace(
                 facts,
@@ -237,13 +237,15 @@ class Answers:
             )
         return facts
 
-    async def _outdated_rules(self) -> tuple[str, ...]:
+    async def _port_warnings(self) -> tuple[str, ...]:
+        """Return the conflicts between the routing mesh and the host's programs and firewall."""
         try:
-            networks = self._member.networks().local.in_use()
+            local = self._member.networks().local
         except SwarmError:  # they have not started
             return ()
-        tasks = [task for net in networks if net.ingress for task in net.endpoints.rows.values()]
-        return tuple(await asyncio.to_thread(outdated_rules.find, tasks))
+        ingress = (network for network in local.in_use() if network.ingress)
+        tasks = [task for network in ingress for task in network.endpoints.rows.values()]
+        return (*local.mesh.warnings(), *await asyncio.to_thread(outdated_rules.find, tasks))
 
     async def _status(self) -> StatusFacts:
         attached = self._member.networks().attachments()

@@ -61,7 +61,7 @@ class LocalNetworks:
         node: Node | None,
     ) -> None:
         self.vtep, self._dataplane, self._names = vtep, dataplane, names
-        self.balancer, self._mesh, self.files = balancer, mesh, files
+        self.balancer, self.mesh, self.files = balancer, mesh, files
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
         self.restored = asyncio.Event()
@@ -79,7 +79,7 @@ class LocalNetworks:
             if network_id not in self._dataplane.intact_networks:
                 yield f"network {self.by_id[network_id].name} could not be restored: {reason}"
         yield self.ingress.error
-        for part in (self._mesh, self.balancer, self.policy, self._routes, self.exchange, self):
+        for part in (self.mesh, self.balancer, self.policy, self._routes, self.exchange, self):
             yield part.updates.error
 
     async def run(self) -> None:

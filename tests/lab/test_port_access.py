@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -227,9 +228,14 @@ def test_a_port_changes_hands(lab):
         )  # fmt: skip
         eventually(lambda: "mesh.port.in_use" in lab.state.log("w1").read_text(), True)
         await_open(lab, "stranger", port)  # the list is not for the host's own program
+        report = cluster.attempt("m1", "doctor").stdout
+        assert "w1: another program uses published port 7100/tcp" in report
+        advice = re.search(r"'(ss .*)'", report)[1]
+        assert f"pid={program.pid}," in lab.run("w1", "sh", "-c", advice).stdout
     with never_open(lab, port):
         await_open(lab, "friend", port)
         assert not run(lab, "w1", BIND, port)
+    assert "7100/tcp" not in cluster.attempt("m1", "doctor").stdout
     cluster.swarm("m1", "service", "scale", "-d", "late=0")
     eventually(lambda: run(lab, "w1", BIND, port), port)
 
