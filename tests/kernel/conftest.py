@@ -29,7 +29,7 @@ from support.namespaces.world import Child, Node, World, network_of
 
 INSIDE = "OVERSWARM_GUEST" in os.environ
 TIMEOUT = 3000
-"""Seconds after which a guest counts as hung."""
+"""Seconds without output after which a guest counts as hung."""
 LAST = ("test_encryption_doctor", "test_esp_daemons", "test_underlays", "test_demo", "test_engine")
 """These start gRPC's threads in pytest, which the other tests fork."""
 REAL_TIME = ("half_migrated",)

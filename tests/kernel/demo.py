@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from kernel import machine
 
 TIMEOUT = 2000
-"""Seconds after which the guest counts as hung."""
+"""Seconds without output after which the guest counts as hung."""
 
 
 def main() -> int:

@@ -15,7 +15,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -177,7 +176,7 @@ def run(
         cache: from :func:`prepare`.
         share: an empty directory; the guest sees it as /run/out and may write to it.
         environment: further variables for the command.
-        timeout: seconds; then the emulator is killed.
+        timeout: seconds without output; then the emulator is killed.
         cores: more than one only on an idle host. On a busy one, each waits for the others in a busy loop.
         slow_clock: only with one core. In real time, the timers of a few idle daemons can take nearly all of it.
         say: called with what the command prints, while it does.
@@ -213,36 +212,30 @@ def run(
         *("-device", "virtio-9p-pci,fsdev=out,mount_tag=out"),
     ]
     start = time.monotonic()
-    with subprocess.Popen(
-        arguments,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        start_new_session=True,  # Linux shares the CPU between sessions, and each lab daemon has one
-    ) as process:
+    emulator = share / "emulator"
+    with (
+        emulator.open("wb") as log,
+        subprocess.Popen(
+            arguments,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,  # Linux shares the CPU between sessions, and each lab daemon has one
+        ) as process,
+    ):
         # An equal share would starve the machine beside a dozen daemons. Not every kernel has this file.
         with contextlib.suppress(OSError):
             Path(f"/proc/{process.pid}/autogroup").write_text("-12", encoding="ascii")
-        ended = threading.Event()
-        follower = threading.Thread(target=_follow, args=(share / "output", ended, say or _mute))
-        follower.start()
         try:
-            said, _ = process.communicate(timeout=timeout)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            said, _ = process.communicate()
-        except BaseException:
-            process.kill()
-            raise
+            _follow(process, share / "output", timeout, say or _mute)
         finally:
-            ended.set()
-            follower.join()
+            process.kill()
     status = share / "status"
     output = share / "output"
     return Result(
         status=int(status.read_text("ascii")) if status.exists() else None,
         output=output.read_text("utf-8", "replace") if output.exists() else "",
-        console=said.decode(errors="replace")
+        console=emulator.read_text("utf-8", "replace")
         + (console.read_text("utf-8", "replace") if console.exists() else ""),
         seconds=time.monotonic() - start,
     )
@@ -252,16 +245,18 @@ def _mute(_: str) -> None:
     """Say nothing."""
 
 
-def _follow(path: Path, ended: threading.Event, say: Callable[[str], None]) -> None:
-    """Pass on what a file grows by, until told that it has ended."""
-    place = 0
-    while True:
-        last = ended.wait(0.5)
+def _follow(
+    process: subprocess.Popen[bytes], path: Path, timeout: float, say: Callable[[str], None]
+) -> None:
+    """Pass on what a file grows by, until the process has ended or been silent for too long."""
+    place, ended, deadline = 0, False, time.monotonic() + timeout
+    while not ended and time.monotonic() < deadline:
+        time.sleep(0.5)
+        ended = process.poll() is not None
         if path.exists():
             with path.open(encoding="utf-8", errors="replace") as file:
                 file.seek(place)
                 if text := file.read():
                     say(text)
+                    deadline = time.monotonic() + timeout
                 place = file.tell()
-        if last:
-            return
