@@ -40,6 +40,7 @@ def listeners() -> Iterator[Listener]:
     except (OSError, NetlinkError):  # the module tcp_diag is optional
         yield from _read_tables("tcp", _LISTEN)
     yield from _read_tables("udp", _UNCONNECTED)
+    yield from _read_sctp_endpoints()
 
 
 def _ask_for_tcp() -> Iterator[Listener]:
@@ -61,6 +62,19 @@ def _read_tables(protocol: str, state: str) -> Iterator[Listener]:
                 yield from parse(table, protocol, state)
         except OSError:
             continue  # without IPv6
+
+
+def _read_sctp_endpoints() -> Iterator[Listener]:
+    """Yield a listener for each address of each endpoint (``net/sctp/proc.c``)."""
+    try:
+        table = Path("/proc/thread-self/net/sctp/eps").read_text("ascii", "replace")
+    except OSError:
+        return  # the module is not loaded
+    for line in table.splitlines()[1:]:
+        _, _, _, state, _, port, _, inode, *addresses = line.split()
+        if int(state) == int(_LISTEN, 16):
+            for ip in map(ipaddress.ip_address, addresses):
+                yield Listener(protocol="sctp", ip=ip, port=int(port), inode=inode)
 
 
 def parse(table: Iterable[str], protocol: str, state: str = _LISTEN) -> Iterator[Listener]:

@@ -26,7 +26,7 @@ def listening_versions(netns: str, ports: Collection[tuple[str, int]] = ()) -> s
     def is_server(listener: Listener) -> bool:
         if ports:
             return (listener.protocol, listener.port) in ports
-        return listener.protocol == "tcp" or listener.port not in EPHEMERAL_PORTS
+        return listener.protocol != "udp" or listener.port not in EPHEMERAL_PORTS
 
     try:
         with in_netns(netns):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from support.ingress import CLIENT, Ingress
+from support.ingress import CLIENT, SCTP, Ingress
 from support.namespaces import balancers, service_traffic
 
 from agent.dataplane.kernel.features import try_features
@@ -29,3 +29,17 @@ def test_published_ports(nodes: Any) -> None:
         assert client.call(service_traffic.ask, entry, 30080, 20) == ("b", seen)
         assert client.call(service_traffic.ask_udp, entry, 30080, timeout=20) == f"b {seen}"
     assert nodes.one.plane.check().drift == nodes.one.call(balancers.drift) == 0
+
+
+def test_a_program_that_listens_for_sctp_keeps_its_port(nodes: Any) -> None:
+    ingress = Ingress(nodes)
+    nodes.one.call(service_traffic.sctp_listen, SCTP.published_port)
+    box = ingress.task(nodes.two, "10.0.1.12", "b")
+    ingress.record(nodes.two, "10.0.1.12")
+    for receiver, entry, port in (
+        (box, "203.0.113.1", SCTP.target_port),
+        (nodes.one, "198.51.100.1", SCTP.published_port),
+    ):
+        receiver.call(service_traffic.sctp_open)
+        ingress.client.call(service_traffic.sctp_knock, entry, SCTP.published_port)
+        assert receiver.call(service_traffic.sctp_heard)[1] == port

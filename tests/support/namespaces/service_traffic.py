@@ -105,6 +105,14 @@ def sctp_knock(address: str, port: int, source_port: int = 40000) -> None:
         channel.sendto(head + check + chunk, (address, 0))
 
 
+def sctp_listen(port: int) -> None:
+    """Accept SCTP associations on all addresses; the kernel needs its module for that."""
+    server = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, SCTP)
+    server.bind(("::", port))
+    server.listen()
+    servers.append(server)
+
+
 def sctp_open(version: int = 4) -> None:
     """Start to receive all SCTP packets of this namespace."""
     family = socket.AF_INET6 if version == 6 else socket.AF_INET
