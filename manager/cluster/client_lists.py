@@ -26,6 +26,15 @@ def check_client_lists(spec: ServiceSpec, networks: Iterable[Network]) -> None:
             )
 
 
+def check_replaced_list(current: ServiceSpec, spec: ServiceSpec) -> None:
+    """Refuse to replace a list by a value that would count as the user's own label, and so open the ports."""
+    key = client_lists.CLIENTS
+    old, new = current.annotations.labels.get(key, ""), spec.annotations.labels.get(key)
+    has_ports = spec.endpoint is not None and spec.endpoint.ports
+    if has_ports and new not in {None, old} and client_lists.is_setting(key, old):
+        client_lists.parse_label(key, spec.annotations.labels[key])
+
+
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
     """Yield the feature if a port has a list, with the label that needs it."""
     if key := client_lists.effective_key(spec):

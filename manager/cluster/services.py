@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from manager.cluster import homes, schedules
-from manager.cluster.client_lists import check_client_lists
+from manager.cluster.client_lists import check_client_lists, check_replaced_list
 from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
@@ -190,6 +190,7 @@ def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
         raise UnimplementedError("service mode change is not allowed")
     if spec.networks != current.networks and spec.task.networks == current.task.networks:
         raise UnimplementedError("networks must be migrated to TaskSpec before being changed")
+    check_replaced_list(current, spec)
 
 
 def _with_spec(service: Service, spec: ServiceSpec, *, keeps_previous: bool = False) -> Service:

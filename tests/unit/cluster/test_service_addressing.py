@@ -376,6 +376,13 @@ def test_a_client_list_that_would_leave_its_port_open_is_refused(swarm, labels, 
         swarm.put(labels, **settings)
 
 
+@pytest.mark.parametrize("typo", ["office.example", "non", "$OFFICE"])
+def test_a_typo_in_place_of_a_client_list_does_not_open_the_port(swarm, typo):
+    swarm.put({"clients": "10.0.0.1"})
+    with pytest.raises(InvalidArgumentError, match=r"overswarm\.clients: .* is not an IP address"):
+        swarm.put({"clients": typo})
+
+
 def test_a_client_list_replaces_no_task_and_excludes_older_managers(swarm):
     swarm.put({"clients": "acme", "clients.vip": "gold"})  # the user's own labels
     swarm.place(1)
