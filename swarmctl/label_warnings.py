@@ -33,6 +33,11 @@ def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel
         yield ignored._replace(is_mistake=False) if is_copy else ignored
 
 
+def ignored_container_labels(labels: Mapping[str, str]) -> Iterator[IgnoredLabel]:
+    """Yield the ignored labels of a standalone container."""
+    return unknown_labels(labels, Place.CONTAINER)
+
+
 def ignored_network_labels(spec: specs_pb2.NetworkSpec) -> Iterator[IgnoredLabel]:
     """Yield the ignored labels and driver options."""
     if "overswarm.connectivity" not in spec.annotations.labels:

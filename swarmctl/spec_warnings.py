@@ -6,7 +6,7 @@ Managers refuse only what cannot run, and restrictions that would protect nothin
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
 from typing import Final
 
@@ -14,7 +14,11 @@ import structlog
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
-from swarmctl.label_warnings import ignored_network_labels, ignored_service_labels
+from swarmctl.label_warnings import (
+    ignored_container_labels,
+    ignored_network_labels,
+    ignored_service_labels,
+)
 
 log = structlog.get_logger(component="engineapi")
 
@@ -32,6 +36,10 @@ def service_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
 
 def network_warnings(spec: specs_pb2.NetworkSpec) -> list[str]:
     return _logged(spec.annotations.name, _network_settings(spec))
+
+
+def container_warnings(name: str, labels: Mapping[str, str]) -> list[str]:
+    return _logged(name, (label.warning for label in ignored_container_labels(labels)))
 
 
 def _logged(name: str, found: Iterable[str]) -> list[str]:

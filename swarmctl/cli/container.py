@@ -31,7 +31,16 @@ from swarmctl.cli.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.output import Labels, ListOptions, columns, has_label, matches, rfc3339, since
+from swarmctl.cli.output import (
+    Labels,
+    ListOptions,
+    columns,
+    has_label,
+    matches,
+    print_warning,
+    rfc3339,
+    since,
+)
 from swarmctl.cli.ports import container_ports, show_container_port
 from swarmctl.cli.stream import run_stream, terminal_size
 
@@ -120,6 +129,11 @@ def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
 
 
 def _run(client: Client, argv: tuple[str, ...], flags: dict[str, Any]) -> int:
+    if flags["label"]:
+        from swarmctl.label_warnings import ignored_container_labels  # slow to import
+
+        for ignored in ignored_container_labels(dict(flags["label"])):
+            print_warning(ignored.warning)
     request = local_pb2.CreateContainerRequest(
         name=flags["name"],
         argv=argv,

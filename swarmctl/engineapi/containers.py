@@ -26,6 +26,7 @@ from swarmctl.engineapi.networks import (
 )
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.versions import translate_container
+from swarmctl.spec_warnings import container_warnings
 
 NETWORK_SECONDS: Final = 5.0
 """How long to wait for a new network. The agent of each host creates it in the engine, which takes a moment."""
@@ -67,6 +68,9 @@ async def create(call: Call) -> web.Response:
         if fields(endpoint).get("macaddress"):
             reason = (await call.gap()).explain(f"the MAC address on {name}", SEVERAL_NETWORKS)
             warnings.append(f"{reason}; it has no effect")
+    if isinstance(labels := fields(body).get("labels"), dict):
+        texts = {key: str(value or "") for key, value in labels.items()}
+        warnings += container_warnings(call.query.get("name") or created["Id"], texts)
     if warnings:
         created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
         answer.body = json.dumps(created).encode() + b"\n"

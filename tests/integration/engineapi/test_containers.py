@@ -114,6 +114,14 @@ def request(*networks: str) -> dict[str, Any]:
     }
 
 
+async def test_a_label_that_only_services_obey_gets_a_warning(client) -> None:
+    labels = {"overswarm.clients": "10.0.0.1", "overswarm.allow": "80 from web", "role": "db"}
+    answer = await client.post("/v1.41/containers/create", json={"Image": "x", "Labels": labels})
+    (warning,) = (await answer.json())["Warnings"]
+    assert warning.startswith("label overswarm.clients has no effect")
+    assert "is a label of a service" in warning
+
+
 async def test_a_container_on_several_networks(
     engine: OldEngine, client: aiohttp.ClientSession
 ) -> None:
