@@ -205,6 +205,15 @@ def _docker_hint(error: click.UsageError) -> str:
     return f" Use Docker's client: docker -H {Api(error.ctx.obj).address} {' '.join([*command, '...'])}"
 
 
+def _usage_hint(error: click.UsageError) -> str:
+    if error.ctx is None:
+        return ""
+    hint = f" See '{error.ctx.command_path} --help'."
+    if isinstance(error, click.NoSuchOption) and error.ctx.command_path == "swarm service create":
+        return f" If it belongs to the service's command, put '--' before the command.{hint}"
+    return hint
+
+
 def call(arguments: list[str]) -> int:
     """Run a command and return its exit code. Errors other than click's are left to the caller."""
     try:
@@ -212,11 +221,10 @@ def call(arguments: list[str]) -> int:
     except click.exceptions.Exit as stop:
         return stop.exit_code
     except click.UsageError as error:
-        hint = f" See '{error.ctx.command_path} --help'." if error.ctx is not None else ""
         message = error.format_message()
         print_error(
             (message if message.endswith((".", "?", "?)")) else f"{message}.")
-            + (_docker_hint(error) or hint)
+            + (_docker_hint(error) or _usage_hint(error))
         )
         invalid_flag = isinstance(
             error, click.NoSuchOption | click.BadOptionUsage | click.BadParameter

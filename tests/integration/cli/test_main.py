@@ -31,6 +31,7 @@ def no_daemon(tmp_path: Path) -> str:
         (["network", "create"], 1, "Missing argument"),
         (["volume", "ls"], 1, "Use Docker's client: docker -H unix://"),
         (["service", "create", "--isolation", "process"], 125, "docker.sock service create ..."),
+        (["service", "create", "httpd", "-f"], 125, "put '--' before the command"),
         (["run", "--privileged", "true"], 125, "Use 'docker run --network NAME'"),
         (["network", "create", "--attachable=true", "--internal=false", "n"], 1, "cannot connect"),
         (["update", "--autolock"], 1, "cannot connect"),
