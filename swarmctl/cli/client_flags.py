@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 import click
@@ -10,6 +10,7 @@ import click
 from swarm import client_lists
 from swarm.client_lists import CLIENTS, ClientList
 from swarmctl.cli.options import repeatable
+from swarmctl.cli.output import print_warning
 
 _FORM: Final = "[PORT=]PREFIX,..."
 
@@ -26,7 +27,7 @@ def client_options(*, for_update: bool) -> Iterator[Any]:
 
 def edit_clients(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
     """Apply the options to a spec. Removing the last client leaves ``none``, not an open port."""
-    labels, replaced = dict(spec.get("Labels") or {}), set()
+    labels, edited = dict(spec.get("Labels") or {}), set[str]()
     for name in ("--clients", "--clients-rm", "--clients-add"):
         for text in flags.get(name, ()):
             port, _, value = text.rpartition("=")
@@ -36,13 +37,25 @@ def edit_clients(spec: dict[str, Any], flags: Mapping[str, Any]) -> None:
                 raise click.BadParameter(
                     f"label {specific} takes precedence: name the protocol too", param_hint=name
                 )
-            if name == "--clients" and key not in replaced:
-                replaced.add(key)
-            elif name == "--clients-rm":
+            replaces = name == "--clients" and key not in edited
+            edited.add(key)
+            if name == "--clients-rm":
                 given = _without(_current(labels, key), given)
-            elif given is not None:
+            elif given is not None and not replaces:
                 given = tuple(dict.fromkeys((*(_current(labels, key) or ()), *given)))
             labels[key], spec["Labels"] = client_lists.show(given), labels
+    if CLIENTS in edited:
+        _warn_about_other_lists(labels, edited)
+
+
+def _warn_about_other_lists(labels: Mapping[str, str], edited: Collection[str]) -> None:
+    for key, value in sorted(labels.items()):
+        if key not in edited and client_lists.is_setting(key, value):
+            port = key.removeprefix(f"{CLIENTS}.")
+            print_warning(
+                f"port {port} keeps its own list ({value}); to change that, put '{port}=' before"
+                " the clients"
+            )
 
 
 def _current(labels: Mapping[str, str], key: str) -> ClientList:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final
 
@@ -38,6 +39,13 @@ def from_outside(
         *verdicts,
         unknown("path", f"not tested: no packet can be sent from {client}"),
     ]
+
+
+def explain_unknown_source(check: Check, names: Names, port: int) -> Check:
+    """Add why an address that no container has was not traced as an outside client."""
+    ports = f"port {port}" if port else "port"
+    reason = f"{names.target} has no published {ports} with a client list"
+    return replace(check, fix=f"{check.fix}. If it is an outside client: {reason}")
 
 
 def explain_refusal(

@@ -27,7 +27,7 @@ from swarm.facts import (
 from swarmctl.diagnose import delivery
 from swarmctl.diagnose.addressing import explain
 from swarmctl.diagnose.check import Check, first_failure, passed
-from swarmctl.diagnose.client_lists import explain_refusal, from_outside
+from swarmctl.diagnose.client_lists import explain_refusal, explain_unknown_source, from_outside
 from swarmctl.diagnose.names import Located, Names, describe, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.path import Path, judge_outside, judge_path
@@ -95,7 +95,8 @@ def trace(
         refusal = explain_refusal(hops[1], names, port, services, nodes.all)
         hops[1] = explain(refusal, names, port, services)
     elif _is_address(source) and not names.sources and not nodes.limit:
-        hops = from_outside(names, port, client.services(), nodes.all) or hops
+        outside = from_outside(names, port, client.services(), nodes.all)
+        hops = outside or [explain_unknown_source(hops[0], names, port)]
     return Trace(source=source, target=target, port=port, hops=tuple(hops))
 
 

@@ -33,6 +33,20 @@ def test_a_removal_without_effect_is_refused(labels, error):
         edit_clients({"Labels": labels}, {"--clients-rm": ["80=::1"]})
 
 
+@pytest.mark.parametrize(
+    ("flags", "warns"),
+    [
+        ({"--clients-rm": ["::1"]}, True),
+        ({"--clients": ["none"]}, True),
+        ({"--clients-rm": ["::1", "80=::1"]}, False),
+        ({"--clients-add": ["81=::2"]}, False),
+    ],
+)
+def test_a_change_for_all_ports_names_those_with_their_own_list(flags, warns, capsys):
+    edit_clients({"Labels": {ALL: "::1", PORT: "::1"}}, flags)
+    assert ("port 80 keeps its own list (::1)" in capsys.readouterr().err) is warns
+
+
 @pytest.mark.parametrize(("added", "stays"), [((), False), (["80:81"], True), (["81:80"], True)])
 def test_a_list_goes_with_its_port_unless_another_takes_its_place(added, stays):
     spec = {"Labels": {PORT: "none"}}
