@@ -12,6 +12,8 @@ from swarmctl.lab.image import IMAGE, busybox_image
 from swarmctl.lab.state import Host
 
 _UNITS = "etc/systemd/system"
+_NO_ROUTER = "net.ipv4.ip_forward=0"
+"""A new namespace inherits this setting from the machine, and the daemon lets a router remain one."""
 _BOOT_UNIT = """
 [Service]
 Type=oneshot
@@ -34,6 +36,7 @@ def unpack(package, layer):
             ExecStart={_engine()} -H fd://
         """,
         "etc/at-boot": "",
+        "etc/sysctl.d/00-no-router.conf": f"{_NO_ROUTER}\n",
     }
     for name, text in files.items():
         (layer / name).parent.mkdir(parents=True, exist_ok=True)
@@ -97,6 +100,7 @@ class LabWorker:
     def __init__(self, lab):
         lab.build(["m1", "w1"])
         self._lab = lab
+        self.run(f"sysctl -w {_NO_ROUTER}")
 
     def run(self, script):
         result = self._lab.run("w1", "sh", "-ec", script)
