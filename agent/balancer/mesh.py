@@ -185,8 +185,9 @@ class RoutingMesh:
         for protocol, number in sorted(self._claims.ignored):
             yield (
                 f"another program uses published port {number}/{protocol}, so clients that connect"
-                " to it here do not reach the service: publish another port, or stop the program"
-                f" that 'ss -lnp --{protocol} sport {number}' shows"
+                " to it here do not reach the service: publish another port, or stop the"
+                " container that publishes it ('docker ps', 'swarm ps') or the program that"
+                f" listens on it ('ss -lnp --{protocol} sport {number}')"
             )
 
     async def run(self) -> None:

@@ -232,6 +232,7 @@ def test_a_port_changes_hands(lab):
         await_open(lab, "stranger", port)  # the list is not for the host's own program
         report = cluster.attempt("m1", "doctor").stdout
         assert "w1: another program uses published port 7100/tcp" in report
+        assert "the container that publishes it" in report  # ss does not show a held port
         advice = re.search(r"'(ss .*)'", report)[1]
         assert f"pid={program.pid}," in lab.run("w1", "sh", "-c", advice).stdout
     with never_open(lab, port):
