@@ -70,6 +70,8 @@ def _correction(key: str, value: str, meant: Label, place: Place | None) -> str:
     if colon and not value:
         return f"in a list of labels, write {f'{name.strip()}={inline.strip()}'!r}"
     where = f"is {meant.places[0].noun}: set it with {meant.places[0].how}"
+    if place is Place.CONTAINER and meant.places[0] is Place.SERVICE:
+        where = f"is {Place.SERVICE.noun}: use 'docker service create' instead"
     if meant.matches(key):
         return f"there is no such setting here; it {where}"
     guess = f"there is no such setting; did you mean {meant.key}{meant.suffix}?"

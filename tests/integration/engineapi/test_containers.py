@@ -119,7 +119,7 @@ async def test_a_label_that_only_services_obey_gets_a_warning(client) -> None:
     answer = await client.post("/v1.41/containers/create", json={"Image": "x", "Labels": labels})
     (warning,) = (await answer.json())["Warnings"]
     assert warning.startswith("label overswarm.clients has no effect")
-    assert "is a label of a service" in warning
+    assert "is a label of a service: use 'docker service create'" in warning
 
 
 async def test_a_container_on_several_networks(
