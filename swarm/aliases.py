@@ -61,6 +61,18 @@ MOVED = {
     "swarmctl.engineapi.files": "swarmctl.engineapi.secrets_configs",
     "swarmctl.engineapi.forms": "swarm.docker.json_fields",
     "swarmctl.engineapi.frames": "swarm.docker.frames",
+    "agent.balancer.client_filter": "agent.ports.allowlist_filter",
+    "agent.balancer.client_rules": "agent.ports.allowlist_rules",
+    "agent.balancer.held_ports": "agent.ports.held_ports",
+    "agent.balancer.host_listeners": "agent.ports.host_listeners",
+    "agent.balancer.hostports": "agent.ports.hostports",
+    "agent.balancer.ipv6_relay": "agent.ports.ipv6_relay",
+    "agent.balancer.mesh": "agent.ports.mesh",
+    "agent.balancer.mesh_links": "agent.ports.mesh_links",
+    "agent.balancer.mesh_rules": "agent.ports.mesh_rules",
+    "agent.balancer.mesh_upgrade": "agent.ports.compat_connections",
+    "agent.balancer.port_claims": "agent.ports.claims",
+    "agent.balancer.port_directory": "agent.ports.directory",
 }
 """Old and new paths. The entry of a package covers its modules, and its result is looked up again."""
 

@@ -14,9 +14,9 @@ from typing import Final
 
 import structlog
 
-from agent.balancer.hostports import HostPort
 from agent.member.member import Member
 from agent.networks import Attachment, AttachRequest
+from agent.ports.hostports import HostPort
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import Container, ContainerSpec, State
 from swarm import policy

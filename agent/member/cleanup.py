@@ -7,8 +7,8 @@ import ipaddress
 from pathlib import Path
 
 from agent.balancer import Balancer
-from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, DataplaneSettings
+from agent.ports.mesh import RoutingMesh
 from swarm.errors import first_error
 
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final
 
-from agent.balancer.hostports import HostPort
 from agent.dataplane import LocalEndpoint, OverlayNetwork
+from agent.ports.hostports import HostPort
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.ip import IPAddress, parse_interface
 from swarm.model import PortConfig, PortProtocol, PublishMode

@@ -25,9 +25,10 @@ from typing import Final, NamedTuple, TypeVar
 
 import structlog
 
-from agent.balancer import client_filter, held_ports
 from agent.networks.attachment import Attachment, NetnsOwner
 from agent.policy.gate import LOOKUPS
+from agent.ports import allowlist_filter as client_filter
+from agent.ports import held_ports
 from swarm.api import codec
 from swarm.errors import HostError, SwarmError
 from swarm.files import from_json, private_directory, read_json, replace_file, write_json

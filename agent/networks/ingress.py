@@ -1,7 +1,7 @@
 """This node's membership of the ingress network, over which nodes forward published ports.
 
 Every node takes part, with or without an endpoint. Its load balancer address on this network is published:
-our nodes recognise each other by it, and Docker engines answer to it (:mod:`agent.balancer.mesh`).
+our nodes recognise each other by it, and Docker engines answer to it (:mod:`agent.ports.mesh`).
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from contextlib import AbstractAsyncContextManager
 
 import structlog
 
-from agent.balancer.mesh import RoutingMesh
 from agent.gossip.records import PEER_TABLE
 from agent.networks.exchange import EndpointExchange
 from agent.networks.network import LocalNetwork
+from agent.ports.mesh import RoutingMesh
 from swarm.errors import SwarmError
 from swarm.ip import IPAddress
 from swarm.model import Network, NetworkAttachment, Node

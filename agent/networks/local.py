@@ -13,7 +13,6 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agent.balancer import Balancer
-from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane, VxlanCounters, WantedState
 from agent.dataplane.names import outbound_name
 from agent.dns import records
@@ -27,6 +26,7 @@ from agent.networks.network import LocalNetwork, overlay_network
 from agent.networks.route_keeper import RouteKeeper
 from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
+from agent.ports.mesh import RoutingMesh
 from agent.session.service import Session
 from agent.supervision import RetryLoop
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError

@@ -12,8 +12,6 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from agent.balancer.client_filter import ClientFilter
-from agent.balancer.hostports import HostPort, HostPorts
 from agent.dataplane import Dataplane
 from agent.networks.allocation import Allocations, allocated_addresses
 from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, Stage, new_attachment
@@ -24,6 +22,8 @@ from agent.networks.local import LocalNetworks
 from agent.networks.network import LocalNetwork
 from agent.networks.operations import Operations
 from agent.policy import HOST
+from agent.ports.allowlist_filter import ClientFilter
+from agent.ports.hostports import HostPort, HostPorts
 from agent.watched import Changes
 from swarm.balancing import Balancing
 from swarm.errors import (

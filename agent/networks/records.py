@@ -15,12 +15,12 @@ import ipaddress
 from collections.abc import Iterable
 from typing import Final
 
-from agent.balancer.hostports import HostPort
 from agent.dataplane.names import outbound_name
 from agent.dns.records import slot_names
 from agent.endpoints import NetworkMember
 from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
 from agent.networks.attachment import Attachment, ServiceConfig, Stage, port_config
+from agent.ports.hostports import HostPort
 from swarm import policy
 from swarm.balancing import Balancing
 from swarm.errors import InvalidArgumentError

@@ -10,10 +10,6 @@ from typing import Final
 import structlog
 
 from agent.balancer import Balancer
-from agent.balancer.client_filter import ClientFilter
-from agent.balancer.held_ports import HeldPorts
-from agent.balancer.hostports import HostPorts
-from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import Dataplane
 from agent.dns.resolvconf import name_servers
 from agent.dns.service import DnsService
@@ -26,6 +22,10 @@ from agent.networks.files import NetworkFiles
 from agent.networks.local import LocalNetworks
 from agent.networks.networks import Networks
 from agent.networks.operations import Operations
+from agent.ports.allowlist_filter import ClientFilter
+from agent.ports.held_ports import HeldPorts
+from agent.ports.hostports import HostPorts
+from agent.ports.mesh import RoutingMesh
 from agent.session.service import Session
 from agent.watched import next_poll
 from swarm.errors import SwarmError

@@ -16,12 +16,12 @@ from unittest.mock import patch
 from support.networks import CONTAINER, World, network
 
 from agent.api import convert
-from agent.balancer import hostports
 from agent.diagnostics import answers
 from agent.engines import driver
 from agent.engines.cni import requests, server
 from agent.engines.docker import Container
 from agent.networks import Networks, NetworksGate
+from agent.ports import hostports
 from agent.runtime.spec import decode_spec, encode_spec, validate
 from fuzz.source import JSON_TEXTS, Source
 from swarm.api import codec

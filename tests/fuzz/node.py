@@ -14,8 +14,7 @@ from support.gossip_peer import NET, Peer, start_peer
 from support.networks import network
 from unit.gossip.test_hostile_input import PACKETS, STREAMS
 
-from agent.balancer import Balancer, mesh_rules
-from agent.balancer.mesh import RoutingMesh
+from agent.balancer import Balancer
 from agent.balancer.planner import ServiceTable, Update
 from agent.balancer.rules import MESH_PORTS, PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dns import messages, records
@@ -26,6 +25,8 @@ from agent.networks.files import GossipCache
 from agent.networks.network import LocalNetwork
 from agent.nft.table import replace_commands
 from agent.places import HOST
+from agent.ports import mesh_rules
+from agent.ports.mesh import RoutingMesh
 from swarm.errors import WireError
 from swarm.model import PortConfig
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
-from agent.balancer.hostports import MAX_PORTS
 from agent.networks import Attachment, AttachRequest, NetnsOwner
+from agent.ports.hostports import MAX_PORTS
 from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError, WireError
 from swarm.ip import IPAddress, IPInterface, IPNetwork
 from swarm.untrusted import json_untrusted

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from agent.balancer import ipv6_relay
-from agent.balancer.ipv6_relay import Ipv6Relay
+from agent.ports import ipv6_relay
+from agent.ports.ipv6_relay import Ipv6Relay
 
 
 async def answer_at_the_end(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -14,11 +14,11 @@ import pytest
 from support.networks import CONTAINER, World
 from support.waiting import until
 
-from agent.balancer import hostports
 from agent.engines.cni import server
 from agent.engines.cni.requests import MAX_REQUEST
 from agent.engines.cni.server import CniServer
 from agent.networks import Networks, NetworksGate, gate
+from agent.ports import hostports
 from swarm.errors import DeadlineError
 
 NETNS = "/run/netns/one"

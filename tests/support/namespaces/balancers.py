@@ -55,8 +55,8 @@ _tables: list[Any] = []
 
 def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
     """Start a routing mesh for the newest balancer; it can be kept from using the egress hook."""
-    from agent.balancer import mesh as module
-    from agent.balancer.mesh import RoutingMesh
+    from agent.ports import mesh as module
+    from agent.ports.mesh import RoutingMesh
 
     if not egress_hook:
         module.has_egress_hook = lambda: False
@@ -137,8 +137,8 @@ def mesh_forget(address: str) -> None:
 
 def mesh_add_earlier_route(subnet: str) -> None:
     """Have the data plane keep the host's route to the ingress network, as the first releases did."""
-    from agent.balancer.mesh_links import route_to_router
     from agent.dataplane.plan.objects import MESH
+    from agent.ports.mesh_links import route_to_router
 
     def add(node: Any) -> None:
         route = route_to_router(ipaddress.ip_network(subnet), 254)

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from agent.balancer import Balancer
-from agent.balancer.mesh import RoutingMesh
 from agent.dataplane import (
     Dataplane,
     DataplaneSettings,
@@ -30,6 +29,7 @@ from agent.dataplane import (
 )
 from agent.dataplane.reconciler import Reconciler
 from agent.endpoints import EndpointTable
+from agent.ports.mesh import RoutingMesh
 from support.forks import Fork
 from support.namespaces import balancers, dataplanes, packets, shell
 from support.peers import put_peer

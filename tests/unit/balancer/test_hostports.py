@@ -14,12 +14,12 @@ import click
 import pytest
 from support.networks import FakeDataplane
 
-from agent.balancer import hostports
 from agent.balancer.backends import PortTarget, PublishedPort
 from agent.balancer.balancer import Balancer
-from agent.balancer.held_ports import HeldPorts
-from agent.balancer.hostports import HostPort, HostPorts
 from agent.places import HOST
+from agent.ports import hostports
+from agent.ports.held_ports import HeldPorts
+from agent.ports.hostports import HostPort, HostPorts
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarmctl.cli.ports import container_ports, show_container_port
 

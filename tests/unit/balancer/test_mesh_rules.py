@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from agent.balancer import mesh_rules
 from agent.balancer.backends import SILENT, PortTarget, PublishedPort
-from agent.balancer.mesh_rules import MeshNode
 from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
+from agent.ports import mesh_rules
+from agent.ports.mesh_rules import MeshNode
 from swarm.model import PortConfig, PortProtocol
 
 IPS = {name: ip_address(f"10.0.1.{number}") for number, name in enumerate("abcd", 10)}

@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.balancer.client_filter import ClientFilter
-from agent.balancer.mesh_rules import task_elements
 from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
+from agent.ports.allowlist_filter import ClientFilter
+from agent.ports.mesh_rules import task_elements
 from swarm.api.overswarm.v1.policy_pb2 import WatchPortsResponse
 from swarm.model import PortConfig
 

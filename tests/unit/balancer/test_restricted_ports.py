@@ -7,15 +7,15 @@ from ipaddress import ip_address
 
 import pytest
 
-from agent.balancer import mesh_rules
 from agent.balancer.host_addresses import select
-from agent.balancer.host_listeners import HostListeners
-from agent.balancer.hostports import HostPort
 from agent.endpoints import Endpoint
 from agent.gossip.records import decode_endpoint_untrusted
 from agent.linux.sockets import Listener
 from agent.networks import Attachment, Stage
 from agent.networks.records import endpoint_records
+from agent.ports import mesh_rules
+from agent.ports.host_listeners import HostListeners
+from agent.ports.hostports import HostPort
 from agent.tasks import spec
 from swarm import model
 from swarm.api.networkdb import endpoint_pb2

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from agent.balancer.hostports import MAX_PORTS
 from agent.engines.cni import requests
 from agent.networks import Attachment, AttachRequest, NetnsOwner
+from agent.ports.hostports import MAX_PORTS
 from swarm.errors import InvalidArgumentError, UnavailableError, WireError
 
 ID = "1592ee5e08a0" + "6" * 52

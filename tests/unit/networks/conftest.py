@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from support.networks import World
 
-from agent.balancer import hostports
+from agent.ports import hostports
 
 
 @pytest.fixture

@@ -14,11 +14,11 @@ import pytest
 from google.protobuf.any_pb2 import Any as Packed
 from support.waiting import until
 
-from agent.balancer.client_filter import ClientFilter
 from agent.config import Options
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
+from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.tasks import task as module
 from agent.tasks.container import Observed

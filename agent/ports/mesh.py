@@ -17,17 +17,8 @@ from pathlib import Path
 
 import structlog
 
-from agent.balancer import mesh_links, mesh_rules, mesh_upgrade
 from agent.balancer.backends import LINGER, Backend, PublishedPort
 from agent.balancer.balancer import RETRY_DELAY, Balancer, MeshPorts
-from agent.balancer.client_filter import ClientFilter
-from agent.balancer.held_ports import HeldPorts
-from agent.balancer.host_listeners import INTERVAL, POLL
-from agent.balancer.ipv6_relay import Ipv6Relay
-from agent.balancer.mesh_rules import MeshNode
-from agent.balancer.mesh_upgrade import EarlierConnections
-from agent.balancer.port_claims import Claim, PortClaims
-from agent.balancer.port_directory import PortId
 from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import Dataplane, names
 from agent.dataplane.kernel.features import has_egress_hook
@@ -39,6 +30,16 @@ from agent.linux.sockets import listeners
 from agent.nft import Elements
 from agent.nft.keeper import TableKeeper
 from agent.places import HOST
+from agent.ports import compat_connections as mesh_upgrade
+from agent.ports import mesh_links, mesh_rules
+from agent.ports.allowlist_filter import ClientFilter
+from agent.ports.claims import Claim, PortClaims
+from agent.ports.compat_connections import EarlierConnections
+from agent.ports.directory import PortId
+from agent.ports.held_ports import HeldPorts
+from agent.ports.host_listeners import INTERVAL, POLL
+from agent.ports.ipv6_relay import Ipv6Relay
+from agent.ports.mesh_rules import MeshNode
 from agent.supervision import RetryLoop
 from agent.watched import next_poll
 from swarm.errors import HostError, NotFoundError, SwarmError

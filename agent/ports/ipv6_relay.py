@@ -4,7 +4,7 @@ The kernel cannot translate between the IP versions, so the agent accepts these 
 127.0.0.1. Unlike all other traffic, they hide the client's address and end with the agent.
 
 A port that is restricted to some addresses may be closed on 127.0.0.1. It is relayed from each of these addresses to
-:data:`~agent.balancer.mesh_rules.RELAY_TARGET`.
+:data:`~agent.ports.mesh_rules.RELAY_TARGET`.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple
 
 import structlog
 
-from agent.balancer.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.linux.descriptors import lifted
+from agent.ports.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.processes import readable
 from swarm.ip import IPAddress
 

@@ -1,6 +1,6 @@
 """Ports published on a single host, for containers and for services in host mode.
 
-Each port is held (:mod:`agent.balancer.held_ports`): no other program can use it, and a port that
+Each port is held (:mod:`agent.ports.held_ports`): no other program can use it, and a port that
 another program uses is refused. Connections are sent to the container's outbound interface
 (:mod:`agent.dataplane.host.outbound`), in the IP versions that this interface has.
 
@@ -22,11 +22,11 @@ import structlog
 
 from agent.balancer.backends import Backend, PortTarget, PublishedPort
 from agent.balancer.balancer import Balancer
-from agent.balancer.held_ports import HeldPorts
 from agent.dataplane import Dataplane, names
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RouteSocket, append_loopback_route
 from agent.places import HOST, Place
+from agent.ports.held_ports import HeldPorts
 from swarm.addressing import parse_prefixes
 from swarm.errors import ConflictError, HostError, InvalidArgumentError
 from swarm.ip import IPAddress, IPNetwork

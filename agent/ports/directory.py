@@ -12,9 +12,9 @@ from typing import TypeAlias
 
 import structlog
 
-from agent.balancer.mesh_rules import restricted_ports
-from agent.balancer.port_claims import Claim
 from agent.endpoints import Endpoint
+from agent.ports.claims import Claim
+from agent.ports.mesh_rules import restricted_ports
 from swarm import addressing, client_lists
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.client_lists import ANY

@@ -11,12 +11,12 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
-from agent.balancer.mesh_links import route_to_router
 from agent.dataplane.names import MESH_DEVICE, MESH_PROTOCOL, MESH_ROUTING_TABLE
 from agent.dataplane.plan.objects import KernelObject, RoutingRule, Sysctl
 from agent.linux import conntrack
 from agent.linux.rtnetlink import RouteSocket, Rule
 from agent.nft.table import Chain, Elements, Table, with_rules
+from agent.ports.mesh_links import route_to_router
 from swarm.ip import IPAddress, IPNetwork
 
 _CHECK_INTERVAL: Final = 60.0

@@ -4,7 +4,7 @@ A veth pair connects the host with the router of the ingress network. The host h
 network, which therefore never hides a network of the site. Its only route leads to the mesh's
 address, and is in the table ``local``, which precedes the routing rules of VPNs and other programs.
 The router has routes into the overlay for replies that leave through another node
-(:mod:`agent.balancer.mesh_rules`).
+(:mod:`agent.ports.mesh_rules`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from functools import partial
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Final
 
-from agent.balancer.mesh_rules import HOST_ADDRESSES, LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
 from agent.dataplane.names import MESH_DEVICE, MESH_PEER, MESH_PROTOCOL, ROUTE_PROTOCOL
 from agent.dataplane.plan.objects import (
     Address,
@@ -28,6 +27,7 @@ from agent.dataplane.plan.objects import (
     host_network,
 )
 from agent.linux.rtnetlink import RT_TABLE_LOCAL, Rule
+from agent.ports.mesh_rules import HOST_ADDRESSES, LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
 from swarm.ip import IPAddress, IPNetwork
 from swarm.mesh import MESH_ADDRESSES
 

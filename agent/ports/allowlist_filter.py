@@ -15,10 +15,7 @@ from typing import Final
 
 import grpc
 
-from agent.balancer import client_rules
 from agent.balancer.balancer import RETRY_DELAY
-from agent.balancer.client_rules import TABLE, Filter
-from agent.balancer.port_directory import PortDirectory, PortId, host_ports
 from agent.dataplane import Dataplane
 from agent.keeper.guard import table_changed
 from agent.keeper.handover import GUARD, Held
@@ -28,6 +25,9 @@ from agent.linux.subscription import NFTABLES_GROUP, subscribe
 from agent.nft.keeper import TableKeeper
 from agent.nft.table import Table, replace_commands
 from agent.places import HOST
+from agent.ports import allowlist_rules as client_rules
+from agent.ports.allowlist_rules import TABLE, Filter
+from agent.ports.directory import PortDirectory, PortId, host_ports
 from agent.session.service import Session
 from agent.supervision import RetryLoop, first_of
 from agent.watched import Watched

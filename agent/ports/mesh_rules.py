@@ -7,7 +7,7 @@ any node, with the client's own address. The replies have to return through the 
 1. The backend's router recognizes this node by the source MAC, and stores its number in the connection's
    mark (``ct mark``).
 2. Replies get this mark, and a route for marked packets leads them into the overlay
-   (:mod:`agent.balancer.mesh_links`).
+   (:mod:`agent.ports.mesh_links`).
 3. Before they leave, their destination MAC is set to that of the node. That needs the egress hook of Linux 5.16;
    with an older kernel, each node has a route of its own instead.
 

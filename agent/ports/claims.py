@@ -12,10 +12,10 @@ from typing import Final, NamedTuple, TypeAlias
 
 import structlog
 
-from agent.balancer.held_ports import HeldPorts
 from agent.balancer.host_addresses import HostAddresses
-from agent.balancer.host_listeners import HostListeners
 from agent.linux.sockets import Listener
+from agent.ports.held_ports import HeldPorts
+from agent.ports.host_listeners import HostListeners
 from agent.watched import Watched
 from swarm.ip import IPAddress, IPNetwork
 

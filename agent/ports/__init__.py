@@ -1,0 +1,1 @@
+"""Published ports: the routing mesh, host mode and allowlists."""
